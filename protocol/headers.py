@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Final, TypeAlias
 
 from protocol.errors import LimitExceeded
-from protocol.limits import HEADERS_BYTES_MAX, HEADERS_MAX, TRACE_STATE_CHARS_MAX
+from protocol.limits import HEADERS_BYTES_MAX, HEADERS_MAX, LABEL_BYTES_MAX, LABELS_MAX, TRACE_STATE_CHARS_MAX
 
 Headers: TypeAlias = tuple[tuple[str, str], ...]
 """Names in lower case, each with its value."""
@@ -18,16 +18,19 @@ Headers: TypeAlias = tuple[tuple[str, str], ...]
 TRACE: Final = ("traceparent", "tracestate")
 """The headers of W3C Trace Context. They have limits of their own, so a tracer never pushes a message over the others."""
 
+LABEL: Final = "cleancut.label."
+"""A label of an input is a header whose name begins so. Thus each message of its task has it."""
 ORDERED_BY: Final = "by"
 """The header of an order to cancel that says who has given it."""
 BY_NEWER_INPUT: Final[Headers] = ((ORDERED_BY, "a newer input"),)
 
 _NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
+_LABEL_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,40}")
 _PARENT: Final = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}(-[!-~]{0,200})?")
 
 
-def checked_headers(given: object) -> Headers:
-    """Headers as a program has given them.
+def checked_headers(given: object, labels: object = None) -> Headers:
+    """Headers and labels as a program has given them.
 
     Raises:
         LimitExceeded: They are too many or too long, or one of them is no header.
@@ -45,14 +48,37 @@ def checked_headers(given: object) -> Headers:
                 f"the header {name} has {len(value)} characters; at most {TRACE_STATE_CHARS_MAX} are sent"
             )
         headers[name.lower()] = value
+    if labels is not None:
+        headers |= label_headers(labels)
     others = without_trace(tuple(headers.items()))
     size = sum(len(name) + len(value.encode()) for name, value in others)
     if len(others) > HEADERS_MAX or size > HEADERS_BYTES_MAX:
         raise LimitExceeded(
             f"{len(others)} headers of {size} bytes; a message has at most {HEADERS_MAX}, of {HEADERS_BYTES_MAX} bytes "
-            "together. Put larger things into the message itself"
+            "together, labels included. Put larger things into the message itself"
         )
     return tuple(headers.items())
+
+
+def label_headers(labels: object) -> dict[str, str]:
+    """The headers for labels as a program has given them. Raises `LimitExceeded`."""
+    if not isinstance(labels, Mapping):
+        raise LimitExceeded(f'labels are a dict such as {{"customer": "ann"}}, not a {type(labels).__name__}')
+    if len(labels) > LABELS_MAX:
+        raise LimitExceeded(f"{len(labels)} labels; an input has at most {LABELS_MAX}")
+    for name, value in labels.items():
+        if not isinstance(name, str) or not _LABEL_NAME.fullmatch(name):
+            raise LimitExceeded(f"the name of a label is 1 to 40 of a-z, 0-9, '.', '_' and '-', not {name!a:.80}")
+        if not isinstance(value, str) or not value.isprintable() or len(value.encode()) > LABEL_BYTES_MAX:
+            raise LimitExceeded(
+                f"the label {name} must be a printable text of at most {LABEL_BYTES_MAX} bytes, not {value!a:.40}"
+            )
+    return {LABEL + name.lower(): value for name, value in labels.items()}
+
+
+def labels_in(headers: Headers) -> dict[str, str]:
+    """The labels among a message's headers."""
+    return {name.removeprefix(LABEL): value for name, value in headers if name.startswith(LABEL)}
 
 
 def without_trace(headers: Headers) -> Headers:

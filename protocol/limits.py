@@ -20,6 +20,9 @@ METRIC_NAMES_MAX: Final = 100
 HEADERS_MAX: Final = 32
 HEADERS_BYTES_MAX: Final = 4 * KIB
 """Names and values of one message's headers. Each message that comes of it has them, too."""
+LABELS_MAX: Final = 16
+LABEL_BYTES_MAX: Final = 200
+"""Labels travel as headers, and so many of this size fit into `HEADERS_BYTES_MAX`."""
 TRACE_STATE_CHARS_MAX: Final = 512
 """The header ``tracestate``, which does not count among the others."""
 CONTROL_BYTES_MAX: Final = 50 * MIB
@@ -319,6 +322,8 @@ CONSULT_BYTES_MAX: Final = 2 * MIB
 """One page of a participant's answer to an operator. The longest result that is shown fits, and the control connection is not held up."""
 CONSULT_ROW_BYTES_MAX: Final = 256 * KIB
 """One effect, question or turn in such an answer; longer ones lose their longest parts."""
+RUNNING_LISTED_MAX: Final = 10_000
+"""Messages in mailboxes that a participant names for one list of tasks. Each takes some microseconds of its event loop."""
 CONSULT_ROWS_MAX: Final = 1_000
 """Rows of one page."""
 WAITING_LISTED_MAX: Final = 20

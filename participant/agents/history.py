@@ -56,6 +56,14 @@ class Historian(Protocol):
         """Something has become of a message outside of any turn."""
         ...
 
+    def waits(self, host: Any, question: bytes = b"", since: int = 0) -> None:  # noqa: ANN401 - as above
+        """An agent's turn is parked, or asks this. `since`: the time of day, if it has asked that before a restart."""
+        ...
+
+    def sleeps(self, host: Any) -> None:  # noqa: ANN401 - as above
+        """An agent's turn is put away, so it may leave memory with its messages."""
+        ...
+
     def answers(self, host: Any, signals: Iterable[tuple[Envelope, bytes]]) -> None:  # noqa: ANN401 - as above
         """An agent whose turn runs has taken these out of its mailbox."""
         ...

@@ -186,13 +186,21 @@ class BlockingClient:
         token: str = "",
         when_busy: WhenBusy = "wait",
         headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
         call: bool = False,
         timeout: float | None = 30,
     ) -> Taken:
         """See `Client.ingest`."""
         return self._thread().run(
             self._client.ingest(
-                agent, message, token=token, when_busy=when_busy, headers=headers, call=call, timeout=timeout
+                agent,
+                message,
+                token=token,
+                when_busy=when_busy,
+                headers=headers,
+                labels=labels,
+                call=call,
+                timeout=timeout,
             )
         )
 
@@ -207,6 +215,7 @@ class BlockingClient:
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
         headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
     ) -> T: ...
     @overload
     def call(
@@ -219,6 +228,7 @@ class BlockingClient:
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
         headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
     ) -> Any: ...  # noqa: ANN401 - the handler's own type
     def call(
         self,
@@ -230,11 +240,19 @@ class BlockingClient:
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
         headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
     ) -> Any:
         """See `Client.call`."""
         return self._thread().run(
             self._client.call(
-                agent, message, answer=answer, token=token, timeout=timeout, when_busy=when_busy, headers=headers
+                agent,
+                message,
+                answer=answer,
+                token=token,
+                timeout=timeout,
+                when_busy=when_busy,
+                headers=headers,
+                labels=labels,
             )
         )
 
@@ -250,6 +268,7 @@ class BlockingClient:
         timeout: float | None = None,
         when_busy: WhenBusy = "wait",
         headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
     ) -> BlockingStream:
         """See `Client.stream`."""
         stream = self._client.stream(
@@ -262,6 +281,7 @@ class BlockingClient:
             timeout=timeout,
             when_busy=when_busy,
             headers=headers,
+            labels=labels,
         )
         return BlockingStream(stream, self._thread)
 

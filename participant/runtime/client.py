@@ -141,6 +141,7 @@ class Client:
         token: str = "",
         when_busy: WhenBusy = "wait",
         headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
         call: bool = False,
         timeout: float | None = 30,
     ) -> Taken:
@@ -155,7 +156,7 @@ class Client:
         """
         async with self._within(timeout, "ingest"):
             taken = await self._post(
-                agent, message, token, when_busy, input_headers(headers), seconds=timeout, call=call
+                agent, message, token, when_busy, input_headers(headers, labels), seconds=timeout, call=call
             )
         if not isinstance(taken, Taken):
             raise Refused("bad-message", f"{agent} only reads for {type_name(message)}, and keeps no reply: use call")
@@ -206,6 +207,7 @@ class Client:
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
         headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
     ) -> T: ...
     @overload
     async def call(
@@ -218,6 +220,7 @@ class Client:
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
         headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
     ) -> Any: ...  # noqa: ANN401 - the handler's own type
     async def call(
         self,
@@ -229,9 +232,10 @@ class Client:
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
         headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
     ) -> Any:
         """Return what the agent's handler returns, with the arguments and errors of `Participant.call`."""
-        return await self._call(agent, message, answer, token, timeout, when_busy, input_headers(headers))
+        return await self._call(agent, message, answer, token, timeout, when_busy, input_headers(headers, labels))
 
     async def _call(
         self,
@@ -281,10 +285,13 @@ class Client:
         timeout: float | None = None,
         when_busy: WhenBusy = "wait",
         headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
     ) -> Stream:
         """As `call`, with what the agent streams meanwhile. The arguments are those of `Participant.stream`."""
         feed = Feed(Remote(self._link, agent_id(agent)), token)
-        call = partial(self._call, agent, message, answer, token, timeout, when_busy, input_headers(headers), feed)
+        call = partial(
+            self._call, agent, message, answer, token, timeout, when_busy, input_headers(headers, labels), feed
+        )
         return Stream(agent, message, call=call, read=feed.read, close=feed.close, item=item, after=after)
 
     async def cancel(self, agent: str, token: str | None = None, *, timeout: float | None = 30) -> bool:

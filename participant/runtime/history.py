@@ -33,10 +33,23 @@ from protocol.envelope import MIGRATION_TYPE, Envelope
 from protocol.epochs.journal import CANCEL, TRAIL
 from protocol.errors import describe
 from protocol.history.names import TOMBSTONES, TURNS
-from protocol.history.records import COMMITTED, FORGOTTEN, Step, Turn, decode_turn, encode_turn, followed, step_of
+from protocol.history.records import (
+    COMMITTED,
+    FORGOTTEN,
+    NOTES,
+    RUNNING,
+    WAITING,
+    Step,
+    Turn,
+    decode_turn,
+    encode_turn,
+    followed,
+    note_of,
+    step_of,
+)
 from protocol.history.segments import Block, Edges, OpenBlock, encode_segment, hash_of, put_segment, turns_in
 from protocol.ids import AgentId
-from protocol.limits import CONSULT_BYTES_MAX, MIB, REASON_CHARS_MAX
+from protocol.limits import CONSULT_BYTES_MAX, MIB, REASON_CHARS_MAX, RUNNING_LISTED_MAX
 from protocol.system.uptime import read_clocks
 
 if TYPE_CHECKING:
@@ -49,6 +62,7 @@ if TYPE_CHECKING:
     from participant.runtime.base.clock import Cancellable
     from participant.runtime.core import Core
     from participant.runtime.turn_log.log import TurnLog
+    from protocol.control.operator_requests import ReadRecords
     from protocol.epochs.journal import FinishedStep, Position
     from protocol.history.records import Links
     from protocol.ports import ObjectStore
@@ -66,6 +80,8 @@ PUT_SECONDS = 10.0
 _CLOSE_SECONDS: Final = 5.0
 _ALERT_NS: Final = 86_400 * 10**9
 _TOMBSTONES_TOLD_MAX: Final = 1_000
+_LISTED_AT_ONCE: Final = 500
+"""Agents or messages that a list of tasks looks at before it lets turns run."""
 _SECOND: Final = 1_000_000_000
 _threads: Final = DaemonThreads(THREADS_MAX, "participant-history")
 """Puts that hang must not use up the threads that epochs need."""
@@ -103,6 +119,18 @@ class _Waiting:
         return [*self.blocks, self.open.sealed()] if self.open.records else [*self.blocks]
 
 
+def _needs_a_person(host: AgentHost, message: Envelope) -> bool:
+    if host.parked is not None and host.parked.message.id == message.id:
+        return True
+    return any(each.message_id == message.turn_id for each in host.questions.values())
+
+
+def _running_at(host: AgentHost) -> Iterator[Envelope]:
+    """The messages of tasks that an agent has not handled, and that wait for no person."""
+    messages = (each for each, _ in host.unhandled() if each.version and each.origin)
+    return (each for each in messages if not _needs_a_person(host, each))
+
+
 class Recorder(Part):
     """The history of one participant.
 
@@ -129,6 +157,8 @@ class Recorder(Part):
         """Agent -> when each call of its running turn got its answer."""
         self._mishaps: dict[str, dict[Position, Step]] = {}
         """By agent, from `closing` until the record is made."""
+        self._listed: dict[bytes, int] = {}
+        """Turn -> when a list of tasks first saw it. So it keeps its place from page to page."""
         self._incarnation = self._after = self._number = self._ended = 0
         self._offset, self._offset_until = 0, -1
         """The time of day less the driver's time, and for how long that is taken to hold."""
@@ -155,6 +185,9 @@ class Recorder(Part):
         if on != self.on:
             self.on = on
             self.added(self._core.roster.hosts)
+            for host in self._troubled() if on and self._running else ():
+                if host.history is not None and host.mailbox and _needs_a_person(host, host.mailbox[0][0]):
+                    self.waits(host, next((each.question for each in host.questions.values()), b""))
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
         """See `Part`."""
@@ -234,6 +267,24 @@ class Recorder(Part):
         number = self._next(self._now())
         self._add(host, Turn(number, 0, self._incarnation, self._after, message, outcome, reason, 1, by=by))
 
+    def waits(self, host: AgentHost, question: bytes = b"", since: int = 0) -> None:
+        """See `Historian`."""
+        if (message := host.mailbox[0][0]).origin:
+            note = self._note(message, WAITING, since // 1000 or self._next(self._now()))
+            if question:
+                note.steps = [Step("question", "", 0, "open", 0, 0, "", question, "")]
+            note.reason = "" if host.parked is None else host.parked.why or host.parked.reason
+            note.took = 0 if since or host.turn is None else self._now() - host.turn.began
+            self._add(host, note)
+
+    def sleeps(self, host: AgentHost) -> None:
+        """See `Historian`."""
+        for message in _running_at(host):
+            self._add(host, self._note(message, RUNNING, self._next(self._now())))
+
+    def _note(self, message: Envelope, outcome: str, number: int) -> Turn:
+        return note_of(Turn(number, 0, self._incarnation, self._after, message, outcome, "", 1), outcome, number, [])
+
     def answers(self, host: AgentHost, signals: Iterable[Delivery]) -> None:
         """An agent whose turn runs has taken these out of its mailbox."""
         now = self._wall(self._now())
@@ -280,6 +331,8 @@ class Recorder(Part):
             turn.message = replace(turn.message, body=encode_turn(None))
         if turn.steps:
             make_readable(turn)
+        if host is not None and host.lineage != host.id:
+            turn.first_name = host.lineage
         if host is not None and (redact := self._redactors[type(host.agent)]) is not None:
             turn = redact(turn)
         record = encode_turn(turn)
@@ -479,17 +532,25 @@ class Recorder(Part):
 
     # --- for people ---------------------------------------------------------------------------------------------------
 
-    async def unstored(self, agent: str, origin: str, before: int, limit: int) -> dict[str, Any]:
+    async def unstored(self, what: ReadRecords) -> dict[str, Any]:
         """The records that an operator asks for and the store lacks, in hex. ``cut_at``: the last number that had room."""
+        if what.tasks:
+            return await self._for_tasks()
+        agent, origin, before, limit = what.agent, what.origin, what.before, what.limit
         blocks, tombstones = self._turns.all(), self._tombstones.all()
         if not (agent or origin):
             return {"edges": [(*edge, count) for edge, count in sum((each.edges for each in blocks), Edges()).items()]}
-        records = [*self._unended(origin)] if origin else []
+        records, open_room = [], CONSULT_BYTES_MAX // 8
+        for record in self._unended(origin) if origin else ():
+            if (open_room := open_room - len(record)) < 0:
+                break
+            records.append(record)
+        missing = [(self._core.id, "it has more open turns of this task than are shown")] * (open_room < 0)
         name, before, way = hash_of(agent or origin), before or 1 << 63, -1 if agent else 1
 
         def wanted(turn: Turn) -> bool:
             found = turn.message.target == agent if agent else turn.message.origin == origin
-            return found and turn.number < before
+            return found and turn.number < before and turn.outcome not in NOTES
 
         def answer() -> dict[str, Any]:
             having = (each for each in blocks[::way] if each.first < before and name in each.hashes)
@@ -502,24 +563,68 @@ class Recorder(Part):
             # A task may have any agent. Beyond so many, it shows forgotten ones until the next epoch.
             graves = (x for each in tombstones if origin or name in each.hashes for x in turns_in(each.data))
             records.extend(map(encode_turn, islice(graves, _TOMBSTONES_TOLD_MAX)))
-            return {"records": [each.hex() for each in records], "cut_at": cut_at}
+            return {"records": [each.hex() for each in records], "cut_at": cut_at, "missing": missing}
 
         return await in_thread(answer)
 
+    async def _for_tasks(self) -> dict[str, Any]:
+        """All blocks that the store lacks, and open records for the messages that wait for no person."""
+        room, missing = CONSULT_BYTES_MAX * 2 // 5, []
+        if self._turns.bytes + self._tombstones.bytes > room // 4:
+            self._write_soon()
+            await self._comes(self._due, _CLOSE_SECONDS)
+        # In this order, a turn that ends meanwhile is in one of the two.
+        running, whole = await self._running_blocks()
+        if not whole:
+            missing.append(f"more than {RUNNING_LISTED_MAX:,} messages wait there; the others do not count as running")
+        blocks = [*self._tombstones.all(), *self._turns.all(), *running]
+        told = [each.data.hex() for each in blocks if (room := room - len(each.data)) >= 0]
+        if len(told) < len(blocks):
+            missing.append("its newest turns are not in the store yet, and are too many to be sent")
+        if not self._running:
+            missing.append("its agents do not run at the moment, so tasks that are not done may be shown as done")
+        return {"blocks": told, "missing": [(self._core.id, why) for why in missing]}
+
+    async def _running_blocks(self) -> tuple[list[Block], bool]:
+        """Also says whether these are all."""
+        hosts = [*self._core.roster.hosts] if self._running else []
+        unrouted = (each for each, _ in self._core.machine.router.unrouted if each.version and each.origin)
+        found: list[tuple[AgentHost | None, Envelope]] = [(None, x) for x in islice(unrouted, RUNNING_LISTED_MAX + 1)]
+        failed: dict[bytes, str] = {}
+        for at, host in enumerate(hosts, 1):
+            if (host.mailbox or host.retries) and host.history is not None:
+                found += [(host, each) for each in islice(_running_at(host), RUNNING_LISTED_MAX + 1 - len(found))]
+                failed |= {each.message.id: each.reason for each in host.retrying()}
+            if not at % _LISTED_AT_ONCE:
+                await asyncio.sleep(0)
+        blocks, growing, listed = [], OpenBlock(), {}
+        for owner, message in found[:RUNNING_LISTED_MAX]:
+            now, turn = self._now(), None if owner is None else owner.turn
+            since = self._next(now) - ((now - turn.began) // 1000 if turn and turn.envelope.id == message.id else 0)
+            number = listed[message.turn_id] = self._listed.get(message.turn_id, since)
+            note = self._note(message, "open", number)
+            note.reason = failed.get(message.id, "")
+            if growing.add(*self._encoded(owner, note)):
+                blocks.append(growing.sealed())
+                growing = OpenBlock()
+                await asyncio.sleep(0)
+        self._listed = listed
+        return [*blocks, growing.sealed()] if growing.records else blocks, len(found) <= RUNNING_LISTED_MAX
+
     def _unended(self, origin: str) -> Iterator[bytes]:
-        """Records for the turns of a task that run, or wait for an attempt or a decision."""
+        """Records for the turns of a task that run, or wait for their agent, an attempt or a decision."""
         now = self._now()
-        for host in self._troubled():
+        for host in (each for each in self._core.roster.hosts if each.mailbox or each.retries):
             failed = {each.message.id: each.reason for each in host.retrying()}
-            head = [host.mailbox[0][0]] if host.mailbox else []
-            for message in {each.id: each for each in (*head, *(each.message for each in host.retrying()))}.values():
-                if message.origin != origin or host.history is None:
+            for message, _ in host.unhandled():
+                if message.origin != origin or not message.version or host.history is None:
                     continue
                 running = host.turn is not None and host.turn.envelope.id == message.id
-                reason = host.parked.reason if host.parked is not None else failed.get(message.id, "")
+                parked = host.parked if host.parked is not None and host.parked.message.id == message.id else None
+                reason = parked.reason if parked is not None else failed.get(message.id, "")
                 took = now - host.turn.began if running and host.turn is not None else 0
                 turn = Turn(self._next(now), took, self._incarnation, self._after, message, "open", reason, 0)
-                turn.attempt = message.attempts + 1
+                turn.attempt, turn.parked = message.attempts + 1, parked is not None
                 journal = host.journals.get(message.turn_id, {}).values()
                 run = host.turn.context.run if running and host.turn is not None else None
                 mishaps = mishaps_in(journal) if run is None else run.mishaps(over=False)

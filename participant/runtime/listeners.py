@@ -112,6 +112,8 @@ class TurnOutcomes(_Listener):
         self._say_who_waits()
         if outcome.asked > 1:
             return  # it was reported before
+        if (host := self._core.roster.get(outcome.agent)) is not None and host.history is not None:
+            host.history.waits(host)
         log.warning("agent %s is parked: %s", outcome.agent, outcome.reason)
         event = StepInDoubt if outcome.cause == "in-doubt" else TurnDiverged
         self._events.tell(event(agent=outcome.agent, step=outcome.step, token=outcome.token, reason=outcome.reason))

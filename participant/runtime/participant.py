@@ -587,6 +587,7 @@ class Participant:
         token: str = "",
         when_busy: WhenBusy = "wait",
         headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
         call: bool = False,
         timeout: float | None = None,
     ) -> Taken:
@@ -607,6 +608,7 @@ class Participant:
                 current turn and all inputs that wait are cancelled first. ``refuse``: this input is refused.
             headers: Texts that this turn and all that come of it read as `Context.headers`: at most 32, of 4 KiB together.
                 The current span of OpenTelemetry is added as ``traceparent``. A repeated input keeps its first headers.
+            labels: Texts by which ``cleancut task list --label customer=ann`` finds the task: at most 16, of 200 bytes each.
             call: The agent keeps its reply and its stream: `call` or `stream` with the same token gets them later.
             timeout: Seconds; None: no limit.
 
@@ -616,12 +618,12 @@ class Participant:
             Refused: The participant has not started, is leaving, or has no channel to the agent. ``token-conflict``:
                 the token came before with another agent or message. ``agent-busy``: see `when_busy`.
                 ``unknown-outcome``: the time is up, and the input may have been taken.
-            LimitExceeded: The message is too long, or the token or the headers are not legal.
+            LimitExceeded: The message is too long, or the token, the headers or the labels are not legal.
             Unsavable: The message's type is not known here, or a part of it cannot be saved.
             IllegalName: `agent` is no agent id.
             StoreError: The local disk does not work. The participant ends. While the disk is only full, this waits.
         """
-        caller, carried = self._running().caller, input_headers(headers)
+        caller, carried = self._running().caller, input_headers(headers, labels)
         if call:
             caller.demand_no_read(agent, message)
         if timeout is None:
@@ -640,6 +642,7 @@ class Participant:
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
         headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
     ) -> T: ...
     @overload
     async def call(
@@ -652,6 +655,7 @@ class Participant:
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
         headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
     ) -> Any: ...  # noqa: ANN401 - the handler's own type
     @on_own_loop
     @again_after_a_second_start
@@ -665,6 +669,7 @@ class Participant:
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
         headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
     ) -> Any:
         """As `ingest`, and return what the agent's handler returns, once no crash can undo its turn.
 
@@ -678,6 +683,7 @@ class Participant:
             timeout: Seconds; None: no limit.
             when_busy: As for `ingest`.
             headers: As for `ingest`.
+            labels: As for `ingest`.
 
         Raises:
             CallCancelled: The message was cancelled.
@@ -693,7 +699,7 @@ class Participant:
             seconds=timeout,
             wanted=answer,
             when_busy=when_busy,
-            headers=input_headers(headers),
+            headers=input_headers(headers, labels),
         )
 
     def stream(
@@ -708,6 +714,7 @@ class Participant:
         timeout: float | None = None,
         when_busy: WhenBusy = "wait",
         headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
     ) -> Stream:
         """As `call`, with what the agent streams meanwhile: ``async for item in stream``, and then ``stream.reply``.
 
@@ -721,12 +728,13 @@ class Participant:
             timeout: Seconds for the whole call; None: no limit.
             when_busy: As for `ingest`.
             headers: As for `ingest`.
+            labels: As for `ingest`.
         """
         if self._own_loop is not None:
             self._own_loop.demand("stream")
         caller = self._running().caller
         call = partial(caller.call, agent, message, token=token, seconds=timeout, wanted=answer, when_busy=when_busy)
-        feed, carried = caller.feed(agent, token), input_headers(headers)
+        feed, carried = caller.feed(agent, token), input_headers(headers, labels)
         return Stream(
             agent,
             message,
@@ -761,12 +769,19 @@ class Participant:
         async with _within(timeout, "cancel"):
             return await self._running().caller.cancel(agent, token)
 
-    def ingest_nowait(self, agent: str, message: object, *, headers: Mapping[str, str] | None = None) -> None:
+    def ingest_nowait(
+        self,
+        agent: str,
+        message: object,
+        *,
+        headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
+    ) -> None:
         """As `ingest`, but without a wait for the disk. The input is not saved, and is lost when its work is rolled back.
 
         Outside of the participant's loop it only hands the message to that loop. If it is refused there, the log says so.
         """
-        own, gate, carried = self._own_loop, self._running().input, input_headers(headers)
+        own, gate, carried = self._own_loop, self._running().input, input_headers(headers, labels)
         if own is not None and not own.runs_this_code():
             if own.takes_work:
                 own.loop.call_soon_threadsafe(

@@ -384,9 +384,12 @@ class Cluster:
         token: str = "",
         when_busy: WhenBusy = "wait",
         headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
     ) -> None:
         """Send a message from outside to an agent, as `Participant.ingest`. `idle` waits until it is handled."""
-        await self.participant_of(agent).ingest(agent, message, token=token, when_busy=when_busy, headers=headers)
+        await self.participant_of(agent).ingest(
+            agent, message, token=token, when_busy=when_busy, headers=headers, labels=labels
+        )
 
     async def cancel(self, agent: str, token: str | None = None) -> bool:
         """Cancel a turn or a message, as `Participant.cancel`. `idle` waits until the turn has ended."""
@@ -402,13 +405,21 @@ class Cluster:
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
         headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
     ) -> Any:  # noqa: ANN401 - the handler's own type
         """Call an agent from outside, as `Participant.call`. With durability ``epoch``, an epoch is taken for the reply.
 
         The cluster's clock moves on while the call waits, so retries and timeouts happen. `timeout` is on that clock.
         """
         call = self.participant_of(agent).call(
-            agent, message, answer=answer, token=token, timeout=None, when_busy=when_busy, headers=headers
+            agent,
+            message,
+            answer=answer,
+            token=token,
+            timeout=None,
+            when_busy=when_busy,
+            headers=headers,
+            labels=labels,
         )
         return await self._answered(agent, timeout, call)
 

@@ -95,6 +95,8 @@ class ReadRecords(msgspec.Struct, frozen=True, kw_only=True, tag="read-records")
     before: int = 0
     """As in `ReadHistory`."""
     limit: int = 2_000
+    tasks: bool = False
+    """In their place: all of them, and the messages that are not handled yet."""
 
 
 class ListLetters(msgspec.Struct, frozen=True, kw_only=True, tag="list-letters"):

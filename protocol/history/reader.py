@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Final, TypeVar
 
 from protocol.epochs.digests import HISTORY_PREFIX
 from protocol.errors import ObjectCorrupt, ObjectMissing
 from protocol.history.names import TOMBSTONES, TURNS, Listed, segments_in
-from protocol.history.records import FORGOTTEN, Line, Links, Turn
+from protocol.history.records import FORGOTTEN, NOTES, Line, Links, Turn
 from protocol.history.segments import Edges, Segment, hash_of
 from protocol.ports import ObjectStore, side_by_side
 
@@ -96,15 +97,19 @@ class HistoryReader:
         self._links.append(segment.links)
         return segment
 
-    def _each(self, read: Callable[[_Item], list[_T]], items: Iterable[_Item]) -> list[_T]:
-        def guarded(item: _Item) -> list[_T]:
-            try:
-                return read(item)
-            except ObjectCorrupt as error:
-                self.damaged[error.key] = error.reason
-                return []
+    def _all_of(self, listed: Listed) -> list[Turn]:
+        segment = self._open(listed)
+        return [each for block in range(len(segment.spans)) for each in segment.turns(block)]
 
-        return [each for found in side_by_side(self._store, guarded, items) for each in found]
+    def _guarded(self, read: Callable[[_Item], list[_T]], item: _Item) -> list[_T]:
+        try:
+            return read(item)
+        except ObjectCorrupt as error:
+            self.damaged[error.key] = error.reason
+            return []
+
+    def _each(self, read: Callable[[_Item], list[_T]], items: Iterable[_Item]) -> list[_T]:
+        return [each for found in side_by_side(self._store, partial(self._guarded, read), items) for each in found]
 
     def _find(self, name: str, wanted: Callable[[Turn], bool], before: int, most: int, *, newest: bool) -> list[Turn]:
         """The first so many turns from one end of the history."""
@@ -118,12 +123,8 @@ class HistoryReader:
             spans = [(block, *segment.spans[block]) for block in sorted(segment.blocks_with((hash_of(name),)))]
             return [(nearest(first, last), segment, block) for block, first, last in spans if first < before]
 
-        def all_of(listed: Listed) -> list[Turn]:
-            segment = self._open(listed)
-            return [each for block in range(len(segment.spans)) for each in segment.turns(block)]
-
         listed, graves = self._list()
-        tombstones = [*self._tombstones, *self._each(all_of, graves)]
+        tombstones = [*self._tombstones, *self._each(self._all_of, graves)]
         # Those above `before` are opened, too: they know which rollbacks came later.
         listed.sort(key=lambda each: nearest(each.first, each.last))
         blocks: list[tuple[int, Segment, int]] = []
@@ -134,7 +135,7 @@ class HistoryReader:
             self.line = Line(self._links)
             hidden = hidden_by(tombstones, self.line)
             for each in turns:
-                if wanted(each) and each.number < before and not is_hidden(each, hidden):
+                if wanted(each) and each.number < before and each.outcome not in NOTES and not is_hidden(each, hidden):
                     found[sign * each.number, each.message.target] = each
             best, turns = sorted(found)[:most], []
             reach = best[-1][0] if len(best) == most else 1 << 63

@@ -10,10 +10,15 @@ from msgspec.structs import replace
 
 from protocol.calls import ANSWER_TYPE, CALL, decode_answer, decode_note
 from protocol.envelope import Envelope
-from protocol.epochs.course import Course, course_in, without_course
+from protocol.epochs.course import IN_DOUBT, Course, course_in, without_course
 from protocol.epochs.journal import ROUND, FinishedStep
+from protocol.headers import LABEL
 
 COMMITTED: Final = "committed"
+WAITING: Final = "waiting"
+RUNNING: Final = "running"
+NOTES: Final = frozenset({WAITING, RUNNING})
+"""The outcomes of *notes*, which tell the list of tasks of a turn that has not ended: it waits for a person, or it does not."""
 RETRIED: Final = "retried"
 DROPPED: Final = "dropped"
 """Outcomes of records that are no turns: somebody has decided about a message that had failed."""
@@ -51,6 +56,11 @@ class Step(msgspec.Struct, array_like=True, gc=False):
     course: Course | None = None
     """None: it is a call, or this was not recorded."""
 
+    @property
+    def in_doubt(self) -> bool:
+        """Whether it may have happened, and has no result."""
+        return self.course is not None and self.course.how == IN_DOUBT
+
 
 class Turn(msgspec.Struct, array_like=True, tag=TAG, gc=False):
     """One record. Append-only."""
@@ -78,6 +88,15 @@ class Turn(msgspec.Struct, array_like=True, tag=TAG, gc=False):
     """Steps, sends, timers and outputs that the record had no room for."""
     by: str = ""
     """Who has decided on the outcome."""
+    first_name: str = ""
+    """Of its agent, if a restore has renamed that."""
+    parked: bool = False
+    """It is open, and waits for a decision."""
+
+    @property
+    def began(self) -> int:
+        """When its last attempt began, or an earlier one of its steps. Nanoseconds since 1970."""
+        return min([self.number * 1000 - self.took, *(each.began for each in self.steps if each.began)])
 
     @property
     def order(self) -> tuple[int, int, int]:
@@ -120,12 +139,26 @@ def followed(before: Step | None, now: Step) -> Step:
     return replace(now, began=before.began or now.began, failed_with=failed_with, course=course)
 
 
+def note_of(turn: Turn, outcome: str, number: int, steps: list[Step]) -> Turn:
+    """A note of an open turn. Of its message it keeps only what the list of tasks shows."""
+    labels = tuple(each for each in turn.message.headers if each[0].startswith(LABEL))
+    message = replace(turn.message, body=encode_turn(None), headers=labels)
+    took = max(0, number * 1000 - turn.began)
+    return replace(turn, number=number, took=took, message=message, outcome=outcome, steps=steps)
+
+
+def as_note(turn: Turn) -> Turn:
+    """The note for a record with the outcome ``open``. It has the time of its beginning, which stays the same."""
+    needed = [x for x in turn.steps if x.state == "open" and (x.kind == "question" or x.in_doubt)]
+    return note_of(turn, WAITING if needed or turn.parked else RUNNING, turn.number - turn.took // 1000, needed[:1])
+
+
 def mapped(turn: Turn, value: Callable[[bytes], bytes], text: Callable[[str], str]) -> Turn:
     """A record in which each encoded value, and each text that may quote one, has gone through a function."""
 
     def message(envelope: Envelope) -> Envelope:
         if envelope.type != ANSWER_TYPE:
-            headers = tuple((name, text(each)) for name, each in envelope.headers)
+            headers = tuple((name, each if name.startswith(LABEL) else text(each)) for name, each in envelope.headers)
             return replace(envelope, body=value(envelope.body), headers=headers)
         answer = decode_answer(envelope.body)
         kept = replace(answer, value=answer.value and value(answer.value), error=b"")
@@ -173,4 +206,8 @@ class Line:
 
     def undone(self, turn: Turn) -> bool:
         """Whether a rollback has gone back to before this turn."""
-        return self._oldest <= turn.incarnation < self.newest and self._until.get(turn.incarnation, 0) <= turn.after
+        return self.has_undone(turn.incarnation, turn.after)
+
+    def has_undone(self, incarnation: int, after: int) -> bool:
+        """The same for all turns of an incarnation that came after this epoch."""
+        return self._oldest <= incarnation < self.newest and self._until.get(incarnation, 0) <= after

@@ -18,16 +18,18 @@ from zlib import crc32
 
 import msgspec
 
-from protocol.envelope import Envelope
+from protocol.epochs.course import SETTLED
 from protocol.epochs.digests import DIGEST_PREFIX, digest
 from protocol.epochs.layers import zstd  # type: ignore[attr-defined]  # the one for this Python
 from protocol.errors import ObjectConflict, ObjectCorrupt, UnsupportedVersion
 from protocol.history.names import Listed, key_of
-from protocol.history.records import Links, Turn, decode_turns
+from protocol.history.records import DROPPED, NOTES, RETRIED, Links, Turn, decode_turns
+from protocol.history.summaries import Summary, decode_summary, summary_of
 from protocol.limits import KIB, MIB
 from protocol.ports import ObjectStore
 
-FORMAT: Final = 1
+FORMAT: Final = 2
+"""Format 1 has no summaries."""
 BLOCK_TURNS: Final = 256
 BLOCK_BYTES: Final = 256 * KIB
 """Before compression. To show one turn, a reader decodes its whole block."""
@@ -42,6 +44,7 @@ _OPTIONS: Final[dict[int, int]] = {
     zstd.CompressionParameter.compression_level: 1,
     zstd.CompressionParameter.checksum_flag: 1,
 }
+_NO_TURNS: Final = NOTES | {RETRIED, DROPPED, SETTLED}
 _T = TypeVar("_T")
 
 Edges = Counter[tuple[str, str]]
@@ -58,6 +61,8 @@ class Block(NamedTuple):
     hashes: Sequence[int]
     """Of its agents and origins."""
     edges: Edges
+    summary: bytes
+    """Compressed; empty: it has none."""
 
 
 class _Head(msgspec.Struct):
@@ -67,6 +72,8 @@ class _Head(msgspec.Struct):
     """Bytes and first entry of each. An entry is ``hash << 32 | block``, and all are sorted."""
     links: Links
     edges: list[tuple[str, str, int]]
+    summaries: list[int] = []
+    """Bytes of each block's."""
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -79,9 +86,9 @@ def hash_of(name: str) -> int:
     return crc32(name.encode(errors="replace"))
 
 
-def edges_of(messages: Iterable[Envelope]) -> Edges:
+def edges_of(turns: Iterable[Turn]) -> Edges:
     """Who has written to whom. What an agent sends to itself does not count."""
-    edges = Edges()
+    edges, messages = Edges(), [each.message for each in turns if each.outcome not in _NO_TURNS]
     for (source, target), count in Counter(map(attrgetter("source", "target"), messages)).items():
         if source != target:
             edges[source.partition("/")[0], target.partition("/")[0]] += count
@@ -93,23 +100,23 @@ class OpenBlock:
 
     def __init__(self) -> None:
         self.records: list[bytes] = []
-        self.numbers: list[int] = []
-        self.messages: list[Envelope] = []
+        self.turns: list[Turn] = []
         self.bytes = 0
 
     def add(self, turn: Turn, record: bytes) -> bool:
         """Add a turn and its encoding. Returns whether the block is full."""
         self.records.append(record)
-        self.numbers.append(turn.number)
-        self.messages.append(turn.message)
+        self.turns.append(turn)
         self.bytes += len(record)
         return self.bytes >= BLOCK_BYTES or len(self.records) >= BLOCK_TURNS
 
     def sealed(self) -> Block:
         """What it has now, which must be something."""
-        names = {*map(attrgetter("target"), self.messages), *map(attrgetter("origin"), self.messages)} - {""}
+        turns, numbers = self.turns, [each.number for each in self.turns]
+        names = {*map(attrgetter("message.target"), turns), *map(attrgetter("message.origin"), turns)} - {""}
         data = _frame(b"".join((struct.pack(">BI", 0xDD, len(self.records)), *self.records)))  # a msgpack array
-        return Block(data, min(self.numbers), max(self.numbers), sorted(map(hash_of, names)), edges_of(self.messages))
+        summary = _frame(_encode(summary_of(turns)))
+        return Block(data, min(numbers), max(numbers), sorted(map(hash_of, names)), edges_of(turns), summary)
 
 
 def read_whole(store: ObjectStore, key: str) -> bytes:
@@ -148,9 +155,11 @@ def encode_segment(prefix: str, blocks: Sequence[Block], links: Links) -> tuple[
         [(len(page), first) for first, page in pages.items()],
         dict(sorted(links.items())),
         [(*edge, count) for edge, count in sorted(edges.items()) if count > 0],
+        [len(block.summary) for block in blocks],
     )
     start = _frame(_encode(head))
-    data = b"".join((_START.pack(_MAGIC, FORMAT, len(start)), start, *pages.values(), *(each.data for each in blocks)))
+    parts = *pages.values(), *(each.data for each in blocks), *(each.summary for each in blocks)
+    data = b"".join((_START.pack(_MAGIC, FORMAT, len(start)), start, *parts))
     first, last = min(block.first for block in blocks), max(block.last for block in blocks)
     return key_of(prefix, first, last, digest(data).removeprefix(DIGEST_PREFIX)), data
 
@@ -173,8 +182,10 @@ class Segment:
         magic, version, size = _START.unpack_from(self._start.ljust(_START.size))
         if magic != _MAGIC:
             raise ObjectCorrupt("get", self.key, "it is no segment of a history")
-        if version != FORMAT:
-            raise UnsupportedVersion(f"{self.key} has format version {version}; this build reads version {FORMAT}")
+        if not 1 <= version <= FORMAT:
+            raise UnsupportedVersion(
+                f"{self.key} has format version {version}; this build reads up to version {FORMAT}"
+            )
         head = _decoded(_decode_head, self._read(_START.size, size), self.key)
         self.links = head.links
         self.edges = Edges({(source, target): count for source, target, count in head.edges})
@@ -190,6 +201,10 @@ class Segment:
             )
         self._firsts = [first for _, first in head.pages]
         self._offsets = list(accumulate((each[0] for each in (*head.pages, *head.blocks)), initial=_START.size + size))
+        self._summary_at = list(accumulate(head.summaries or [0] * len(self.spans), initial=0))
+        if len(self._summary_at) != len(self.spans) + 1:
+            raise ObjectCorrupt("get", self.key, "its summaries are not those of its blocks")
+        self._summaries = b""
 
     def _read(self, offset: int, length: int) -> bytes:
         if offset + length <= len(self._start):
@@ -220,6 +235,16 @@ class Segment:
         """The records of one block."""
         return turns_in(self._part(len(self._firsts) + block), self.key)
 
+    def _summary(self, block: int) -> bytes:
+        if self._summary_at[-1] and not self._summaries:
+            self._summaries = self._read(self._offsets[-1], self._summary_at[-1])
+        return self._summaries[self._summary_at[block] : self._summary_at[block + 1]]
+
+    def summary(self, block: int) -> Summary | None:
+        """Of one block; None: it has none. One request reads those of all blocks."""
+        data = self._summary(block)
+        return _decoded(decode_summary, data, self.key) if data else None
+
     def blocks(self) -> list[Block]:
         """All of them, to be written into another segment. They have no edges: only the segment has."""
         hashes: dict[int, list[int]] = {number: [] for number in range(len(self.spans))}
@@ -227,7 +252,7 @@ class Segment:
             for entry in self.entries(page):
                 hashes[entry & 0xFFFFFFFF].append(entry >> 32)
         return [
-            Block(self._part(len(self._firsts) + number), first, last, hashes[number], Edges())
+            Block(self._part(len(self._firsts) + number), first, last, hashes[number], Edges(), self._summary(number))
             for number, (first, last) in enumerate(self.spans)
         ]
 

@@ -140,7 +140,7 @@ def _rewrite(
     blocks: list[Block] = []
     links: Links = {}
     edges, growing = Edges(), OpenBlock()
-    seen: set[tuple[int, str]] = set()
+    seen: set[tuple[int, int, str]] = set()
     read: list[str] = []
     damage: ObjectCorrupt | None = None
     for listed in group:
@@ -155,13 +155,18 @@ def _rewrite(
         links |= segment.links
         edges.update(segment.edges)
         for block in whole:
-            if len(block.data) >= _THIN_BYTES and block.first >= oldest and hashes.isdisjoint(block.hashes):
+            if (
+                block.summary
+                and len(block.data) >= _THIN_BYTES
+                and block.first >= oldest
+                and hashes.isdisjoint(block.hashes)
+            ):
                 blocks.append(block)
                 continue
             turns = turns_in(block.data, listed.key)
-            edges.subtract(edges_of(each.message for each in turns))
+            edges.subtract(edges_of(turns))
             for turn in turns:
-                name = turn.number, turn.message.target
+                name = turn.incarnation, turn.number, turn.message.target
                 if turn.number >= oldest and name not in seen and not is_hidden(turn, hidden):
                     seen.add(name)
                     if growing.add(turn, encode_turn(turn)):

@@ -16,9 +16,11 @@ from protocol.epochs.contents import decode_value
 from protocol.epochs.course import IN_DOUBT, RECORDED, RESOLVED, SETTLED, Course
 from protocol.epochs.journal import ANSWERED_BY, INCLUDES, USED, note_in
 from protocol.errors import ObjectCorrupt
+from protocol.headers import labels_in
 from protocol.history import records
 from protocol.history.reader import HistoryReader, Listing
-from protocol.history.segments import Edges
+from protocol.history.segments import Edges, turns_in
+from protocol.history.summaries import state_of_task
 from protocol.offline.reader import shown, shown_timer
 from protocol.ports import ObjectStore
 
@@ -154,6 +156,8 @@ class Turn(msgspec.Struct, kw_only=True):
     """From then to its end."""
     origin: str = ""
     """The token of its task; empty: it comes from no input."""
+    labels: dict[str, str] = {}
+    """Of its task."""
     reason: str = ""
     """Why it has not committed."""
     decided_by: str | UnsetType = UNSET
@@ -219,6 +223,10 @@ class Task(msgspec.Struct, kw_only=True):
 
     token: str
     """The input's token, or else its id."""
+    state: str | None = None
+    """As in the list of tasks. Null: turns are left out, or all are undone."""
+    labels: dict[str, str] = {}
+    """That came with the input."""
     began_ms: float
     """Of the first turn."""
     ended_ms: float
@@ -255,12 +263,15 @@ class Graph(msgspec.Struct):
 
     edges: list[Edge]
     """Over all the history that is kept."""
+    unanswered: list[Unanswered] = []
+    """Empty if nothing is missing."""
 
 
 class Lookup:
     """Answers one question about the history. Its methods block, and raise `StoreError`. See `HistoryReader`."""
 
     def __init__(self, store: ObjectStore, listing: Listing, links: records.Links) -> None:
+        self.source = store, listing, links
         self._reader = partial(HistoryReader, store, listing, links)
         self.unstored: list[records.Turn] = []
         self.unanswered: list[Unanswered] = []
@@ -271,6 +282,8 @@ class Lookup:
     def take(self, answer: dict[str, Any]) -> None:
         """Add a participant's answer to `protocol.control.operator_requests.ReadRecords`."""
         self.unstored += [records.decode_turn(bytes.fromhex(each)) for each in answer.get("records", ())]
+        self.unstored += [turn for each in answer.get("blocks", ()) for turn in turns_in(bytes.fromhex(each))]
+        self.unanswered += [Unanswered(*each) for each in answer.get("missing", ())]
         self._edges.update({(source, target): count for source, target, count in answer.get("edges", ())})
         self._cut += filter(None, [answer.get("cut_at")])
 
@@ -284,27 +297,29 @@ class Lookup:
             turns=[shown_turn(each, reader.line) for each in found if each.number >= max(self._cut, default=0)],
             more=more or bool(self._cut),
             kept=True,
-            unanswered=self._missing(reader),
+            unanswered=self.missing(reader),
         )
 
     def task(self, token: str) -> Task:
         """A task. It has no turns if none is known."""
         reader = self._reader(self.unstored)
         found, more = reader.of_task(token)
-        return _task(token, found, reader.line, self._missing(reader), more=more or bool(self._cut))
+        return _task(token, found, reader.line, self.missing(reader), more=more or bool(self._cut))
 
     def graph(self) -> Graph:
         """Who writes to whom."""
-        return Graph([Edge(*edge, count) for edge, count in sorted((self._reader().edges() + self._edges).items())])
+        reader = self._reader()
+        edges = [Edge(*edge, count) for edge, count in sorted((reader.edges() + self._edges).items())]
+        return Graph(edges, self.missing(reader))
 
-    def _missing(self, reader: HistoryReader) -> list[Unanswered]:
+    def missing(self, reader: HistoryReader) -> list[Unanswered]:
+        """What could not be asked or read."""
         return [*self.unanswered, *(Unanswered(*each) for each in sorted(reader.damaged.items()))]
 
 
 def shown_turn(turn: records.Turn, line: records.Line) -> Turn:
     """One record."""
-    at = turn.number * 1000
-    began = min([at - turn.took, *(each.began for each in turn.steps if each.began)])
+    at, began = turn.number * 1000, turn.began
     steps = sorted((_step(each, turn.incarnation) for each in turn.steps), key=lambda each: each.began_ms or 0)
     answer = next((decode_answer(each.body) for each in turn.sends if each.type == ANSWER_TYPE), None)
     return Turn(
@@ -319,6 +334,7 @@ def shown_turn(turn: records.Turn, line: records.Line) -> Turn:
         began_ms=began / _MS,
         took_ms=(at - began) / _MS,
         origin=turn.message.origin,
+        labels=labels_in(turn.message.headers),
         reason=turn.reason,
         decided_by=turn.by or UNSET,
         undone=line.undone(turn),
@@ -366,8 +382,11 @@ def _task(
         index, parent, depth = stack.pop()
         stack += [(child, len(ordered), depth + 1) for child in reversed(children[index])]
         ordered.append(msgspec.structs.replace(turns[index], parent=parent, depth=depth))
+    standing = [each for each in found if not line.undone(each)]
     return Task(
         token=token,
+        state=state_of_task(standing) if standing and not more else None,
+        labels={name: value for each in turns for name, value in each.labels.items()},
         began_ms=min((each.began_ms for each in turns), default=0),
         ended_ms=max((each.at for each in turns), default=0) / _MS,
         usage=_total(found),

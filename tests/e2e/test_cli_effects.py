@@ -126,9 +126,9 @@ async def test_a_history_is_read_at_any_coordinator_and_from_the_store_when_none
         assert answers == [answers[0]] * 3
         assert answers[0][1]["turns"][0]["steps"][0]["result"] == {"number": 1, "note": ""}
         edges = [{"source": "outside", "target": "buyer", "messages": 1}]
-        assert await world.call("GET", "/v1/graph") == (200, {"edges": edges})
+        assert (await world.call("GET", "/v1/graph"))[1]["edges"] == edges
         assert (await cleancut(world, "epoch", "trigger")).code == 0
-        assert await world.call("GET", "/v1/graph") == (200, {"edges": edges})
+        assert (await world.call("GET", "/v1/graph"))[1]["edges"] == edges
     stopped = {"CLEANCUT_STORE": world.made.store_url, "CLEANCUT_COORDINATORS": world.made.coordinators[0].http}
     command = (sys.executable, "-m", "coordinator.cli", "task", "show", "order 4711", "--json")
     child = await asyncio.create_subprocess_exec(

@@ -73,6 +73,7 @@ _KEYS: Final[dict[str, type]] = {
     "read": bool,
     "encoded": str,
     "headers": dict,
+    "labels": dict,
 }
 
 
@@ -281,6 +282,7 @@ def _read_input(data: bytes) -> tuple[dict[str, Any], int]:
         encoded: In place of ``body``: the message as participants encode it, in base64. It needs ``version``. A read is then answered in that form, too.
         read: This is a call of a read-only handler. Any other message is refused, and has no effect.
         headers: Texts by name, which [travel with the message](docs/reference/input.md#headers). Unless they have a ``traceparent``, they get the request's, and its ``tracestate``.
+        labels: Texts by name, by which ``GET /v1/tasks`` [finds the task](docs/reference/history.md#labels).
     """
     try:
         document = _parse(data)
@@ -307,9 +309,9 @@ def _read_input(data: bytes) -> tuple[dict[str, Any], int]:
         raise ApiError(400, "bad-value", "when_busy must be wait, cancel or refuse")
     if not ("encoded" in document) <= document.get("version", 0) < 1 << 31:
         raise ApiError(400, "bad-value", "version must be a small whole number")
-    if "headers" in document:
+    if "headers" in document or "labels" in document:
         try:
-            document["headers"] = dict(checked_headers(document["headers"]))
+            document["headers"] = dict(checked_headers(document.get("headers", {}), document.pop("labels", None)))
         except LimitExceeded as error:
             raise ApiError(400, "bad-headers", str(error)) from None
     return document, len(data)

@@ -1,4 +1,4 @@
-"""Routes that read the history: an agent's turns, a task, and who writes to whom.
+"""Routes that read the history: an agent's turns, a task, the list of tasks, and who writes to whom.
 
 The leader first asks participants for the records that they have not stored yet, and then reads the store. Without a leader,
 any coordinator answers from the store, and from the logs in a program's folder.
@@ -95,6 +95,34 @@ class HistoryRoutes:
             raise ApiError(404, "no-task", *found.why_empty())
         return json_answer(msgspec.to_builtins(found))
 
+    async def tasks(self, request: web.Request) -> web.Response:
+        """[Tasks](docs/reference/history.md#the-list-of-tasks), the one that changed last first. Each ``label.NAME=VALUE`` in the query keeps those with this label.
+
+        Query:
+            state: ``running``, ``waiting`` for a person, ``failed``, ``cancelled`` or ``done``.
+            kind: Only those that have reached an agent of this kind.
+            prefix: The beginning of the token.
+            since_ms: Only those with a turn that ended or began to wait then or later.
+            until_ms: The same for then or earlier.
+            limit: At most so many, up to 1,000. Without it 50.
+            before: The cursor from the page before.
+
+        Returns:
+            `protocol.offline.tasks.TaskList`.
+
+        Refusals:
+            no-history: The cluster keeps no history.
+        """
+        from protocol.offline.tasks import list_tasks, wanted_by
+
+        wanted = wanted_by(request.query)
+        if (passed := await self._of_leader(request)) is not None:
+            return passed
+        if not self._service.ledger.policy.keep_history_ns:
+            raise ApiError(409, "no-history", "this cluster keeps no history", _TURN_ON)
+        found = await self._read(ReadRecords(tasks=True), lambda lookup: list_tasks(lookup, wanted))
+        return json_answer(msgspec.to_builtins(found))
+
     async def graph(self, request: web.Request) -> web.Response:
         """Who writes to whom, by kind. It is empty if the cluster keeps no history.
 
@@ -142,10 +170,10 @@ class HistoryRoutes:
         def read() -> _T:
             for each in answers:
                 lookup.take(each.document or {})
-            if local is not None and (name := what.agent or what.origin):
+            if local is not None and ((name := what.agent or what.origin) or what.tasks):
                 reader = importlib.import_module("participant.runtime.operators.folder_reader")
                 lookup.unstored += reader.history_records(local, name)
-            if local is not None and what.origin:
+            if local is not None and (what.origin or what.tasks):
                 importlib.import_module("participant.runtime.operators.stored_turns").add_open_turns(
                     lookup,
                     config.data_dir.parent,
@@ -167,5 +195,6 @@ def add_history_routes(app: web.Application, service: RunningCoordinator, asking
     """What reads the history."""
     routes = HistoryRoutes(service, asking)
     app.router.add_get("/v1/agents/{agent:.+}/history", routes.history)
+    app.router.add_get("/v1/tasks", routes.tasks)
     app.router.add_get("/v1/tasks/{token:.+}", routes.task)
     app.router.add_get("/v1/graph", routes.graph)

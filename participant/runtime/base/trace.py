@@ -19,9 +19,9 @@ def current_trace() -> dict[str, str]:
     return trace_of(f"00-{span.trace_id:032x}-{span.span_id:016x}-{span.trace_flags:02x}", span.trace_state.to_header())
 
 
-def input_headers(given: Mapping[str, str] | None) -> Headers:
+def input_headers(given: Mapping[str, str] | None, labels: Mapping[str, str] | None = None) -> Headers:
     """Those that its sender gives, and the current span. Raises `LimitExceeded`."""
-    if given is None:
+    if given is None and labels is None:
         return tuple(current_trace().items()) if "opentelemetry.trace" in sys.modules else ()
-    headers = dict(checked_headers(given))
+    headers = dict(checked_headers({} if given is None else given, labels))
     return tuple((headers if "traceparent" in headers else headers | current_trace()).items())

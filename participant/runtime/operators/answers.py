@@ -104,7 +104,7 @@ class OperatorAnswers:
         self._failures = failures
         self._list_agents = list_agents
         self._clock = clock
-        self.records: Callable[[str, str, int, int], Awaitable[dict[str, Any]]] | None = None
+        self.records: Callable[[ReadRecords], Awaitable[dict[str, Any]]] | None = None
         """Gives the records of the history that the store lacks."""
         self._reading = asyncio.Lock()
         """Logs are read one at a time, since each reading may need memory for a whole segment."""
@@ -159,9 +159,7 @@ class OperatorAnswers:
             case ReadHistory():
                 return await self._history(what)
             case ReadRecords():
-                return (
-                    {} if self.records is None else await self.records(what.agent, what.origin, what.before, what.limit)
-                )
+                return {} if self.records is None else await self.records(what)
             case ListAgents():
                 return await self._list_agents(what)
             case ReadAgent():

@@ -14,7 +14,8 @@ import msgspec
 from msgspec.structs import replace
 
 from participant.agents.history import RECORD_BYTES_MAX, shortened, without_values
-from participant.agents.trail import decode_traits
+from participant.agents.steps.rules import finished_of
+from participant.agents.trail import decode_traits, mishaps_in
 from participant.effects.entries import Kind, State
 from participant.logs.turns import records as logged
 from participant.runtime.disk.folder import elsewhere_of
@@ -23,6 +24,7 @@ from participant.runtime.operators.stored_dead_letters import base_of
 from protocol.calls import ANSWER_TYPE, CALL, decode_answer, noted
 from protocol.envelope import Envelope
 from protocol.epochs import contents
+from protocol.epochs.course import IN_DOUBT, Course
 from protocol.epochs.journal import CANCEL, TRAIL
 from protocol.epochs.stored import StoredEpoch, read_outline
 from protocol.errors import StoreError
@@ -96,6 +98,7 @@ class _Work:
         self._answers: dict[bytes, bytes] = {}
         self._journals: defaultdict[bytes, dict[Position, FinishedStep]] = defaultdict(dict)
         self._questions: defaultdict[bytes, list[OpenQuestion]] = defaultdict(list)
+        self._pages: defaultdict[bytes, list[Entry]] = defaultdict(list)
         self._entries: defaultdict[bytes, list[Entry]] = defaultdict(list)
 
     def read(self, folders: Mapping[str, Path], epoch: int, incarnation: int) -> list[str]:
@@ -122,7 +125,9 @@ class _Work:
                 entered = max(inputs[name], 0 if base is None else base.input_from)
                 self._add(map(_decode, folder_reader.inputs_after(own, entered)))
             for entry in folder_reader.read_effects(own).entries.values():
-                if entry.kind is not Kind.TRAIL and entry.state is not State.RELEASED:
+                if entry.kind is Kind.TRAIL:
+                    self._pages[entry.message_id].append(entry)
+                elif entry.state is not State.RELEASED:
                     self._entries[entry.had_by[-1].message_id].append(entry)
         return [name for name, row in rows.items() if name not in folders and not row.left]
 
@@ -216,15 +221,29 @@ class _Work:
                 steps[position] = step_of(noted(entry, answer=decode_answer(self._answers[entry.key])), {})
             elif entry.kind not in {TRAIL, CANCEL} and (entry.state == "done" or position not in steps):
                 steps[position] = step_of(entry, {})
+        pages = *self._journals.get(turn, {}).values(), *map(finished_of, self._pages.get(turn, ()))
+        for position, seen in mishaps_in(pages).items():
+            step = steps.get(position)
+            if step and step.in_doubt and step.course and seen.course and seen.course.claim == step.course.claim:
+                steps[position] = replace(seen, state="open")  # the trail has its error and its count
         known = {each.token for each in entries}
         asked = (each for each in self._questions.get(turn, ()) if each.token not in known)
         return [*steps.values(), *(Step("question", "", x.ordinal, "open", 0, 0, "", x.question, "") for x in asked)]
 
 
 def _step(entry: Entry) -> Step:
-    state, result = entry.state.value, entry.result if entry.state is State.DONE else b""
-    if not entry.ended:
-        harmless = entry.kind is Kind.QUESTION or (entry.traits and decode_traits(entry.traits).repeatable)
-        state, result = ("open", entry.payload) if harmless else ("in-doubt", b"")
-    times = entry.claimed_at, entry.ended_at
-    return Step(entry.kind.value, entry.name, entry.ordinal, state, *times, entry.shown, result, entry.reason)
+    if entry.ended:
+        return step_of(finished_of(entry), {})
+    harmless = entry.kind is Kind.QUESTION or (entry.traits and decode_traits(entry.traits).repeatable)
+    step = Step(
+        entry.kind.value,
+        entry.name,
+        entry.ordinal,
+        "open",
+        entry.claimed_at,
+        0,
+        entry.shown,
+        entry.payload,
+        entry.reason,
+    )
+    return step if harmless else replace(step, course=Course(IN_DOUBT, exact=False, claim=entry.claim_id))

@@ -154,6 +154,8 @@ class Questions:
             if known.ended:
                 self.replayed += 1
                 return known
+            if host.history is not None and not context.closed:
+                host.history.waits(host, call.question, known.claimed_at if token in host.questions else 0)
             question = self._question(host, context, call, token)
             self._runner.look()
             if question.deadline is not None:

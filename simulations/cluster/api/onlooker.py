@@ -68,6 +68,7 @@ VIEWS: Final = (
     Request("GET /v1/agents/{agent}/state", refusals=_GONE),
     Request("GET /v1/agents/{agent}/history", refusals=(*_GONE, "no-turn-log")),
     Request("GET /v1/tasks/p1-1", refusals=("no-history", "no-task")),
+    Request("GET /v1/tasks", refusals=("no-history",)),
     Request("GET /v1/graph"),
 )
 LISTINGS: Final = (

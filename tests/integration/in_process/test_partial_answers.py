@@ -105,7 +105,10 @@ async def test_a_stopped_program_shows_the_turns_that_its_next_start_would_run(t
         task = await cleancut("task", "show", token, "--json")
         assert task["unanswered"] == []
         turns = (each for each in task["turns"] if each["outcome"] == "open")
-        return [{step["kind"]: step["state"] for step in each["steps"]} for each in turns]
+        return [
+            {step["kind"]: "in-doubt" if step["how"] == "in-doubt" else step["state"] for step in each["steps"]}
+            for each in turns
+        ]
 
     asks = [{"call": "done", "step": "done", "question": "open"}]
     assert await open_turns("early") == asks

@@ -1,0 +1,126 @@
+"""What the list of tasks needs to know of a block of records, so that it need not read them. Pure.
+
+Each record says how one turn stands. If that is anything but done, the summary has a *mark* for the turn. A later record
+of the turn replaces the mark, or takes it away. A task has the states of its marks, and is done if it has none.
+"""
+
+# No postponed annotations here: msgspec would compile each of them at every start.
+
+from collections import defaultdict
+from collections.abc import Iterable
+from operator import attrgetter
+from typing import Final, TypeAlias
+from zlib import crc32
+
+import msgspec
+
+from protocol.calls import CANCELLED, REJECTED
+from protocol.envelope import OUTSIDE
+from protocol.epochs.course import SETTLED
+from protocol.headers import LABEL
+from protocol.history.records import COMMITTED, RETRIED, RUNNING, WAITING, Turn, as_note
+
+FAILED: Final = "failed"
+DONE: Final = "done"
+STATES: Final = (FAILED, WAITING, RUNNING, CANCELLED, DONE)
+"""A task that has several is shown with the first."""
+INPUT: Final = ""
+"""The facet of the tasks whose input has a record in the block."""
+
+Order: TypeAlias = tuple[int, int, int]
+"""See `Turn.order`."""
+
+
+class Mark(msgspec.Struct, array_like=True, gc=False, order=True):
+    """A turn that is not done. Of two for one turn, the later compares greater."""
+
+    incarnation: int
+    after: int
+    number: int
+    state: int
+    """An index of `STATES`."""
+    task: str
+
+
+class Summary(msgspec.Struct, array_like=True, gc=False):
+    """Of some records. Its large parts stay encoded, since most questions need only one of them. Append-only."""
+
+    newest: list[Order]
+    """Of each incarnation, the oldest first."""
+    tasks: bytes
+    """Token -> the number of its last record."""
+    facets: bytes
+    """`INPUT`, a kind, or a label as ``name=value`` -> the indexes of the tasks that have it."""
+    marks: bytes
+    """By `turn_key`."""
+    done: bytes
+    """The keys of the other turns."""
+
+
+encode: Final = msgspec.msgpack.Encoder().encode
+decode_summary: Final = msgspec.msgpack.Decoder(Summary).decode
+decode_tasks: Final = msgspec.msgpack.Decoder(dict[str, int]).decode
+decode_facets: Final = msgspec.msgpack.Decoder(dict[str, list[int]]).decode
+decode_marks: Final = msgspec.msgpack.Decoder(dict[int, Mark]).decode
+decode_done: Final = msgspec.msgpack.Decoder(list[int]).decode
+_order: Final = attrgetter("incarnation", "after", "number")
+
+
+def turn_key(turn: Turn) -> int:
+    """56 bits for a turn. Inputs with one token have one id, so the agent counts too."""
+    return int.from_bytes(turn.message.turn_id[-7:]) ^ crc32((turn.first_name or turn.message.target).encode())
+
+
+def state_of(turn: Turn) -> str:
+    """What a record says of its turn."""
+    outcome, message = turn.outcome, turn.message
+    if outcome == COMMITTED or (outcome in {CANCELLED, REJECTED} and message.is_call and message.source != OUTSIDE):
+        return DONE  # the turn of its caller says what has come of that
+    if outcome in {RETRIED, SETTLED}:
+        return RUNNING
+    return outcome if outcome in STATES else FAILED
+
+
+def state_of_task(turns: Iterable[Turn]) -> str:
+    """From all its records that stand, with those of its open turns."""
+    states: dict[int, str] = {}
+    for turn in sorted(turns, key=lambda each: (each.outcome == "open", each.order)):
+        if turn.outcome != "open":
+            states[turn_key(turn)] = state_of(turn)
+        elif states.get(turn_key(turn)) != FAILED:
+            states[turn_key(turn)] = as_note(turn).outcome
+    return min(states.values(), key=STATES.index)
+
+
+def summary_of(turns: Iterable[Turn]) -> Summary:
+    """Records that belong to no task are left out."""
+    newest: dict[int, Turn] = {}
+    tasks: dict[str, int] = {}
+    facets: defaultdict[str, set[str]] = defaultdict(set)
+    last: dict[int, Turn] = {}
+    for turn in sorted(turns, key=_order):
+        message = turn.message
+        if not (task := message.origin):
+            continue
+        newest[turn.incarnation] = last[turn_key(turn)] = turn
+        if turn.number > tasks.get(task, 0):
+            tasks[task] = turn.number
+        facets[message.target.partition("/")[0]].add(task)
+        if message.source == OUTSIDE:
+            facets[INPUT].add(task)
+        for name, value in message.headers:
+            if name.startswith(LABEL):
+                facets[f"{name.removeprefix(LABEL)}={value}"].add(task)
+    marks = {
+        key: Mark(*turn.order, STATES.index(state), turn.message.origin)
+        for key, turn in last.items()
+        if turn.outcome != COMMITTED and (state := state_of(turn)) != DONE
+    }
+    index = {task: at for at, task in enumerate(tasks)}
+    return Summary(
+        list(map(_order, newest.values())),
+        encode(tasks),
+        encode({name: sorted(map(index.__getitem__, having)) for name, having in facets.items()}),
+        encode(marks),
+        encode([key for key in last if key not in marks]),
+    )
