@@ -61,6 +61,8 @@ def results(kind, folder):
     found = {}
     for step in (each for turn in json.loads(done.stdout)["turns"] for each in turn["steps"]):
         name = step["name"].partition(" (")[0]
+        assert not name.startswith("model") or step["arguments"] in {"('Order 7?')", f"('{FOUND}')"}
+        assert not re.search("[0-9a-f]{12}", step["arguments"])
         found.setdefault("model" if name.startswith("model") else name, []).append(step["result"])
     return found
 
@@ -128,7 +130,7 @@ def test_langgraph_with_a_serializer_that_encrypts_shows_no_result_in_the_clear(
     assert {"node model", "node tools", "tool lookup"} <= {each["name"].partition(" (")[0] for each in steps}
     for step in steps:
         assert step["state"] == "done"
-        assert not any(each in json.dumps(step["result"]) for each in (CARD, CARD.encode().hex())), step["name"]
+        assert not any(each in json.dumps(step) for each in (CARD, CARD.encode().hex())), step["name"]
 
 
 def test_pydantic_ai_with_a_tool_that_changes_its_deps(tmp_path):

@@ -1,0 +1,182 @@
+"""What all adapters share, under seeded crashes, with a framework of twenty lines. The world outside is the oracle.
+
+Each message has a model call one tool, which runs an agent and may pay. The model's next request then works, meets an
+outage, is refused, or gets a wrong key. ``ADAPTER_SEEDS=500`` runs more seeds.
+"""
+
+import asyncio
+import os
+import random
+from collections import Counter
+
+import pytest
+
+from cleancut import Agent, Backoff, Context, DidNotHappen, Happened, Retry, Say, handler, value
+from cleancut.adapters import ToolRules, calling, edge, known_calls, model_step, second_call, tool_step
+from cleancut.adapters.conversation import Conversation
+from cleancut.adapters.tool_code import Reading
+from cleancut.adapters.transcript import Transcript
+from participant.agents.failures import pauses
+from simulations import simulate
+
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(600)]
+ORDERS = [f"order {number}" for number in range(8)]
+PAUSE = 1.5
+
+
+class ModelError(Exception):
+    def __init__(self, status):
+        super().__init__(f"status {status}")
+        self.status_code, self.headers = status, {"Retry-After": str(PAUSE)} if status == 429 else {}
+
+
+class World:
+    def begin(self, seed, crashes):
+        draw = random.Random(seed)
+        tools, ends = [only_asks, pays_first, pays_last, pays_last] * 2, [200, 429, 400, 401] * 2
+        self.tools = dict(zip(ORDERS, draw.sample(tools, 8), strict=True))
+        self.ends = dict(zip(ORDERS, draw.sample(ends, 8), strict=True))
+        self.crashes, self.paid, self.wrong, self.asked_at, self.researched = crashes, Counter(), [], {}, Counter()
+
+    def expect(self, holds, otherwise):
+        self.wrong += [] if holds else [otherwise]
+
+    async def pay(self, order):
+        self.paid[order] += 1
+        self.expect(self.paid[order] == 1, f"{order} is paid twice")
+        await asyncio.sleep(0.2)
+
+    async def research(self, order):
+        self.researched[order] += 1
+        await asyncio.sleep(0.2)
+
+    async def answer(self, order, memory):
+        status, before, now = self.ends[order], self.asked_at.get(order), asyncio.get_running_loop().time()
+        self.asked_at[order] = now
+        self.expect({each for each in self.paid if each < order} <= {*memory}, f"at {order}, a payment is forgotten")
+        if before is not None and not self.crashes:
+            self.expect(status != 400, "a refused request is made again")
+            self.expect(status != 429 or now - before >= PAUSE, "the server's pause is not kept")
+        if status != 200 and (status == 400 or before is None):
+            raise ModelError(status)
+        return f"{order} is done"
+
+    def settle(self, turn):
+        """A person who looks into the bank's books."""
+        order = turn.step.removeprefix("tool ")
+        self.expect(not (self.tools[order] is only_asks and self.researched[order]), "a person is asked for nothing")
+        return Happened("paid") if order in self.paid else DidNotHappen()
+
+    def is_right(self, _cut):
+        assert not self.wrong, self.wrong[0]
+
+    def is_done(self, cut):
+        if cut.mailbox("desk/ann") or len(self.asked_at) < len(ORDERS):
+            return False
+        lines = cut.state("desk/ann")["lines"]
+        said = {role: [each["text"] for each in lines if each["role"] == role] for role in ("user", "assistant")}
+        assert said["user"] == ORDERS, "a message is forgotten"
+        assert said["assistant"] == [f"{each} is done" for each in ORDERS if self.ends[each] != 400], "input is used up"
+        return {*self.paid} == {each for each in ORDERS if self.tools[each] is not only_asks}
+
+
+world = World()
+
+
+async def run_agent(order):
+    await model_step(lambda: world.research(order), retry=None)
+    await second_call.run_has_ended()
+
+
+async def only_asks(order: str):
+    await run_agent(order)
+
+
+async def pays_first(order: str):
+    await world.pay(order)
+    await run_agent(order)
+
+
+async def pays_last(order: str):
+    await run_agent(order)
+    await world.pay(order)
+
+
+class Desk(Conversation, kind="desk"):
+    failure = Retry(attempts=9, backoff=Backoff(first=0.05), order="sender")
+    memory = value(list[str], default=[])
+
+    async def remember(self, answers):
+        self.memory += [call.id for each in answers or () for call in each.calls]
+
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> None:
+        order, tool, memory = say.text, world.tools[say.text], [*self.memory]
+        async with self.exchange(ctx, say, self.remember) as written:
+            try:
+                with calling(order, order, "{}") as call:
+                    rule = ToolRules().of(order, tool)
+                    call.result = str(await tool_step(order, order, {}, lambda: tool(order), cut_off=rule))
+                written.answered(await model_step(lambda: world.answer(order, memory), retry=None))
+            except ModelError as error:
+                raise edge.verdict(error) or error from None
+            await self.remember(written.closed())
+
+
+class User(Agent, kind="user"):
+    """Each order has its own sender, so that it could overtake one that has failed."""
+
+    @handler
+    def on_say(self, ctx: Context, say: Say) -> None:
+        ctx.send("desk/ann", say)
+        for later in ORDERS[ORDERS.index(say.text) + 1 :][:1]:
+            ctx.send(f"user/{later[-1]}", Say(later))
+
+
+@pytest.fixture(autouse=True)
+def _framework(tmp_path, monkeypatch):
+    monkeypatch.setenv("SIM_DIR", str(tmp_path))
+    monkeypatch.setattr(known_calls, "RUNS", {known_calls.name_of(run_agent)})
+
+
+def run(seed, crashes):
+    simulate(
+        lambda: [[Desk("ann"), *(User(each[-1]) for each in ORDERS)]],
+        start=[("user/0", Say(ORDERS[0]))],
+        seeds=[seed],
+        crash_points=[],
+        faults=["crash"] if crashes else [],
+        reset=lambda: world.begin(seed, crashes),
+        settle=world.settle,
+        invariant=world.is_right,
+        eventually=world.is_done,
+    )
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("ADAPTER_SEEDS", "5"))))
+def test_nothing_is_paid_twice_or_forgotten(seed):
+    run(seed, crashes=seed % 5 > 0)
+
+
+async def nothing(*_):
+    pass
+
+
+PLANTED = {
+    "the end of a run is not recorded": (second_call, "run_has_ended", nothing, True, "paid twice"),
+    "an act is overlooked": ("cleancut.adapters.tools.read", lambda _: Reading(runs_an_agent=True), True, "paid twice"),
+    "no tool goes on": (second_call, "goes_on", lambda _: False, True, "asked for nothing"),
+    "a message overtakes a failed one": (Conversation, "_hold_on", nothing, False, "is forgotten"),
+    "a refused message is left out": (Transcript, "led_to_something", False, False, "is forgotten"),
+    "a refusal counts as an outage": (edge, "rejection_for", lambda *_: None, False, "made again"),
+    "a wrong key counts as a refusal": (Context, "is_call", True, False, "used up"),
+    "Retry-After is not read": (pauses, "_seconds", lambda _: 0, False, "pause is not kept"),
+}
+
+
+@pytest.mark.parametrize("bug", PLANTED)
+def test_a_planted_bug_is_found(monkeypatch, bug):
+    *patch, crashes, finding = PLANTED[bug]
+    monkeypatch.setattr(*patch)
+    with pytest.raises(AssertionError, match=finding):
+        [run(seed, crashes) for seed in range(60)]
