@@ -35,6 +35,7 @@ _BESIDE: Final = {
     "reset": "reset",
 }
 """Attributes of the app's module -> the arguments of `simulate` that they are."""
+_ADD_ANSWER: Final = "put a function such as `def answer(asked): return True` beside the agents"
 _FAULTS_SHOWN: Final = 10
 _TEST: Final = '''"""A future of epoch {epoch} in which {broken} was broken. `cleancut simulate from` found it with seed {seed}."""
 
@@ -77,6 +78,9 @@ class _EpochOrFile(EpochKind):
 @click.option("--seeds", type=SeedRange(), default="0..99", show_default=True, help="First and last seed.")
 @click.option("--faults", help='Only these kinds, separated by commas; "none" for none.')
 @click.option(
+    "--leaps", type=click.IntRange(0, 100), default=4, show_default=True, help="Most leaps of a future to later timers."
+)
+@click.option(
     "--shrink", type=click.IntRange(min=0), default=200, show_default=True, help="Most runs to make a failure smaller."
 )
 @click.option(
@@ -96,6 +100,7 @@ def from_command(
     effects: str | None,
     seeds: range,
     faults: str | None,
+    leaps: int,
     shrink: int,
     out: Path | None,
     force: bool,
@@ -110,13 +115,14 @@ def from_command(
     beside the agents are used as by `simulate`.
     """
     from simulations.commands.simulate import fault_kinds
+    from simulations.users.runs import in_words
 
     kinds, moment = fault_kinds(faults), _moment(session, number, store, cluster, effects)
     out = out or Path(f"test_epoch_{moment.epoch}.py")
     if out.suffix != ".py" or not out.stem.isidentifier() or not out.stem.startswith("test") or not out.parent.is_dir():
         raise click.BadParameter("give a file such as test_incident.py, in a folder that is there", param_hint="--out")
     places, given = _app(app, rules=rules, stand_ins=stand_ins)
-    plan = _plan(moment, given)
+    plan = _plan(moment, given, leaps)
     if moment.unread:
         note(
             f"steps that ended after the epoch are in {moment.unread}: give its URL with --effects, or they need stand-ins"
@@ -127,21 +133,25 @@ def from_command(
         note(sentence)
     found: dict[str, Any] = {"epoch": moment.epoch, "seeds": seed - seeds[0] + 1, "cuts": cuts, "broken": None}
     lines = [f"no rule is broken in {plural(len(seeds), 'future')} of epoch {moment.epoch}, with {plural(cuts, 'cut')}"]
+    found["never_came"] = never = sorted(plan.awaited - plan.came)
+    lines += [f"but this came in no future: {each}" for each in never]
     if not outcome.ok:
         found |= {"seed": seed, "broken": outcome.invariant, "says": outcome.text}
-        lines = [f"seed {seed} breaks {outcome.invariant}: {outcome.text}"]
+        lines = [f"seed {seed} breaks {in_words(outcome)}: {outcome.text}"]
+        found["turns"], more = plan.story.lines(), []
         if out.exists() and not force:
-            lines.append(f"no test is written: {out} is there already; give --force, or another file with --out")
+            more.append(f"no test is written: {out} is there already; give --force, or another file with --out")
         else:
             written, more = _write(plan, what, outcome, out, places, shrink=shrink, redact=not keep_secrets)
-            found, lines = found | written, lines + more
+            found |= written
+        lines += [*found["turns"], *more]
     if session.as_json:
         print_json(found)
     else:
         for line in "\n".join(lines).splitlines():
             say(line)
         if not outcome.ok:
-            note(f"cleancut: a future of epoch {moment.epoch} breaks {outcome.invariant}")
+            note(f"cleancut: a future of epoch {moment.epoch} breaks {in_words(outcome)}")
     sys.exit(EXITS[outcome.kind])
 
 
@@ -179,8 +189,9 @@ def _app(app: str, **options: str | None) -> tuple[dict[str, str], dict[str, Any
     return places, given
 
 
-def _plan(moment: Moment, given: dict[str, Any]) -> MomentPlan:
+def _plan(moment: Moment, given: dict[str, Any], leaps: int) -> MomentPlan:
     from participant.rules.cut import EpochView
+    from simulations.users.leaps import ANSWER
     from simulations.users.moments import MomentPlan
     from simulations.users.simulate import PATIENCE
     from simulations.users.workload import first_broken
@@ -193,6 +204,7 @@ def _plan(moment: Moment, given: dict[str, Any]) -> MomentPlan:
         stand_ins=given.get("stand_ins", {}),
         invariants=tuple(rules) if isinstance(rules, list | tuple) else (rules,),
         **{name: given.get(name) for name in ("answer", "settle", "reset")},
+        leaps=leaps,
         hosts=(),
         idle_after="any",
         start=(),
@@ -203,6 +215,8 @@ def _plan(moment: Moment, given: dict[str, Any]) -> MomentPlan:
     )
     if not plan.invariants:
         note("there is no rule, so only agents that hang are found: give --rules MODULE:NAME")
+    if plan.answer is None and any(each.startswith(ANSWER) for each in plan.awaited):
+        note(f"a question is open, and nobody will answer it: {_ADD_ANSWER}")
     itself = EpochView(moment.store, moment.reader().manifest, plan.registry)
     if broken := first_broken(plan.invariants, itself, unnamed="the rule"):
         raise Failure(
@@ -219,16 +233,29 @@ def _search(plan: MomentPlan, seeds: range, kinds: list[str] | None, test: str) 
     from simulations.users.runs import draw, run_plan
     from simulations.users.simulate import STEPS_MAX
 
-    seed, cuts = seeds[0], 0
+    seed, cuts, lacking = seeds[0], 0, ""
     while True:
         what = draw(seed, plan, kinds=kinds, points=None, steps=STEPS_MAX, user=UserTest(test=test))
         try:
             outcome, judged = run_plan(plan, what)
-        except ConfigError:
-            if plan.unknown_sinks.issubset(plan.sinks):
+        except ConfigError as error:
+            if not plan.unknown_sinks.issubset(plan.sinks):
+                plan.sinks = tuple(sorted(plan.unknown_sinks.union(plan.sinks)))
+            elif plan.leaps.made:
+                plan.leaps_max, lacking = 0, error.problem
+            else:
                 raise
-            plan.sinks = tuple(sorted(plan.unknown_sinks.union(plan.sinks)))
-            continue  # the same seed, with these sinks
+            continue  # the same seed, with these sinks or without leaps
+        if plan.answer is None and plan.unanswered:
+            if not plan.leaps.made:
+                raise Failure(
+                    Exit.FAILED, f"{plan.unanswered[0]}, and `answer` is missing", _ADD_ANSWER, code="no-answer"
+                )
+            plan.leaps_max, lacking = 0, f"{plan.unanswered[0]}: {_ADD_ANSWER}"
+            continue
+        if lacking:
+            note(f"later timers are not tried, because {lacking}")
+            lacking = ""
         cuts += judged
         if not outcome.ok or seed == seeds[-1]:
             return what, outcome, cuts
@@ -242,10 +269,10 @@ def _write(
 ) -> tuple[dict[str, Any], list[str]]:
     """Make a failure smaller, and write its test, moment, run and picture. Returns what is said to programs and to people."""
     from participant.testing.redaction import redacted
-    from simulations.commands.pictures.scene import NothingToShow
     from simulations.options import describe_fault
     from simulations.users.location import write
-    from simulations.users.runs import UserShrinker, picture, run_plan
+    from simulations.users.runs import UserShrinker, in_words, run_plan
+    from simulations.users.story import as_picture
 
     secrets = 0
     if redact:
@@ -262,21 +289,23 @@ def _write(
         f"smaller, after {plural(shrinker.trials, 'run')}: {plural(len(what.faults), 'fault')} became {len(small.faults)}"
     ]
     lines += [f"  {describe_fault(fault)}" for fault in small.faults[:_FAULTS_SHOWN]]
-    found = {"test": str(out), "faults": len(small.faults), "redacted": secrets}
-    try:
-        out.with_suffix(".svg").write_text(picture(plan, small)[0], encoding="utf-8")
-        lines.append(f"drawn: {out.with_suffix('.svg')}")
-    except NothingToShow as error:
-        lines.append(f"not drawn: {error}")
+    last, _ = run_plan(plan, small)
+    turns = plan.story.lines()
+    found = {"test": str(out), "faults": len(small.faults), "redacted": secrets, "turns": turns}
+    title = f"A future of epoch {plan.moment.epoch} breaks {in_words(last)}"
+    drawn = as_picture([title, *lines[1:], "", *turns, "", *last.text.splitlines()])
+    out.with_suffix(".svg").write_text(drawn, encoding="utf-8")
+    lines.append(f"drawn: {out.with_suffix('.svg')}")
     plan.moment.save(out.with_suffix(".moment"))
     write(out.with_suffix(".json"), small)
     code = {name: place.replace(":", ".") for name, place in places.items()}
     arguments = [f"{_BESIDE[name]}={code[name]}" for name in _BESIDE if name in code]
     arguments += [f"sinks={list(plan.sinks)}"] if plan.sinks else []
+    arguments += [f"leaps={plan.leaps_max}"] if plan.leaps_max else []
     modules = sorted({place.partition(":")[0] for place in places.values()})
     text = _TEST.format(
         epoch=plan.moment.epoch,
-        broken=outcome.invariant,
+        broken=in_words(outcome),
         seed=what.options.seed,
         imports="\n".join(f"import {module}" for module in modules),
         name=out.stem,

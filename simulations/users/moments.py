@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from participant.agents.context import Context
 from participant.agents.host import AgentHost
+from participant.agents.schedules import duration_ns
 from participant.testing.moment import anew
 from participant.testing.stand_ins import StandIns
 from protocol.errors import ConfigError
@@ -16,15 +17,22 @@ from simulations.mutants.planted import Patcher
 from simulations.oracles.cuts.membership import StartedWith
 from simulations.storage.object_store import minted
 from simulations.storage.store_view import OpenMemory
+from simulations.users.leaps import SLEEP, Leaps, awaited_in, of_kind
 from simulations.users.on_demand import HostingPlan, HostingWorkload
+from simulations.users.story import Story
 from simulations.world.prng import stream
+from simulations.world.violations import LivenessViolation
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from participant import Agent, Restoration
     from participant.machine.events import Delivery
+    from participant.sinks.base import Sink
     from participant.testing.moment import Moment
+    from protocol.offline.reader import EpochReader
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
     from simulations.options import Options, Run
     from simulations.users.workload import UserWorkload
     from simulations.world.prng import Prng
@@ -40,6 +48,7 @@ class MomentPlan(HostingPlan):
         moment: Moment,
         stand_ins: Mapping[Any, object],
         hosts: Any,  # noqa: ANN401 - as for `Participant`
+        leaps: int = 0,
         **others: Any,  # noqa: ANN401 - those of `HostingPlan`
     ) -> None:
         makes = (callable(agents) and not isinstance(agents, type)) or agents is tuple
@@ -57,6 +66,11 @@ class MomentPlan(HostingPlan):
         self.sinks = tuple(sorted({*self.sinks, *moment.sinks}))
         self.unknown_sinks: set[str] = set()
         self._stand_ins = stand_ins
+        self.leaps_max = leaps
+        self.awaited = set(awaited_in(moment.reader()))
+        """What agents have waited for in any run."""
+        self.came: set[str] = set()
+        """What has come in any run."""
         self.begin_at(moment)
 
     def begin_at(self, moment: Moment) -> None:
@@ -72,6 +86,10 @@ class MomentPlan(HostingPlan):
         """See `UserPlan`."""
         self.stand_ins = StandIns(self._stand_ins, self.moment)
         super().begin_run(what)
+        self.story, self.leaps = Story(), Leaps(what.options.seed, self.leaps_max)
+        self.outside.may_decide = self.leaps.may_decide
+        self.unanswered: list[str] = []
+        """The questions for which this run has waited in vain."""
 
         # A restore gives an agent what was in flight channel by channel. In the original, any order could have come about.
         def in_drawn_order(come_back: Callable[..., None]) -> Callable[..., None]:
@@ -92,23 +110,65 @@ class MomentPlan(HostingPlan):
 
             return emits
 
+        def timed(sleep: Callable[..., object]) -> Callable[..., object]:
+            def sleeps(context: Context, duration: float | str) -> object:
+                end = self.story.cluster.world.now + duration_ns("sleep", duration)
+                self.leaps.sleeps[of_kind(SLEEP, context.self_id)].append(end)
+                return sleep(context, duration)
+
+            return sleeps
+
         patcher = Patcher()
         self._watching.callback(patcher.undo)
         patcher.method(AgentHost, "come_back", in_drawn_order)
         patcher.method(Context, "emit", noted)
+        patcher.method(Context, "sleep", timed)
+        self.story.watch(patcher)
 
     def demand_complete(self) -> None:
         """See `UserPlan`."""
         if names := sorted(self.unknown_sinks.difference(self.sinks)):
             raise ConfigError("sinks", f"agents emit to sinks that are not named: give sinks={[*self.sinks, *names]}")
         self.stand_ins.demand_all()
+        story, sleeps = self.story, self.leaps.sleeps
+        self.awaited |= {*story.set, *self.leaps.awaited, *sleeps}
+        self.came |= story.came | {sort for sort, ends in sleeps.items() if min(ends) <= story.cluster.world.now}
 
     def workload(self, options: Options, targets: dict[str, tuple[str, ...]]) -> UserWorkload:
         """See `UserPlan`."""
-        made = HostingWorkload(self, options, targets)
+        made = MomentWorkload(self, options, targets)
         made.begins_with = self.forked
         made.settings = {"hooks": [self.stand_ins], "settled_ledgers": self.moment.ledgers}
         return made
+
+
+class MomentWorkload(HostingWorkload):
+    """One future of a moment."""
+
+    _plan: MomentPlan
+
+    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+        """See `UserWorkload`."""
+        self._plan.story.cluster = life.cluster
+        super().connect(life, sinks)
+
+    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+        """See `UserWorkload`."""
+        self._plan.story.judged = reader.manifest.epoch
+        self._plan.leaps.cut = reader.manifest.epoch, cluster.world.now
+        super().judge(cluster, reader)
+
+    def demand(self, cluster: SimulatedCluster) -> None:
+        """See `UserWorkload`."""
+        self._plan.leaps.go_on(cluster)
+        try:
+            super().demand(cluster)
+        except LivenessViolation:
+            asked = (each for life in cluster.lives.values() for each in life.participant.questions())
+            self._plan.unanswered = [
+                f"{each.agent} asks {each.question!r:.200}" for each in asked if each.expires_in is None
+            ]
+            raise
 
 
 def _interleaved(messages: Iterable[Delivery], random: Prng) -> list[Delivery]:

@@ -54,6 +54,8 @@ class Outside:
         self._unsettled = unsettled
         self._answers: dict[tuple[str, str], object] = {}
         """(token, question) -> what the person has said. If a crash loses an answer, the person says the same again."""
+        self.may_decide: Callable[[str], bool] = lambda _: True
+        """Whether the person has come to the question or step with this token."""
 
     def delivered(self) -> dict[str, list[Any]]:
         """Sink -> the payloads that it has taken so far, in order."""
@@ -73,7 +75,11 @@ class Outside:
 
     def _look(self, life: ParticipantLife, thinking: set[str]) -> None:
         for question in life.participant.questions() if life.member else ():
-            if question.token not in thinking and self._answers.get(_asked(question)) is not ...:
+            if (
+                question.token not in thinking
+                and self._answers.get(_asked(question)) is not ...
+                and self.may_decide(question.token)
+            ):
                 thinking.add(question.token)
                 life.run(self._reply(life, question, thinking), name="person")
         life.later(LOOK_NS, self._look, life, thinking)
@@ -91,6 +97,9 @@ class Outside:
     async def _decide(self, life: ParticipantLife, settle: Callable[[Parked], object], turn: Parked) -> None:
         await self._think()
         while life.member and any(each is turn for each in life.participant.parked):
+            if not self.may_decide(turn.token):
+                await self._think()
+                continue
             said = _called("settle", settle, turn, turn.step)
             if said is ...:
                 self._unsettled(turn.reason)

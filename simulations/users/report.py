@@ -34,7 +34,7 @@ from simulations.users.location import (
     store,
     write,
 )
-from simulations.users.runs import UserShrinker, picture, run_plan
+from simulations.users.runs import UserShrinker, in_words, picture, run_plan
 from simulations.world.event_queue import SECOND
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ class Reported:
         outcome = self.outcome
         again, _ = run_plan(self._plan, self._what)
         lines = [
-            f"seed {self._what.options.seed}: {outcome.invariant} is broken ({outcome.kind}): {outcome.text}",
+            f"seed {self._what.options.seed}: {in_words(outcome)} is broken ({outcome.kind}): {outcome.text}",
             _described(self._what).partition("\n")[0],
             f"faults that fired: {', '.join(f'{kind} {count}' for kind, count in outcome.fired.items()) or 'none'}",
             "last events (virtual ms, who, what, details):",
@@ -170,7 +170,7 @@ class Reported:
             f"{before.options.faults_ns / SECOND:.1f} s {after.options.faults_ns / SECOND:.1f} s"
             f"{f', without {dropped} of the start messages' if dropped else ''}{faults}"
         )
-        self._said.append(f"there: {shrinker.outcome.invariant} is broken: {shrinker.outcome.text}")
+        self._said.append(f"there: {in_words(shrinker.outcome)} is broken: {shrinker.outcome.text}")
         if target is not None:
             self._said.append(f"kept: {shown(target.absolute())}")
         return target and target.absolute()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random as global_random
+import re
 import sys
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Final
@@ -141,6 +142,13 @@ def run_plan(
         sys.unraisablehook = hook
     plan.demand_complete()
     return outcome, plan.cuts
+
+
+def in_words(outcome: Outcome) -> str:
+    """What a run has broken. Users know their own rules by name, but not the numbers of the simulator's."""
+    if outcome.invariant == "L9":
+        return "the rule that every turn ends"
+    return "a promise of Cleancut itself" if re.fullmatch(r"[ILP]\d+\w?", outcome.invariant) else outcome.invariant
 
 
 def picture(

@@ -109,6 +109,7 @@ def simulate(
     *,
     begin: Moment | str | os.PathLike[str] | None = None,
     stand_ins: Mapping[Any, object] | None = None,
+    leaps: int = 0,
     replay: str | os.PathLike[str] | None = None,
     hosts: Iterable[type[Agent]] | Mapping[type[Agent], Callable[[str], Agent]] = (),
     idle_after: float | str | None = "any",
@@ -139,6 +140,7 @@ def simulate(
         begin: A `Moment` from which each run goes on, or the source of one. Steps then do not call their functions.
         stand_ins: With `begin`: a step's name or function -> a function that takes its arguments, or its result. For steps
             that have no recorded result.
+        leaps: With `begin`: so often a run leaps ahead to a later timer. With odd seeds, people then decide only after some of these.
         replay: A replay file, whose run is carried out in place of `seeds`.
         hosts: As for `Participant`. All participants share these kinds.
         idle_after: As for `Participant`, or ``any``: each seed draws a time of up to 2 s.
@@ -181,7 +183,11 @@ def simulate(
     make_plan: Callable[..., UserPlan] = partial(HostingPlan, hosts=hosts, idle_after=idle_after) if hosts else UserPlan
     if begin is not None:
         moment = begin if isinstance(begin, Moment) else Moment(begin)
-        make_plan = partial(MomentPlan, moment=moment, stand_ins=stand_ins or {}, hosts=hosts, idle_after=idle_after)
+        make_plan = partial(
+            MomentPlan, moment=moment, stand_ins=stand_ins or {}, leaps=leaps, hosts=hosts, idle_after=idle_after
+        )
+    elif leaps:
+        raise ConfigError("leaps", "they are for begin=; without it, eventually= and patience= reach later timers")
     elif stand_ins is not None:
         raise ConfigError("stand_ins", "they are for begin=; without it, steps call their own functions")
     plan = make_plan(

@@ -61,6 +61,12 @@ class World:
         now = self.now
         heappush(self._queue, (now + delay if delay > 0 else now, random.tie(), serial, action, arguments))
 
+    def leap(self, to: int) -> None:
+        """Go on at a later instant, as if all machines had slept. What was due until then comes at once, in its order."""
+        self.now, self._queue[:] = to, sorted(self._queue)  # a sorted list is a heap
+        overdue = [event for event in self._queue if event[0] < to]
+        self._queue[: len(overdue)] = [(to, place, *event[2:]) for place, event in enumerate(overdue, -len(overdue))]
+
     def run(self, end: int, until: Callable[[], bool] | None = None) -> bool:
         """Carry out events.
 

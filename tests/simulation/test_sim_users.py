@@ -256,7 +256,7 @@ def test_a_handler_that_spins_is_stuck_and_said_to_be():
         while True:  # noqa: ASYNC110 - the bug
             await asyncio.sleep(0)
 
-    with pytest.raises(AssertionError, match=r"L9 is broken \(liveness\): 20001 events"):
+    with pytest.raises(AssertionError, match=r"the rule that every turn ends is broken \(liveness\): 20001 events"):
         run_one(work, steps=20_000)
 
 
