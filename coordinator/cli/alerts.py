@@ -17,7 +17,7 @@ def alerts_line(alerts: Any) -> str:  # noqa: ANN401 - JSON
     return str(field(alerts, "summary") or "none")
 
 
-def print_alerts(alerts: Any) -> None:  # noqa: ANN401 - JSON
+def print_alerts(alerts: Any, without: frozenset[str]) -> None:  # noqa: ANN401 - JSON
     """A table of the first alerts of each kind."""
     by_kind: dict[str, list[Any]] = {}
     for each in items(alerts, "listed"):
@@ -32,4 +32,4 @@ def print_alerts(alerts: Any) -> None:  # noqa: ANN401 - JSON
         if more > 0:
             rows.append([kind, "(others)", "", more, ""])
     say()
-    print_table(("ALERT", "AGENT", "PARTICIPANT", "COUNT", "DETAIL"), rows, numbers=("COUNT",))
+    print_table(("ALERT", "AGENT", "PARTICIPANT", "COUNT", "DETAIL"), rows, numbers=("COUNT",), without=without)

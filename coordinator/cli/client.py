@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import os
 import threading
 import time
 from contextlib import closing, contextmanager
@@ -23,8 +24,10 @@ from urllib.parse import quote, urlencode
 
 from coordinator.cli.exits import Exit, Failure, from_http
 from coordinator.cli.output import note, safe
+from coordinator.cli.typed import PLACE, again
 from protocol.limits import MANIFEST_BYTES_MAX
 from protocol.settings import read_address
+from protocol.system.folder import DESCRIPTION_NAME
 
 if TYPE_CHECKING:
     import socket
@@ -407,7 +410,7 @@ def _error_of(place: Place, status: int, answer: bytes) -> Failure:
         )
         return from_http(status, f"http-{status}", f"{place} answers with HTTP status {status}", hint)
     if status == 401 and not hint:
-        hint = "name the cluster's secret with --secret-file, a token with --token, or a demo's folder with --dir"
+        hint = "name the cluster's secret with --secret-file, a token with --token, or a program's folder with --dir"
     return from_http(status, code, message, hint)
 
 
@@ -422,8 +425,18 @@ def _nobody(problems: list[NoAnswer]) -> Failure:
     return Failure(
         Exit.UNREACHABLE,
         f"no coordinator answers ({tried})",
-        "name running coordinators with --coordinators host:port,... or a demo's folder with --dir",
+        folder_nearby()
+        or "name a program's folder with --dir, or running coordinators with --coordinators host:port,...",
     )
+
+
+def folder_nearby() -> str:
+    """The command with the folder that the user has most likely left out. To act on it unasked would be a guess."""
+    if PLACE.get() or os.environ.get("CLEANCUT_DIR"):
+        return ""
+    beside = sorted(os.listdir()) if os.access(".", os.R_OK) else []
+    found = [each for each in (".", *beside) if os.path.isfile(f"{each}/{DESCRIPTION_NAME}")]
+    return f"say which program: {' or '.join(f'`{again(dir=each)}`' for each in found[:3])}" if found else ""
 
 
 def _unknown_outcome(error: NoAnswer) -> Failure:

@@ -38,9 +38,9 @@ def cut(text: str, width: int) -> str:
 
 
 def wrap(text: str, width: int) -> list[str]:
-    """Lines that end between words. A longer word stays whole, and so does a command in backticks that fits a line."""
+    """Lines that end between words. A longer word stays whole, and so does a command in backticks, to be copied."""
     lines = [""]
-    command = rf"\(?`[^`]{{1,{max(1, width - 5)}}}`[^ ]{{0,2}}(?![^ ])"
+    command = rf"\(?`(?:cleancut [^`]+|[^`]{{1,{max(1, width - 5)}}})`[^ ]{{0,2}}(?![^ ])"
     for word in re.findall(rf" *(?:{command}|[{_SPACELESS}]|[^ {_SPACELESS}]+)", text):
         if lines[-1] and width_of(lines[-1] + word) > width:
             lines.append(word.lstrip())

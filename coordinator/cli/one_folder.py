@@ -7,6 +7,7 @@ API to itself. It takes no lock to read, so it is never in the way of a program 
 from __future__ import annotations
 
 import functools
+import logging
 import socket
 import time
 from typing import TYPE_CHECKING, Any
@@ -89,7 +90,10 @@ def serve_here(folder: Path, *, cleaning: bool = False, ledger: Ledger | None = 
     """Serve a folder's API in this process until the command ends, and return what connects to it. See `FolderService`."""
     from coordinator.runtime.embedded.loop_thread import LoopThread
     from coordinator.runtime.embedded.service import FolderService
+    from coordinator.runtime.http import order_log
 
+    # The command tells of a refusal itself. Without any handler, Python would print the log of it, too.
+    order_log.log.addHandler(logging.NullHandler())
     service = FolderService(folder.absolute(), writable=cleaning, cleaning=cleaning, ledger=ledger)
     thread = LoopThread()
     context = click.get_current_context()

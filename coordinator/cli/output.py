@@ -12,14 +12,16 @@ import os
 import re
 import sys
 from datetime import UTC, datetime
+from itertools import compress
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from coordinator.cli import layout
+from coordinator.cli.typed import runnable
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Container, Iterable, Sequence
 
 CELL_CHARACTERS_MAX: Final = 2_000
 """Characters of one text from outside. A longer one is shortened, with its length behind it."""
@@ -79,7 +81,7 @@ def say(text: object = "") -> None:
 
 def note(text: object) -> None:
     """One line on standard error: progress and warnings."""
-    _write_wrapped("", safe(text, scripts=True), 2, err=True)
+    _write_wrapped("", safe(runnable(text), scripts=True), 2, err=True)
 
 
 def print_json(document: object) -> None:
@@ -102,7 +104,12 @@ def _only_finite(value: Any) -> Any:  # noqa: ANN401 - JSON
 
 
 def print_table(
-    columns: Sequence[str], rows: Iterable[Sequence[object]], *, numbers: Iterable[str] = (), spare: Sequence[str] = ()
+    columns: Sequence[str],
+    rows: Iterable[Sequence[object]],
+    *,
+    numbers: Iterable[str] = (),
+    spare: Sequence[str] = (),
+    without: Container[str] = (),
 ) -> None:
     """A table on standard output.
 
@@ -113,10 +120,13 @@ def print_table(
         rows: Cells, of the same length.
         numbers: Headings of columns that are aligned right.
         spare: Headings of the columns that a narrow terminal does without, the least useful first.
+        without: Headings of the columns that are left out, in lower case.
     """
     cells = [[layout.EMPTY if cell is None or cell == "" else safe(cell, scripts=True) for cell in row] for row in rows]
     assert all(len(row) == len(columns) for row in cells)
-    lines, left_out = layout.table([columns, *cells], _width(), right=frozenset(numbers), spare=spare)
+    wanted = [name.lower() not in without for name in columns]
+    kept = [[*compress(row, wanted)] for row in (columns, *cells)]
+    lines, left_out = layout.table(kept, _width(), right=frozenset(numbers), spare=[x for x in spare if x in kept[0]])
     click.echo(lines[0] if os.environ.get("NO_COLOR") else click.style(lines[0], bold=True))
     for line in lines[1:]:
         click.echo(line)
@@ -124,9 +134,9 @@ def print_table(
         note(f"(no room for {', '.join(left_out)}: `| cat` shows all)")
 
 
-def print_pairs(pairs: Iterable[tuple[str, object]]) -> None:
+def print_pairs(pairs: Iterable[tuple[str, object]], without: Container[str] = ()) -> None:
     """Print names and values, a pair on each line, without pairs whose value is None."""
-    kept = [(name, value) for name, value in pairs if value is not None]
+    kept = [(name, value) for name, value in pairs if value is not None and name not in without]
     width = max((len(name) for name, _ in kept), default=0)
     for name, value in kept:
         _write_wrapped(f"{name:<{width}}  ", safe(value, scripts=True), width + 2)

@@ -21,6 +21,7 @@ from coordinator.cli.exits import Exit, Failure, as_failure
 from coordinator.cli.flag_values import reading_as_settings
 from coordinator.cli.options import cluster_options
 from coordinator.cli.plugins import SUMMARIES, load_plugin, plugin_commands
+from coordinator.cli.typed import ARGUMENTS, PLACE
 from protocol.errors import SnapshotError
 from protocol.version import __version__
 
@@ -46,7 +47,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "doctor": ("coordinator.cli.commands.doctor:doctor", "Check what commonly goes wrong, and say what to do."),
     "effects": (
         "coordinator.cli.commands.effects:effects",
-        "What agents did outside of the cluster; settle what is in doubt.",
+        "What agents did in the world; settle what is in doubt.",
     ),
     "epoch": (
         "coordinator.cli.commands.epoch:epoch",
@@ -63,7 +64,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "questions": ("coordinator.cli.commands.questions:questions", "What agents ask of people; answer it."),
     "recover": ("coordinator.cli.commands.recover:recover", "Go on after data was lost, or from a backup."),
     "rules": ("coordinator.cli.commands.rules:rules", "What must hold over all agents; try a rule on old epochs."),
-    "status": ("coordinator.cli.commands.cluster:status", "The cluster at a glance."),
+    "status": ("coordinator.cli.commands.cluster:status", "Whether all is well, and what waits."),
     "store": ("coordinator.cli.commands.store:store", "The store of epochs: check it, see what fills it, copy it."),
     "task": ("coordinator.cli.commands.task:task", "All that came of one input, as a tree."),
     "timers": ("coordinator.cli.commands.timers:timers", "The timers and schedules that come next."),
@@ -72,6 +73,16 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "verify": ("coordinator.cli.commands.verify:verify", "Prove exported epochs whole and genuine."),
 }
 """Name -> where it is, and its line in the list."""
+
+GROUPS: Final = {
+    "Begin": ("quickstart", "new", "demo"),
+    "See what agents do": ("ui", "status", "doctor", "task", "agent", "timers", "events"),
+    "Decide what waits for you": ("questions", "effects", "dead-letters"),
+    "Test your code": ("check", "rules", "simulate", "bench"),
+    "Keep data, and go back": ("epoch", "policy", "backup", "recover", "verify", "store"),
+    "Run a cluster": ("keys", "coordinator", "coordinators", "participants", "topology", "audit", "log", "mqtt"),
+}
+"""The list of commands, by what people want. All others follow."""
 
 INTERRUPTED: Final = 130
 """Ended by Ctrl-C: 128 + SIGINT, as shells have it."""
@@ -98,14 +109,15 @@ class LazyGroup(click.Group):
         target = plugin_commands().get(cmd_name)
         return None if target is None else reading_as_settings(load_plugin(cmd_name, target))
 
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """The list, without importing anything."""
-        rows = []
-        for name in self.list_commands(ctx):
-            summary = COMMANDS[name][1] if name in COMMANDS else SUMMARIES.get(name, "From another package.")
-            rows.append((name, summary))
-        with formatter.section("Commands"):
-            formatter.write_dl(rows)
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """The commands, without importing any, and then the options."""
+        lines = {name: SUMMARIES.get(name, "From another package.") for name in plugin_commands()}
+        lines |= {name: summary for name, (_, summary) in COMMANDS.items()}
+        width = max(map(len, lines))
+        for title, names in {**GROUPS, "More": sorted(lines)}.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), lines.pop(name)) for name in names if name in lines])
+        click.Command.format_options(self, ctx, formatter)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -120,7 +132,11 @@ class LazyGroup(click.Group):
         raise click.UsageError(f"no such command: {name!a}" + (f"; did you mean {near[0]}?" if near else ""), ctx)
 
 
-@click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(
+    cls=LazyGroup,
+    context_settings={"help_option_names": ["-h", "--help"]},
+    epilog="Exit codes: 0 done, 1 failed, 2 wrong usage, 3 not found, 4 inconsistent or corrupt, 5 unreachable, 6 refused.",
+)
 @click.version_option(__version__, message="cleancut %(version)s")
 @cluster_options
 @click.pass_context
@@ -135,11 +151,7 @@ def root(
     timeout: float | None,
     as_json: bool,
 ) -> None:
-    """Consistent global snapshots of a running cluster of stateful agents, without stopping it.
-
-    `cleancut demo` shows it; `cleancut keys init --help` is where a cluster of your own begins. Exit codes: 0 done, 1 failed, 2 wrong usage, 3 not found, 4 inconsistent or corrupt,
-    5 unreachable, 6 refused.
-    """
+    """Consistent global snapshots of a running cluster of stateful agents, without stopping it."""
     from coordinator.cli.settings import Given
 
     context.obj = Given(
@@ -182,6 +194,8 @@ def run(arguments: list[str]) -> int:
     """Run the command line; returns the exit code."""
     as_json = "--json" in arguments
     output = sys.stdout
+    ARGUMENTS.set(tuple(arguments))
+    PLACE.set(())
     try:
         ended: Any = reading_as_settings(root).main(
             args=arguments, prog_name="cleancut", standalone_mode=False, terminal_width=_help_width()
@@ -267,6 +281,15 @@ def _tell_usage(error: click.UsageError, *, as_json: bool) -> int:
         click.echo(note_help, err=True)
         return int(Exit.USAGE)
     message = error.format_message()
+    if (
+        error.ctx is not None
+        and isinstance(group := error.ctx.command, click.Group)
+        and message.startswith("No such command")
+    ):
+        message += f" There are: {', '.join(group.list_commands(error.ctx))}."
+    extra = message.removeprefix("Got unexpected extra argument (").removesuffix(")")
+    if os.path.isfile(f"{extra}/cleancut.json"):
+        message += "; put --dir before a program's folder"
     return _tell(Failure(Exit.USAGE, message, f"see `{path} --help`"), as_json=as_json)
 
 

@@ -19,6 +19,7 @@ import click
 from coordinator.cli.by_time import look_up
 from coordinator.cli.kinds import EpochKind
 from coordinator.cli.options import PLACE_DEFAULT, TIMEOUT_DEFAULT, cluster_options
+from coordinator.cli.typed import PLACE
 from protocol.errors import ConfigError
 from protocol.settings import bare, decode_text, read_api_address, read_list, read_location, read_path
 from protocol.system.folder import DESCRIPTION_NAME, LOCAL_NAME, local_root, read_description
@@ -35,6 +36,21 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 TOKEN_BYTES_MAX: Final = 4096
+_OF_CLUSTERS: Final = frozenset(
+    (
+        "term",
+        "incarnation",
+        "topology",
+        "member",
+        "members",
+        "session",
+        "leader",
+        "coordinators",
+        "participant",
+        "participants",
+        "channels",
+    )
+)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -48,6 +64,12 @@ class Given:
     ca: Path | None = None
     timeout: float | None = None
     as_json: bool = False
+
+    def place(self) -> tuple[str, ...]:
+        """The options that lead another command to the same cluster."""
+        named = {"--coordinators": self.coordinators, "--dir": self.folder, "--secret-file": self.secret_file}
+        named |= {"--token-file": self.token_file, "--ca": self.ca}
+        return tuple(str(each) for pair in named.items() if pair[1] for each in pair)
 
     def under(self, other: Given) -> Given:
         """These flags, and those that stood before the command where one is missing here."""
@@ -105,6 +127,11 @@ class Session:
         from coordinator.cli.one_folder import OneFolder
 
         return OneFolder(self.given.folder or self._path("CLEANCUT_DIR"), self.description)
+
+    @property
+    def needless(self) -> frozenset[str]:
+        """The lines, columns and checks that say nothing to this reader, in lower case."""
+        return frozenset() if self.one_folder is None else _OF_CLUSTERS
 
     @property
     def stopped_local(self) -> Path | None:
@@ -208,7 +235,7 @@ class Session:
 
         where = store or self.description.get("store") or self.env.get("CLEANCUT_STORE")
         if not where:
-            raise ConfigError("--store", "no store is named: give its folder or URL, or a demo's folder with --dir")
+            raise ConfigError("--store", "no store is named: give its folder or URL, or a program's folder with --dir")
         where = read_location("--store", where)
         name = cluster or (None if store else self.description.get("cluster")) or self.env.get("CLEANCUT_CLUSTER")
         return storage.open_store(
@@ -293,6 +320,7 @@ def looks_at_cluster(function: Callable[..., R]) -> Callable[..., R]:
         )
         before = context.find_object(Given)
         session = Session(given=given if before is None else given.under(before))
+        PLACE.set(session.given.place())
         for name in (each.name or "" for each in context.command.params if isinstance(each.type, EpochKind)):
             if isinstance(kwargs[name], datetime):
                 kwargs[name] = look_up(session, kwargs[name], kwargs)

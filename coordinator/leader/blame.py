@@ -154,7 +154,7 @@ def why(record: EpochRecord, notes: EpochNotes | None = None, now: Instant | Non
 
 
 def _opening(record: EpochRecord) -> str:
-    members = f"{record.members_count} member{'s' if record.members_count != 1 else ''}"
+    members = "1 process" if record.members_count == 1 else f"{record.members_count} members"
     reason = f" ({record.reason})" if record.reason else ""
     if record.state == COMMITTED:
         return f"Epoch {record.epoch}{reason} committed after {_seconds(record.took_ns)} with {members}."

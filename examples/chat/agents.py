@@ -76,7 +76,8 @@ class Chat(Agent, kind="chat"):
             exchange.messages += [{"role": "assistant", "content": "".join(words)}] if words else []
             exchange.note = "Stopped."
         except (Rejected, openai.OpenAIError, OSError) as error:
-            exchange.note = f"No answer: {error}"
+            print(f"{self.id}: {error!r}", flush=True)  # it may name folders or keys, so no visitor sees it
+            exchange.note = "No answer: the model has refused or is away."
         exchange.running = False
 
     async def next_message(self, ctx: Context, messages: list[dict], words: list[str]) -> dict:

@@ -13,7 +13,7 @@ from cleancut import CallFailed, CallTimeout, Client, History, Say, SnapshotErro
 
 app, team = FastAPI(), Client(folder=os.environ.get("CLEANCUT_DIR", "data"))
 for trouble in (SnapshotError, CallTimeout):  # the agents are away, for instance; the page tries again
-    app.add_exception_handler(trouble, lambda _, error: PlainTextResponse(str(error), 503))
+    app.add_exception_handler(trouble, lambda *_: PlainTextResponse("The agents do not answer.", 503))
 app.add_route("/", lambda _: FileResponse(Path(__file__).with_name("index.html")))
 
 
@@ -32,8 +32,8 @@ async def say(
         async for item in team.stream(f"chat/{chat}", Say(text), token=token.hex):
             yield {"word": item} if isinstance(item, str) else {}
         yield {"end": True}
-    except CallFailed as error:
-        yield {"end": True, "error": str(error)}
+    except CallFailed:  # an error's own words may name the server's folders; the agents' log has them
+        yield {"end": True, "error": "This message could not be answered."}
 
 
 @app.post("/chats/{chat}/messages/{token}/stop")

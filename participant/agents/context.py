@@ -441,7 +441,10 @@ class Context:
             LimitExceeded: Too long, or too many in one turn.
         """
         host = self._host
-        known = host.targets.get(target)
+        try:
+            known = host.targets.get(target)
+        except TypeError:
+            raise TypeError('the agent comes first, and then the message: ctx.send("kind/name", message)') from None
         if known is None:
             known = agent_id(target)
             self.check_open()
@@ -620,7 +623,10 @@ class Context:
         host = self._host
         name = sink if isinstance(sink, str) else sink.name
         if name not in host.sinks:
-            raise ConfigError("sinks", f"agent {host.id} emits to {name[:80]!a}, and its participant has no such sink")
+            raise ConfigError(
+                "sinks",
+                f"agent {host.id} emits to {name[:80]!a}, and its participant has no such sink: add it to sinks=[...]",
+            )
         if host.emits_refused:
             raise Overloaded(f"agent {host.id} cannot emit to {name!r} now: {host.emits_refused}")
         data = encode_payload(payload, host.id)

@@ -197,7 +197,8 @@ class MessageRegistry:
                 entry = MessageType(declared)
                 self._demand_free(entry.name, entry)
         except ConfigError as error:
-            raise Unsavable(agent, "message", type_name(value), error.problem) from None
+            problem = f"it is a class; write {value.__name__}(...)" if isinstance(value, type) else error.problem
+            raise Unsavable(agent, "message", type_name(value), problem) from None
         self.sent[entry.name, entry.version] = entry
         return entry
 

@@ -32,6 +32,8 @@ _TOKEN_AT: Final = -2 * TOKEN_BYTES - 1
 INTENT_BYTES: Final = 16
 PLACES_MAX: Final = 64
 """Of one entry: each is a rollback with an epoch before it."""
+LEFT_OVER: Final = b"left over:"
+"""In `Entry.accepted`, it lets a turn pass over that step. With a digest behind it, that new step takes its result."""
 WITHDRAWN: Final = "withdrawn"
 """The reason of a question that has expired because its turn asks another one, or was cancelled."""
 UNKNOWN_ARGUMENTS: Final = b"?"

@@ -114,7 +114,7 @@ class TurnOutcomes(_Listener):
             return  # it was reported before
         if (host := self._core.roster.get(outcome.agent)) is not None and host.history is not None:
             host.history.waits(host)
-        log.warning("agent %s is parked: %s", outcome.agent, outcome.reason)
+        log.warning("agent %s is parked: %s", outcome.agent, outcome.reason.removeprefix(f"agent {outcome.agent}: "))
         event = StepInDoubt if outcome.cause == "in-doubt" else TurnDiverged
         self._events.tell(event(agent=outcome.agent, step=outcome.step, token=outcome.token, reason=outcome.reason))
 

@@ -194,6 +194,7 @@ def check_agents(agents: Sequence[object], *, allow_cloudpickle: bool) -> None:
     for agent in agents:
         if not isinstance(agent, Agent):
             hint = f"{agent.__qualname__}(name) is one" if isinstance(agent, type) else "subclass Agent"
+            hint = "put a * before the list" if isinstance(agent, list | tuple) else hint
             raise ConfigError("agents", f"{agent!r} is no agent; {hint}")
         name = getattr(agent, "id", "")
         if name and name in seen:
@@ -236,7 +237,8 @@ def hosted_classes(hosts: object) -> dict[type[Agent], Callable[[str], Agent]]:
     found: dict[type[Agent], Callable[[str], Agent]] = {}
     for cls in hosts:
         if not _is_agent_class(cls):
-            raise ConfigError("hosts", f"{cls!r} is no agent class")
+            hint = f"; write hosts=[{type(cls).__name__}], or give it before all settings" * isinstance(cls, Agent)
+            raise ConfigError("hosts", f"{cls!r} is no agent class{hint}")
         if any(other is not cls and other.kind == cls.kind for other in found):
             raise ConfigError("hosts", f"two classes have the kind {cls.kind}")
         factory = found[cls] = hosts[cls] if isinstance(hosts, Mapping) else cls

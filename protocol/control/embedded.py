@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from protocol.settings import read_address, read_bool, read_list
 
@@ -11,6 +11,8 @@ if TYPE_CHECKING:
 
     from protocol.errors import SnapshotError
     from protocol.measures import Measures
+
+COORDINATOR_ID: Final = "embedded"
 
 
 class ApiPort(NamedTuple):

@@ -53,7 +53,7 @@ def read_description(setting: str, folder: Path) -> dict[str, Any]:
     except OSError as error:
         raise ConfigError(
             setting,
-            f"{str(path)!a} cannot be read: {error.strerror}; name the folder of a program, of a demo or of `keys init`",
+            f"{str(path)!a} cannot be read: {error.strerror}; name the folder= of a program that has run, or that of a cluster or demo",
         ) from None
     except (ValueError, RecursionError) as error:
         raise ConfigError(setting, f"{str(path)!a} is not JSON: {error}") from None

@@ -180,12 +180,12 @@ def test_an_answer_streams_through_a_reload_and_a_stop_keeps_its_words(site, ope
 def test_text_stays_text_and_no_trouble_with_the_model_locks_the_user_out(site, open_tab):
     tab, text = open_tab(), "<img src=x onerror=alert(1)> </p><b>Zoë</b> 🎂 \"'\\\nline"
     tab.say("please refuse")
-    refused = ("please refuse", re.compile(r"^No answer: .*status 400"))
+    refused = ("please refuse", re.compile(r"^No answer: the model has refused or is away.$"))
     tab.shows(*refused)
 
     script, site.model.script = site.model.script, lambda call: 503
     tab.say("anybody?")
-    away = ("anybody?", re.compile(r"^No answer: .*503"))
+    away = ("anybody?", re.compile(r"^No answer: the model has refused or is away.$"))
     tab.shows(*refused, *away)
 
     site.model.script = script
@@ -288,6 +288,16 @@ def test_without_a_model_the_stand_in_answers_a_message_that_came_while_the_agen
     tab.shows("a mail", "I will write to Ann.")
     assert site.model.calls == []
     site.kill(agents)
+
+
+def test_a_visitor_sees_no_path_of_the_server(tmp_path, monkeypatch):
+    from fastapi.testclient import TestClient
+
+    monkeypatch.setenv("CLEANCUT_DIR", str(tmp_path / "data"))
+    web = runpy.run_path(str(EXAMPLE / "web.py"))
+    with TestClient(web["app"]) as visitor:
+        answer = visitor.get(f"/chats/{'0' * 32}")
+    assert (answer.status_code, answer.text) == (503, "The agents do not answer.")
 
 
 def test_the_back_end_is_as_short_as_its_readme_says():

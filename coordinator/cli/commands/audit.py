@@ -9,6 +9,7 @@ import click
 from coordinator.cli.kinds import SINCE
 from coordinator.cli.output import field, items, listed, moment, note, plural, print_json, print_table, say
 from coordinator.cli.settings import looks_at_cluster
+from coordinator.cli.typed import again
 
 if TYPE_CHECKING:
     from coordinator.cli.settings import Session
@@ -47,7 +48,7 @@ def audit(
     else:
         say("no entries")
     for each, cursor in (field(document, "before") or {}).items():
-        note(f"older ones: cleancut audit --kind {each} --before {cursor}")
+        note(f"older ones: {again(kind=each, before=cursor)}")
     if unverified := items(document, "unverified"):
         note(
             f"left out: {plural(len(unverified), 'object')}, damaged or signed with another secret: {listed(unverified, 2)}"

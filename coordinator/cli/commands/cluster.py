@@ -9,6 +9,7 @@ import click
 from coordinator.cli.alerts import alerts_line, print_alerts
 from coordinator.cli.output import field, items, listed, plural, print_json, print_pairs, print_table, say, span
 from coordinator.cli.settings import looks_at_cluster
+from coordinator.cli.typed import runnable
 from coordinator.restart_words import in_words
 from protocol.ids import participant_id
 
@@ -35,6 +36,7 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
         print_json(document)
         return
     epochs = field(document, "epochs") or {}
+    alone = session.one_folder is not None
     open_now = epochs.get("open") or []
     no_leader = "an election is going on, or no quorum of coordinators runs"
     alerts, recovery = alerts_line(field(document, "alerts")), _recovery_line(field(document, "recovery"))
@@ -46,31 +48,32 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
         recovery = recovery.partition(":")[0]
     if session.stopped_local is not None:
         recovery = _recovery_line(field(document, "recovery"))
-        problems, counts = [], {**counts, "up": 0}
-        no_leader, alerts = (
-            "the program does not run",
-            "not known; see `dead-letters list` and `effects list --in-doubt`",
-        )
+        problems = []
+        alerts = "not known; see `cleancut dead-letters list` and `cleancut effects list --in-doubt`"
         if field(document, "recovery", "state") != "stopped":
-            recovery = "it goes on when it is started"
+            recovery = "does not run; it goes on when it is started"
     for each in problems:
-        print_pairs([("WRONG", f"{field(each, 'name')}: {field(each, 'detail')}"), ("", field(each, "hint") or None)])
+        name, detail = field(each, "name"), runnable(field(each, "detail"))
+        # These say themselves what they are about.
+        named = name == "decisions" or (alone and field(document, "alerts", "totals", name))
+        pair = "WAITS" if name == "decisions" else "WRONG", detail if named else f"{name}: {detail}"
+        print_pairs([pair, ("", runnable(field(each, "hint") or "") or None)])
     if problems:
         say()
     print_pairs([
-        ("cluster", field(document, "cluster")),
+        ("program" if alone else "cluster", field(document, "cluster")),
         ("leader", field(document, "leader") or f"none: {no_leader}"),
         ("term", field(document, "term")),
         ("elections", field(document, "elections", "summary") or None),
         ("fork of", _origin_line(field(document, "fork_of"))),
         ("incarnation", field(document, "incarnation")),
-        ("recovery", recovery),
-        ("restart", next(map(in_words, items(document, "restarts")), None)),
-        ("takeover", _takeover_line(field(document, "takeover"))),
+        ("state" if alone else "recovery", runnable(recovery)),
+        ("restart", next((in_words(each, alone=alone) for each in items(document, "restarts")), None)),
+        ("takeover", None if alone else _takeover_line(field(document, "takeover"))),
         ("topology", field(document, "topology")),
         ("participants", _participants_line(counts, field(document, "participants_expected"))),
         ("replaced", listed([field(each, "id") for each in items(document, "participants_replaced")]) or None),
-        ("alerts", alerts),
+        ("alerts", runnable(alerts)),
         ("waiting", _waiting_line(field(document, "waiting"))),
         ("newest epoch", epochs.get("newest") or "none yet"),
         ("epochs committed", epochs.get("committed")),
@@ -79,12 +82,12 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
         ("epochs stuck", "; ".join(f"{field(each, 'epoch')}: {field(each, 'why')}" for each in items(epochs, "stuck")) or None),
         ("policy", policy_line(field(document, "policy"))),
         ("version", field(document, "version")),
-    ])  # fmt: skip
+    ], session.needless)  # fmt: skip
     if field(document, "struggling"):
         say(f"WARNING: {plural(int(epochs.get('failures_in_a_row') or 0), 'epoch')} in a row aborted")
-    print_alerts(field(document, "alerts"))
+    print_alerts(field(document, "alerts"), session.needless)
     coordinators = items(document, "coordinators")
-    if coordinators:
+    if coordinators and not alone:
         say()
         print_table(
             ("COORDINATOR", "ADDRESS", "UP", "LEADER", "APPLIED"),
@@ -230,7 +233,7 @@ def _waiting_line(waiting: Any) -> str | None:  # noqa: ANN401 - JSON
         parts.append(f"{plural(count, 'agent')} for a decision: {shown}; see `cleancut effects list --in-doubt`")
     if questions:
         parts.append(f"{plural(questions, 'question')} open; see `cleancut questions list`")
-    return "; ".join(parts) or None
+    return runnable("; ".join(parts)) or None
 
 
 def _tell_incarnations(session: Session, *, fresh: bool) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 import sys
 from typing import TYPE_CHECKING, Any, Final
 
@@ -16,6 +15,7 @@ from coordinator.cli.output import field, items, moment, note, plural, print_jso
 from coordinator.cli.settings import looks_at_cluster
 from coordinator.cli.stopped import Stopped
 from coordinator.cli.tokens import row_of, whole_tokens
+from coordinator.cli.typed import runnable
 
 if TYPE_CHECKING:
     from coordinator.cli.settings import Session
@@ -72,7 +72,7 @@ def list_letters(session: Session, *, agent: AgentId | None, limit: int, before:
         )
         if sys.stdout.isatty():
             note(f"the first, with its traceback: `cleancut dead-letters show {rows[0]['id']}`")
-        tell_more(document, f"dead-letters list --agent {shlex.quote(agent)}" if agent else "dead-letters list")
+        tell_more(document)
     else:
         say("no dead letters")
     tell_unanswered(document)
@@ -96,8 +96,8 @@ def show(session: Session, *, identity: str) -> None:
             ("message", f"{row['type']} {json.dumps(row['body'], ensure_ascii=False)} from {row['source']}"),
             ("put aside", f"{moment(row['at_ms'])}, after {plural(row['attempts'], 'attempt')}"),
             ("reason", row["reason"]),
-            ("task", field(row, "task") and task_command(row["task"])),
-            ("try again", f"`cleancut dead-letters retry {identity}`"),
+            ("task", field(row, "task") and runnable(task_command(row["task"]))),
+            ("try again", runnable(f"`cleancut dead-letters retry {identity}`")),
         ]
     )
     if traceback := field(row, "traceback"):

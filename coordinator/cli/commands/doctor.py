@@ -10,7 +10,7 @@ import os
 import shutil
 import sys
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,6 +19,7 @@ import click
 from coordinator.cli.exits import Exit, Failure, as_failure
 from coordinator.cli.output import field, items, plural, print_json, print_table, safe, say, size
 from coordinator.cli.settings import looks_at_cluster
+from coordinator.cli.typed import runnable
 from protocol.errors import SnapshotError
 
 if TYPE_CHECKING:
@@ -50,19 +51,39 @@ def doctor(session: Session) -> None:
     if session.as_json:
         print_json({"ok": not wrong, "checks": [asdict(check) for check in checks]})
     else:
+        checks = _for_people(session, checks)
         print_table(
             ("CHECK", "", "WHAT WAS FOUND"),
-            [(check.name, "ok" if check.ok else "WRONG", check.detail) for check in checks],
+            [
+                (
+                    check.name,
+                    "ok" if check.ok else "WAITS" if check.name == "decisions" else "WRONG",
+                    runnable(check.detail),
+                )
+                for check in checks
+            ],
         )
-        for check in wrong:
-            if check.hint:
-                say(f"{check.name}: {check.hint}")
+        for check in checks:
+            if check.hint and not check.ok:
+                say(f"{check.name}: {runnable(check.hint)}")
     if wrong:
         exit_code = Exit.UNREACHABLE if answering and not any(check.ok for check in answering) else Exit.FAILED
         names = ", ".join(check.name for check in wrong)
         raise Failure(
             exit_code, f"{plural(len(wrong), 'check')} of {len(checks)} failed: {names}", shown=session.as_json
         )
+
+
+def _for_people(session: Session, checks: list[Check]) -> list[Check]:
+    """A program with one folder is its own coordinator and its only participant."""
+    try:
+        needless = session.needless
+    except SnapshotError:
+        return checks  # one of them has named this
+    kept = (each for each in checks if not (each.ok and each.name in needless))
+    return [
+        replace(each, name="program") if needless and each.name.startswith("coordinator ") else each for each in kept
+    ]
 
 
 def _checks(session: Session) -> Iterator[Check]:
@@ -79,7 +100,7 @@ def _checks(session: Session) -> Iterator[Check]:
     if session.stopped_local is not None:
         yield Check(name="program", ok=False, detail=f"does not run in {places[0]}", hint="start it")
         return
-    from coordinator.cli.client import NoAnswer
+    from coordinator.cli.client import NoAnswer, folder_nearby
 
     for place in places:
         try:
@@ -89,7 +110,9 @@ def _checks(session: Session) -> Iterator[Check]:
                 name=f"coordinator {place}",
                 ok=False,
                 detail=error.reason,
-                hint="see that it runs and that this address is its `http` setting",
+                hint="it may be frozen or busy; try a longer --timeout"
+                if session.one_folder
+                else folder_nearby() or "see that it runs and that this address is its `http` setting",
             )
             continue
         reachable = True

@@ -15,6 +15,7 @@ from coordinator.cli.local import local_option, reader
 from coordinator.cli.output import field, items, moment, note, print_json, print_table, say
 from coordinator.cli.settings import looks_at_cluster
 from coordinator.cli.tokens import row_of, whole_tokens
+from coordinator.cli.typed import again
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -83,7 +84,7 @@ def list_effects(
             tell_task(rows)
         else:
             say("nothing is in doubt" if in_doubt else "no effects")
-        tell_more(document, "effects list")
+        tell_more(document)
     tell_unanswered(document)
 
 
@@ -123,8 +124,8 @@ def settle(
         print_json(document)
         return
     row = field(document, "effect")
-    again = " already" if field(document, "duplicate") else ""
-    what = "its recorded result is taken" if take_recorded else f"{state_of(row)}{again}"
+    already = " already" if field(document, "duplicate") else ""
+    what = "its recorded result is taken" if take_recorded else f"{state_of(row)}{already}"
     say(f"{field(row, 'name') or 'question'} of {field(row, 'agent')}: {what}")
 
 
@@ -135,6 +136,8 @@ def _confirm(row: Any, result: str | None, *, did_not_happen: bool) -> None:  # 
         note("This step is not listed as one that needs a decision.")
     elif field(row, "why"):
         note(f"{agent}: {row['why']}.")
+    if field(row, "state") == "done" and (result is not None or (did_not_happen and not field(row, "left_over"))):
+        return  # it will be refused, with the reason
     if did_not_happen:
         note(f"{agent} will call {call} now. If it has happened before, it then happens twice.")
     elif result is None:
@@ -196,7 +199,10 @@ def parse_json(what: str, text: str) -> Any:  # noqa: ANN401 - JSON
     try:
         return exact_json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise Failure(Exit.USAGE, f"{what} is not JSON: {error}", "a text needs its quotes: '\"paid\"'") from None
+        hint = (
+            f"write true, false or a number as it is, and a text with its quotes: {shlex.quote(json.dumps(text[:60]))}"
+        )
+        raise Failure(Exit.USAGE, f"{what} is not JSON: {error}", hint) from None
 
 
 def tell_task(rows: list[Any]) -> None:
@@ -210,11 +216,11 @@ def task_command(task: str) -> str:
     return f"`cleancut task show {'-- ' * task.startswith('-')}{shlex.quote(task)}`"
 
 
-def tell_more(document: Any, command: str) -> None:  # noqa: ANN401 - JSON
+def tell_more(document: Any, _: str = "") -> None:  # noqa: ANN401 - JSON
     """Say how to see older rows, if there are any."""
     cursor = field(document, "before")
     if field(document, "more") and cursor:
-        say(f"older ones: cleancut {command} --before {cursor}")
+        say(f"older ones: {again(before=cursor)}")
 
 
 def tell_unanswered(document: Any) -> None:  # noqa: ANN401 - JSON

@@ -36,6 +36,7 @@ from coordinator.cli.output import (
 from coordinator.cli.settings import looks_at_cluster
 from coordinator.cli.state_words import ENTRIES_SHOWN, tell_agents, tell_state
 from coordinator.cli.stored_epoch import UNDONE, tell_if_undone
+from coordinator.cli.typed import again, runnable
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -109,10 +110,10 @@ def list_epochs(session: Session, *, limit: int, before: int | None, at: str | N
         ],
         numbers=("EPOCH", "TOOK", "MEMBERS", "STATE SIZE", "NEW", "IN-FLIGHT"),
         spare=("IN-FLIGHT", "NEW", "MEMBERS", "STATE SIZE"),
+        without=session.needless,
     )
     if field(document, "more"):
-        more = " --named" if named else ""
-        say(f"older ones: cleancut epoch list{more} --before {field(rows[-1], 'epoch')}")
+        say(f"older ones: {again(before=field(rows[-1], 'epoch'))}")
 
 
 @epoch.command()
@@ -142,7 +143,7 @@ def show(session: Session, *, number: int | str) -> None:
         ("in-flight", _messages(field(document, "in_flight"))),
         ("manifest", field(document, "manifest")),
         ("aborted", abort_line(document) or None),
-    ])  # fmt: skip
+    ], session.needless)  # fmt: skip
     members = field(document, "members")
     if isinstance(members, dict) and members:
         say()
@@ -162,6 +163,7 @@ def show(session: Session, *, number: int | str) -> None:
                 for name, member in sorted(members.items())
             ],
             numbers=("SESSION", "REPORTED AFTER", "STATE SIZE", "NEW", "IN-FLIGHT"),
+            without=session.needless,
         )
 
 
@@ -415,7 +417,11 @@ def _tell_waiting(session: Session) -> None:
         return  # the epoch's own sentences are printed already
     stuck = [row for row in rows if field(row, "waits")]
     if stuck:
-        say("No epoch waits for agents that wait for a decision; now these do (`cleancut effects settle`):")
+        say(
+            runnable(
+                "No epoch waits for agents that wait for a decision; now these do (`cleancut effects list --in-doubt`):"
+            )
+        )
     for row in stuck:
         say(f"  {field(row, 'why')}")
 
@@ -566,7 +572,8 @@ def _tell_report(report: Any, *, as_json: bool) -> None:  # noqa: ANN401 - JSON
     if not as_json:
         counts = field(report, "counts") or {}
         for name, count in counts.items() if isinstance(counts, dict) else ():
-            say(f"{str(name).replace('_', ' '):<24}{count}")
+            if (name, count) != ("members", 1):
+                say(f"{str(name).replace('_', ' '):<24}{count}")
         signature = field(report, "signature")
         if signature is not None:
             say(f"{'signature':<24}{signature}")

@@ -15,6 +15,7 @@ from coordinator.cli.output import field, items, moment, plural, print_json, pri
 from coordinator.cli.settings import looks_at_cluster
 from coordinator.cli.stopped import Stopped
 from coordinator.cli.turn_words import details, headline, stopped_lookup
+from coordinator.cli.typed import again
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -76,7 +77,7 @@ def list_agents(
         return
     known = items(document, "agents")
     if known:
-        _print_agents(known)
+        _print_agents(known, {} if session.one_folder is None else {"member": "awake", "left": "saved"})
     elif any(each is not None for each in (kind, asleep, after)):
         say("no such agents")
     elif not items(document, "unanswered"):
@@ -86,14 +87,14 @@ def list_agents(
     tell_unanswered(document)
 
 
-def _print_agents(known: list[Any]) -> None:
+def _print_agents(known: list[Any], states: dict[str, str]) -> None:
     print_table(
         ("AGENT", "PARTICIPANT", "STATE", "VERSION", "WAITS FOR"),
         [
             (
                 field(each, "agent"),
                 field(each, "participant"),
-                "asleep" if field(each, "asleep") else field(each, "participant_state"),
+                "asleep" if field(each, "asleep") else states.get(state := field(each, "participant_state"), state),
                 field(each, "state_version"),
                 _needs(each),
             )
@@ -164,7 +165,7 @@ def history(session: Session, *, name: AgentId, limit: int, before: int | None, 
     elif not turns:
         say(f"no turn of {name} is in the log of {field(document, 'participant')}")
     elif field(document, "more"):
-        say(f"older ones: cleancut agent history {shlex.quote(name)} --before {field(turns[0], 'number')}")
+        say(f"older ones: {again(before=field(turns[0], 'number'))}")
     for turn in turns:
         at, origin = field(turn, "at"), field(turn, "origin")
         say(f"{moment(at // 1_000_000) if isinstance(at, int) else ''}  {headline(turn)}")

@@ -52,11 +52,13 @@ def restore(session: Session, wanted: Wanted) -> None:
         raise Failure(
             Exit.USAGE,
             "a restore gives up what happened since: in a script, say --yes",
-            "see what it would do: `cleancut epoch restore EPOCH --check`",
+            f"see what it would do: `cleancut epoch restore {wanted.number} --check`" if number else "",
             code="not-confirmed",
         )
     _tell_consequences(session, wanted, number)
-    if asks and not click.confirm("Take the whole cluster back?", default=False, err=True):
+    if asks and not click.confirm(
+        "Take all agents back?" if session.one_folder else "Take the whole cluster back?", default=False, err=True
+    ):
         raise Failure(Exit.REFUSED, "nothing was done", code="not-confirmed")
     begun = session.client.call(
         "POST",
@@ -160,8 +162,8 @@ def _end_of(session: Session, begun: Any) -> Any:  # noqa: ANN401 - JSON
         if time.monotonic() > until:
             raise Failure(
                 Exit.FAILED,
-                f"incarnation {incarnation} has not begun yet: {field(document, 'state')}",
-                "it goes on; see `cleancut status --incarnations`",
+                f"{_name(session, incarnation)} has not begun yet: {field(document, 'state')}",
+                f"it goes on; {_look(session)}",
                 code="still-restoring",
             )
         time.sleep(POLL_SECONDS)
@@ -170,6 +172,14 @@ def _end_of(session: Session, begun: Any) -> Any:  # noqa: ANN401 - JSON
     if shown:
         sys.stderr.write("\n")
     return document
+
+
+def _name(session: Session, incarnation: int) -> str:
+    return "the new start" if session.one_folder else f"incarnation {incarnation}"
+
+
+def _look(session: Session) -> str:
+    return "see `cleancut status`" if session.one_folder else "see `cleancut status --incarnations`"
 
 
 def _tell_end(session: Session, document: Any) -> None:  # noqa: ANN401 - JSON
@@ -181,8 +191,8 @@ def _tell_end(session: Session, document: Any) -> None:  # noqa: ANN401 - JSON
         corrupt = isinstance(failure, dict) and field(failure, "kind") == "corrupt"
         raise Failure(
             Exit.INCONSISTENT if corrupt else Exit.FAILED,
-            f"incarnation {incarnation} from {place} did not begin: {why_not}",
-            "see `cleancut status --incarnations`",
+            f"{_name(session, incarnation)} from {place} did not begin: {why_not}",
+            _look(session),
             code=f"restore-{state}",
             shown=session.as_json,
         )
@@ -190,7 +200,8 @@ def _tell_end(session: Session, document: Any) -> None:  # noqa: ANN401 - JSON
         return
     members = plural(int(field(document, "members_count") or 0), "participant")
     took = f" in {span(field(document, 'took_ms'))}" if state == "done" else f", {state}"
-    say(f"incarnation {incarnation}: {members} back at {place}{took}")
+    who = "all agents are" if session.one_folder else f"incarnation {incarnation}: {members}"
+    say(f"{who} back at {place}{took}")
     for old, new in (field(document, "map") or {}).items():
         say(f"{old} is {new} now")
     dropped = items(document, "dropped")

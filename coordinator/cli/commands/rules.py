@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from datetime import UTC, datetime
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -45,6 +46,20 @@ def list_rules(session: Session) -> None:
         names = ("rule", "state", "epoch", "otherwise", "last_held", "savepoint", "says")
         rows = [[field(each, name) or "" for name in names] for each in items(document, "rules")]
         print_table([name.upper().replace("_", " ") for name in names], rows, numbers=("EPOCH", "LAST HELD"))
+        for each in items(document, "rules"):
+            _tell_way_on(each)
+
+
+def _tell_way_on(rule: Any) -> None:  # noqa: ANN401 - JSON
+    name = rule["rule"]
+    if breach := field(rule, "breach"):
+        times = (
+            (end, datetime.fromtimestamp(ms / 1000, UTC)) for end in ("since", "until") if (ms := breach[f"{end}_ms"])
+        )
+        options = " ".join(f"--{end} {at.isoformat(timespec='milliseconds')}" for end, at in times)
+        note(f"{name} broke in epoch {breach['epoch']}. The tasks at work then: `cleancut task list {options}`")
+    if rule["otherwise"] == "hold" and rule["state"] != "held":
+        note(f"{name} holds outputs back; `cleancut rules release {name}` lets them go")
 
 
 @rules.command()

@@ -16,7 +16,7 @@ from coordinator.runtime.api.rules import rule_alerts
 from coordinator.runtime.api.takeover import takeover, undone_at_the_gone
 from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.participants.alerts import AlertEvents, alerts, counted, not_known
-from protocol.control.alerts import SUSPENDED, Alert, Alerts
+from protocol.control.alerts import RULE_BROKEN, RULE_UNKNOWN, SUSPENDED, Alert, Alerts
 from protocol.shards import whole_kind
 
 if TYPE_CHECKING:
@@ -127,7 +127,11 @@ def alert_checks(document: dict[str, Any] | None) -> list[dict[str, Any]]:
         if not total:
             continue
         named = [each for each in document["listed"] if each["kind"] == kind][:NAMED_MAX]
-        parts = [f"{each['agent'] or each['participant']} ({each['detail']})" for each in named]
+        of_rule = kind in {RULE_BROKEN, RULE_UNKNOWN}  # its detail begins with its name
+        parts = [
+            each["detail"] if of_rule else f"{each['agent'] or each['participant']} ({each['detail']})"
+            for each in named
+        ]
         more = total - sum(each["count"] for each in named)
         detail = f"{counted(kind, total)}: {', '.join(parts)}" + (f" and {more} more" if more > 0 else "")
         checks.append(_failed(kind, detail, named[0]["hint"] if named else ""))

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.restart_words import in_words
 from coordinator.runtime.api.alerts import alert_checks
+from protocol.control.embedded import COORDINATOR_ID
 from protocol.system.disk_space import WAY_OUT
 
 if TYPE_CHECKING:
@@ -31,7 +32,8 @@ def check(name: str, ok: bool, detail: str, hint: str) -> dict[str, Any]:  # noq
 
 def cluster_checks(status: dict[str, Any]) -> list[dict[str, Any]]:
     """All checks of the cluster as a whole, causes before their effects."""
-    recovery, epochs = _recovery(status["recovery"]), _epochs(status["epochs"])
+    alone = _runs_alone(status)
+    recovery, epochs = _recovery(status["recovery"], alone=alone), _epochs(status["epochs"])
     found = [_participants(status), *_replaced(status.get("participants_replaced") or []), recovery]
     if recovery["ok"] or not epochs["ok"]:  # no epoch is taken while recovery waits
         found.append(epochs)
@@ -42,7 +44,7 @@ def cluster_checks(status: dict[str, Any]) -> list[dict[str, Any]]:
         *_elections(status.get("elections")),
         *found,
         *_retention(status.get("retention")),
-        *_restart(status.get("restarts") or []),
+        *_restart(status.get("restarts") or [], alone=alone),
         *_waiting(status),
         *alert_checks(status.get("alerts")),
     ]
@@ -58,6 +60,10 @@ def has_quorum(status: dict[str, Any]) -> bool:
     return 2 * sum(bool(each["up"]) for each in _voters(status)) > len(_voters(status))
 
 
+def _runs_alone(status: dict[str, Any]) -> bool:
+    return [each["id"] for each in status["coordinators"]] == [COORDINATOR_ID]
+
+
 def _voters(status: dict[str, Any]) -> list[dict[str, Any]]:
     return [each for each in status["coordinators"] if each.get("role", "voter") == "voter"]
 
@@ -66,7 +72,9 @@ def group_checks(status: dict[str, Any]) -> list[dict[str, Any]]:
     """The checks of the coordinators."""
     leader, count, quorum = status["leader"], len(status["coordinators"]), has_quorum(status)
     down = [each["id"] for each in status["coordinators"] if not each["up"]]
-    if not quorum:
+    if _runs_alone(status):
+        who = "the program runs" if leader else "the program does not run"
+    elif not quorum:
         who = f"no quorum: {len(_voters(status)) // 2 + 1} of {len(_voters(status))} coordinators are needed; no epoch or rollback is made"
     else:
         who = f"{leader} leads in term {status['term']}" if leader else "nobody leads: an election, or no quorum"
@@ -132,7 +140,7 @@ def _expected(status: dict[str, Any]) -> int:
     return int(status.get("participants_expected", max(counts["count"], counts["members"])))
 
 
-def _recovery(recovery: dict[str, Any]) -> dict[str, Any]:
+def _recovery(recovery: dict[str, Any], *, alone: bool) -> dict[str, Any]:
     doing, since, until = recovery["state"], recovery.get("since_ms"), recovery.get("until_ms")
     detail = doing + (f" since {_moment(since)}" if since else "")
     if until:
@@ -143,7 +151,9 @@ def _recovery(recovery: dict[str, Any]) -> dict[str, Any]:
         detail += f": {recovery['why']}"
     hint = {
         "waiting": "start what is lost; `cleancut epoch restore latest --check` says what a restore would do now",
-        "restoring": "`cleancut status --incarnations` says how far it is",
+        "restoring": "wait until the agents have their state"
+        if alone
+        else "`cleancut status --incarnations` says how far it is",
     }.get(doing, "look into the cause, then `cleancut epoch restore latest`")
     brief = doing == "restoring" and (not since or time.time() * 1000 - since < RESTORING_MS_MAX)
     return check("recovery", doing == "running" or brief, detail, hint)
@@ -178,10 +188,10 @@ def _retention(retention: dict[str, Any] | None) -> list[dict[str, Any]]:
     return [check("retention", not retention["trouble"], detail, "it goes on by itself when the cause is gone")]
 
 
-def _restart(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def _restart(rows: list[dict[str, Any]], *, alone: bool) -> list[dict[str, Any]]:
     if not rows:
         return []
-    detail, failing = in_words(rows[0]), [row for row in rows if row["trouble"]]
+    detail, failing = in_words(rows[0], alone=alone), [row for row in rows if row["trouble"]]
     if failing:
         detail += (
             f"; own checkpoints fail at {_names([row['participant'] for row in failing])}: {failing[0]['trouble']}"
@@ -195,9 +205,10 @@ def _waiting(status: dict[str, Any]) -> list[dict[str, Any]]:
     waiting, alerts = status.get("waiting"), status.get("alerts")
     found = []
     if waiting and (waiting["count"] or (alerts and not alerts["unknown"])):
-        named = _names([f"{each['agent']} ({each['cause']})" for each in waiting["agents"]], waiting["count"])
-        detail = f"waiting for one: {named}" if waiting["count"] else "no agent waits for one"
-        found.append(check("decisions", not waiting["count"], detail, "`cleancut effects list --in-doubt`"))
+        count = waiting["count"]
+        named = _names([each["agent"] for each in waiting["agents"]], count) or "No agent"
+        detail = f"{named} {'need' if count > 1 else 'needs'} your decision."
+        found.append(check("decisions", not count, detail, "`cleancut effects list --in-doubt` says about what"))
     if waiting and waiting["questions"]:
         found.append(
             check("questions", ok=True, detail=f"{waiting['questions']} open: `cleancut questions list`", hint="")

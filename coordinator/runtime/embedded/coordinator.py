@@ -19,6 +19,7 @@ from coordinator.ledger import parse_result
 from coordinator.runtime.changes import Changes
 from coordinator.runtime.driver import Clock, Driver
 from coordinator.runtime.embedded.connections import DirectHub
+from protocol.control.embedded import COORDINATOR_ID
 from protocol.errors import LimitExceeded, Refused, SnapshotError
 from protocol.system.failpoints import armed
 
@@ -39,7 +40,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.driver")
 
-COORDINATOR_ID: Final = "embedded"
 _NO_LEASE_NS: Final = 100 * 365 * 86_400 * 1_000_000_000
 
 

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final
 
 from coordinator.ledger import Ledger, MarkLostCommand, encode_command
 from coordinator.ledger.results import understood
-from coordinator.runtime.embedded.coordinator import COORDINATOR_ID
 from coordinator.runtime.raft.journal import JOURNAL_NAME, CorruptJournal, DurableJournal, FilesToRead
+from protocol.control.embedded import COORDINATOR_ID
 from protocol.errors import ObjectCorrupt
 from protocol.system.disk_space import DiskSpace
 from protocol.system.files import FolderFiles

@@ -20,12 +20,13 @@ from coordinator.runtime.ages_file import AgesFile
 from coordinator.runtime.disasters.copies import LedgerCopies
 from coordinator.runtime.disasters.traces import read_traces
 from coordinator.runtime.embedded import reserve
-from coordinator.runtime.embedded.coordinator import COORDINATOR_ID, EmbeddedCoordinator
+from coordinator.runtime.embedded.coordinator import EmbeddedCoordinator
 from coordinator.runtime.embedded.journal import LedgerJournal, way_out
 from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.http.event_stream import EventLog
 from coordinator.runtime.http.leader_client import LeaderClient
 from coordinator.runtime.ledger_events import LedgerEvents
+from protocol.control.embedded import COORDINATOR_ID
 from protocol.errors import ConfigError, RecoveryError
 from protocol.ids import CoordinatorId
 from protocol.keys import ClusterKeys, read_secret

@@ -101,7 +101,10 @@ class OrderLog:
             what = f"{what} {request[WHAT_KEY][:500]}"
         elif is_order and not with_data and status != 413 and request.content.at_eof():
             what = f"{what} {(await request.read())[:500].decode(errors='replace')}".rstrip()
-        who = f"{request.get(ROLE_KEY, 'unknown')} {name_of(request)}".rstrip() + f" from {request.remote}"
+        who = (
+            f"{request.get(ROLE_KEY, 'unknown')} {name_of(request)}".rstrip()
+            + f" from {request.remote or 'the local socket'}"
+        )
         if not denied and FORWARDED in request.headers:
             who += f" through {request.headers[FORWARDED][:64]}"
         outcome = request.get(REFUSAL_KEY) or _outcome(response, in_words=denied or not with_data)

@@ -75,12 +75,12 @@ _WORDS: Final = {
     RULE_BROKEN: Words(
         "broken rule",
         "broken rules",
-        "`cleancut rules list` names the last epoch in which it held; `cleancut rules release NAME` lets held outputs go",
+        "`cleancut rules list` leads to the tasks that have broken it",
     ),
     RULE_UNKNOWN: Words(
         "rule is not known to hold",
         "rules are not known to hold",
-        "see the log of {participant}, or start it; `cleancut rules forget NAME` removes a rule that nobody has any more",
+        "see the log of {participant}, or start it; `cleancut rules forget {rule}` removes a rule that nobody has any more",
     ),
     FAILED_START: Words(
         "agent cannot start",
@@ -96,7 +96,7 @@ _WORDS: Final = {
     DEAD_LETTERS: Words(
         "dead letter",
         "dead letters",
-        "`cleancut dead-letters list --agent {agent}`, then `cleancut dead-letters retry ID` or `cleancut dead-letters drop ID`",
+        "`cleancut dead-letters list --agent {agent}` says why; mend that, then `cleancut dead-letters retry --agent {agent}`",
     ),
     OUTPUT_IN_DOUBT: Words(
         "output in doubt",
@@ -150,7 +150,7 @@ _WORDS: Final = {
     RETRYING: Words(
         "message waits for a retry",
         "messages wait for a retry",
-        "it is tried again by itself; the log of {participant} has the traceback",
+        "it is tried again by itself; the program's log (process {participant}) has the traceback",
     ),
 }
 
@@ -183,7 +183,11 @@ def bounded(alerts: Alerts) -> Alerts:
 def alert(participant: str, found: Alert) -> dict[str, Any]:
     """Something that holds work up, and what to do about it."""
     hint = words_of(found.kind).hint.format(
-        participant=participant, agent=shlex.quote(found.agent), peer=found.peer, gap=shlex.quote(found.gap)
+        participant=participant,
+        agent=shlex.quote(found.agent),
+        peer=found.peer,
+        gap=shlex.quote(found.gap),
+        rule=shlex.quote(found.detail.partition(" ")[0]),
     )
     return {
         # disk-full, database-away, blocked-loop, unreachable-peer, rule-broken, rule-unknown, failed-start, cannot-wake, stopped, dead-letters, output-in-doubt, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, incomplete-history, async-standby or retrying

@@ -48,14 +48,13 @@ from participant.agents.steps.rules import (
     finished_of,
 )
 from participant.agents.trail import owner_in
+from participant.effects.entries import LEFT_OVER as LEFT_OVER  # noqa: PLC0414
 from participant.effects.entries import Entry, State, intent_digest, shown_call
 from participant.effects.ledger import Known
 from participant.effects.reach import shown
 from protocol.control.gaps import Gap
 from protocol.epochs.journal import FinishedStep, Position
 
-LEFT_OVER: Final = b"left over:"
-"""In `Entry.accepted`, it lets a turn pass over that step. With a digest behind it, that new step takes its result."""
 COPYING: Final = b"copies a result."
 """The `Entry.claim_id` of a `Copy`. The claim has the result, so a crash before its end leaves nothing to be done."""
 

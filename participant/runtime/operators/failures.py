@@ -170,7 +170,7 @@ class Failures(Part):
         self.count += 1
         event = dead_lettered(host, letter)
         log.warning(
-            "agent %s: dead letter of type %a: %s. `cleancut dead-letters retry %s` gives it again",
+            "agent %s: dead letter of type %a: %s. `cleancut dead-letters show %s` has more, and how to try it again",
             host.id, letter.message.type, letter.reason, event.id,
         )  # fmt: skip
         self._events.tell(event)

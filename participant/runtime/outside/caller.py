@@ -7,6 +7,7 @@ Only an agent's host knows its current turn, so orders to cancel and input with 
 from __future__ import annotations
 
 import asyncio
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
@@ -137,7 +138,7 @@ class OutsideCaller(Part):
         try:
             async with asyncio.timeout(seconds):
                 if not core.lifetime.member.is_set():
-                    outcome = Outcome(PENDING, reason=f"{core.id} is no member yet")
+                    outcome = Outcome(PENDING, reason=f"{core.id} is still starting")
                     await core.lifetime.wait(core.lifetime.member)
                     outcome = _NOT_YET
                 while self._gate.reads.awaits_restore(agent, type(message)):
@@ -235,7 +236,10 @@ class OutsideCaller(Part):
 
     def _demand_way(self, agent: str) -> None:
         if not isinstance(self._control, ControlClient) and not self._is_here(agent):
-            raise Refused("no-agent", f"{self._core.id} does not host {agent!r:.200}, and can call only its own agents")
+            shards = self._core.machine.router.shards
+            named = islice((host.id for host in self._core.roster.hosts if host.id not in shards), 10)
+            known = ", ".join((*named, *(f"{kind}/NAME" for kind in shards.kinds))) or "none"
+            raise Refused("no-agent", f"this program does not host {agent!r:.200}. It has: {known}")
 
     def _remote(self, agent: str) -> Remote:
         self._core.lifetime.check()

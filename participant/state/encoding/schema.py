@@ -220,7 +220,13 @@ class Schema:
             self.to_compare = Namers(maker, copy_of_plain, trusting=True).of(self.info)
             """The same with fewer checks, to see whether a value has changed."""
         except (TypeError, NameError) as error:
-            raise TypeError(f"{declared!r} cannot be declared as state or message: {error}") from None
+            is_value = type(declared) in {int, float, bool, list, dict}
+            why = (
+                f"the type comes first, as in value({type(declared).__name__}, default={declared!r})"
+                if is_value
+                else error
+            )
+            raise TypeError(f"{declared!r} cannot be declared as state or message: {why}") from None
         survey = _Survey()
         self.kind = Kind.FROZEN if survey.frozen(self.info) else Kind.MUTABLE
         self.plain: type | None = None

@@ -96,7 +96,7 @@ async def test_each_coordinator_shows_alerts_until_their_causes_are_gone(tmp_pat
         for command, code in (("status", 0), ("doctor", 1)):
             ended, text = await cleancut(made, follower, command)
             assert ended == code
-            for words in ("archive/mian", "sent by clerk/a", "`cleancut agent resume strict/a`", r"</b> \x1b[31m"):
+            for words in ("archive/mian", "sent by clerk/a", "`cleancut agent resume strict/a --", r"</b> \x1b[31m"):
                 assert words in text
 
         for agent in failing:

@@ -397,7 +397,7 @@ async def test_a_start_on_an_older_database_names_it_and_repeats_no_step(log_url
         await fleet.coordinator.roll_back(epoch)
         assert "#shop/a is an older copy" in caplog.text
         await second.ingest("till/main", Buy("lost"), token="lost")
-        await until(lambda: "step charge may have been done before" in caplog.text)
+        await until(lambda: "`charge` may have been done before" in caplog.text)
         assert charges == ["kept", "lost"]
 
 

@@ -224,7 +224,10 @@ def test_a_history_says_turn_by_turn_what_was_done(ask: Cli, api: FakeApi) -> No
     api.on("GET", "/v1/agents/buyer/a/history", document)
     ended = ask("agent", "history", "buyer/a", "--limit", "2", "--before", "99")
     assert api.asked[-1].query == {"limit": "2", "before": "99"}
-    assert ended.out.splitlines()[0] == "older ones: cleancut agent history buyer/a --before 12"
+    assert (
+        ended.out.splitlines()[0]
+        == f"older ones: cleancut --coordinators {api.address} agent history buyer/a --limit 2 --before 12"
+    )
     for part in (
         "Order from buyer/b  committed, attempt 2",
         "changed receipts",

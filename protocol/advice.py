@@ -1,0 +1,30 @@
+"""Makes the commands in a message run as they stand. Messages write them in backticks, without saying where the program is."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+PLACED: Final = (
+    *("agent", "audit", "dead-letters", "doctor", "effects", "epoch", "events", "keys list", "participants", "policy"),
+    *("questions", "rules", "status", "store check", "store gc", "store usage", "task", "timers", "ui"),
+)
+"""The commands that take ``--dir`` and its like."""
+_WORD: Final = r"""(?:'[^']*'|"[^"]*"|[^`'" ])+"""
+_COMMAND: Final = rf"`(cleancut (?:{'|'.join(PLACED)})(?: (?!-- ){_WORD})*+)((?: {_WORD})*)`"
+_COMPLETE: Final = frozenset(("--dir", "--coordinators", "--local", "--store", "--help"))
+
+
+def with_place(text: str, options: Sequence[str]) -> str:
+    """The text with these options in each of its commands that needs them."""
+
+    def placed(command: re.Match[str]) -> str:
+        if not _COMPLETE.isdisjoint(command[1].split()):
+            return command[0]
+        return f"`{command[1]} {shlex.join(options)}{command[2]}`"
+
+    return re.sub(_COMMAND, placed, text) if options and "`cleancut " in text else text

@@ -1,0 +1,39 @@
+"""Printed commands run as they stand."""
+
+import re
+
+import click
+import pytest
+
+from coordinator.cli.root import root
+from protocol.advice import PLACED, with_place
+
+
+@pytest.mark.parametrize(
+    "wanted",
+    [
+        "see `cleancut status@`, or `cleancut effects list --in-doubt@`",
+        "it's `cleancut agent resume 'a/o'\"'\"'n `x` -- y'@`, isn't it",
+        "`cleancut task show@ -- '-a b'`",
+        "`cleancut status --dir other` `cleancut epoch --help` `cleancut new my-team` `cleancut agents`",
+        "`cleancut status" + " x" * 5_000,
+    ],
+    ids=range(5),
+)
+def test_the_place_goes_into_each_command_that_needs_it(wanted):
+    assert with_place(wanted.replace("@", ""), ("--dir", "a b")) == wanted.replace("@", " --dir 'a b'")
+
+
+@pytest.mark.parametrize("words", PLACED)
+def test_these_commands_take_the_place(words):
+    found = root
+    for word in words.split():
+        found = found.get_command(click.Context(root), word)
+    for command in getattr(found, "commands", {"": found}).values():
+        assert "--dir" in {flag for each in command.params for flag in each.opts}, command.name
+
+
+def test_the_help_begins_with_quickstart_and_has_each_command_once(cli):
+    names = re.findall(r"^  ([a-z][a-z-]+)  ", cli("--help").out, re.MULTILINE)
+    assert names[0] == "quickstart"
+    assert sorted(names) == root.list_commands(click.Context(root))
