@@ -374,6 +374,10 @@ DEADLOCK_ALERT_NS: Final = 600_000_000_000
 """A circle is named for so long after it was broken, so that people see it."""
 IDLE_AFTER_SECONDS: Final = 120.0
 """Default of ``idle_after``. A person who reads an answer and writes again finds the agent still in memory."""
+SLEEPING_MESSAGES_MAX: Final = 64
+"""An agent with more waiting messages stays in memory, where backpressure counts them. Its record names each of them."""
+ASKED_AGAIN_SECONDS: Final = 60.0
+"""An answer waits so long for its sleeping turn, which alone can check it. Thousands may be waking before it."""
 WAKE_READERS_MAX: Final = 8
 """Threads that read waking agents. They leave half of the store's threads to epochs."""
 WAKE_PAUSE_NS_MAX: Final = 5_000_000_000

@@ -49,7 +49,17 @@ TOPOLOGIES: Final = ("mesh", "ring", "line", "star", "random", "one-way", "isola
 """``one-way``: not strongly connected, with a member that only sends and one that only receives; ``isolated``: a mesh, and a
 member without any channel."""
 WORKLOADS: Final = ("bank", "ring", "pipeline", "conversation", "growth", "hot-spot")
-ASKED_FOR: Final = ("same-way", "long-turns", "cancels", "mixed", "mixed-unchanged", "fleet", "rules", "rota")
+ASKED_FOR: Final = (
+    "same-way",
+    "long-turns",
+    "cancels",
+    "mixed",
+    "mixed-unchanged",
+    "fleet",
+    "rules",
+    "rota",
+    "waiters",
+)
 """Workloads that no seed draws by itself. They draw their own worlds."""
 RECOVERING_WORKLOADS: Final = (*WORKLOADS, "orders", "failing", "calls", "customers", "guests", *ASKED_FOR)
 """All workloads, also those that need recovery."""

@@ -24,7 +24,10 @@ class Stopped:
     def steps(self, rows: str, **wanted: object) -> dict[str, Any]:
         """A page of ``questions`` or of ``effects``."""
         try:
-            document: dict[str, Any] = getattr(reader(), f"{rows}_page")(self._local, **wanted)
+            if rows == "questions":
+                document: dict[str, Any] = self._read(reader("stored_questions").stored_questions, **wanted)
+            else:
+                document = reader().effects_page(self._local, **wanted)
         except StoreError as error:
             if error.errno_name != "ENOENT":
                 raise

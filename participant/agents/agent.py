@@ -152,6 +152,8 @@ class Agent:
             can describe. That is loaded only where the participant allows it and the manifest's signature is valid.
         history: False: its turns leave no records in the history. A function from text to text takes the secrets out
             of each text in them.
+        sleeps_while_waiting: True: an agent on demand also leaves memory while its turn waits for nothing but a person,
+            another agent or `Context.sleep`. The handler is cancelled, and runs again from its top when the wait ends.
 
     Args:
         name: Second half of the id. For an agent of a kind that the class had before: the whole id, ``kind/name``.
@@ -176,6 +178,7 @@ class Agent:
     __cleancut_captures__: ClassVar[bool] = False
     __cleancut_migrations__: ClassVar[Mapping[int, Callable[..., Any]]] = {}
     __cleancut_history__: ClassVar[bool | Callable[[str], str]] = True
+    __cleancut_sleeps__: ClassVar[bool] = False
     __cleancut_kinds__: ClassVar[tuple[str, ...]] = ()
     """The class's own kind, and those that it had before."""
 
@@ -192,6 +195,7 @@ class Agent:
         renamed_from: Sequence[str] = (),
         serializer: Serializer | None = None,
         history: bool | Callable[[str], str] | None = None,
+        sleeps_while_waiting: bool | None = None,
         **rest: Any,  # noqa: ANN401 - for other bases' class arguments
     ) -> None:
         super().__init_subclass__(**rest)
@@ -208,6 +212,11 @@ class Agent:
             if not (isinstance(history, bool) or callable(history)):
                 raise TypeError(f"{cls.__qualname__}: history is {history!r}; give False, or a function of a text")
             cls.__cleancut_history__ = history
+        if sleeps_while_waiting is not None:
+            if sleeps_while_waiting not in (True, False):
+                given = f"sleeps_while_waiting is {sleeps_while_waiting!r}"
+                raise TypeError(f"{cls.__qualname__}: {given}; give True, and the time as Participant(idle_after=...)")
+            cls.__cleancut_sleeps__ = sleeps_while_waiting
         cls.__cleancut_kinds__ = (cls.kind, *(check_name("agent kind", old) for old in renamed_from))
         cls.__cleancut_migrations__ = migrations_of(cls)
         policy: object = cls.failure

@@ -105,21 +105,28 @@ def later_turns(host: AgentHost, message: Envelope) -> Iterator[bytes]:
         yield msgspec.structs.replace(message, commits=message.commits + more).turn_id
 
 
-def work_of(host: AgentHost | None, coming: Iterable[Envelope] = ()) -> list[Envelope]:
-    """The messages that an order may name, that of the current turn first. `coming`: inputs that wait for the disk."""
+def work_of(host: AgentHost | None, coming: Iterable[Envelope] = (), asleep: Iterable[Envelope] = ()) -> list[Envelope]:
+    """The messages that an order may name, that of the current turn first.
+
+    `coming` are inputs that wait for the disk, and `asleep` is the mailbox of a turn that is not in memory.
+    """
     found = [] if host is None else [message for message, _ in host.unhandled()]
     if host is not None and host.parked is not None:
         found.sort(key=lambda message: message.id != host.mailbox[0][0].id)
-    return [each for each in (*found, *coming) if not each.type.startswith(RESERVED_PREFIX) and not is_tick(each)]
+    return [
+        each for each in (*asleep, *found, *coming) if not each.type.startswith(RESERVED_PREFIX) and not is_tick(each)
+    ]
 
 
-def in_the_way(agent: str, host: AgentHost | None, coming: Iterable[Envelope], when_busy: WhenBusy) -> list[Named]:
+def in_the_way(
+    agent: str, host: AgentHost | None, coming: Iterable[Envelope], when_busy: WhenBusy, asleep: Iterable[Envelope] = ()
+) -> list[Named]:
     """The messages that a new input cancels: that of the current turn, and all inputs that wait.
 
     Raises:
         Refused: The agent is busy, and the input says ``refuse``.
     """
-    work = work_of(host, coming)
+    work = work_of(host, coming, asleep)
     wanted = [message for message in work if host is None or mark_of(host, message) is None]
     if wanted and when_busy == "refuse":
         raise Refused(

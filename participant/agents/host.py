@@ -95,6 +95,7 @@ if TYPE_CHECKING:
     from protocol.epochs.dead_letters import Letter
     from protocol.epochs.journal import Position
     from protocol.epochs.manifest import AgentSnapshot, StopCause
+    from protocol.epochs.sleeping_turns import SleepingTurn
     from protocol.ids import ClusterIdentity
     from protocol.outputs.output import Output
 
@@ -176,6 +177,8 @@ class WaitingQuestion:
     """Instant at which it was asked."""
     unsure: bool = False
     """It comes from a cut, and the effect ledger has not said yet whether it was answered since."""
+    asked_at: int = 0
+    """`at` by the wall clock, as the effect ledger has it; 0: not known."""
 
 
 class Turn(msgspec.Struct, eq=False):
@@ -425,6 +428,7 @@ class AgentHost:
         "_wants_restored",
         "agent",
         "asked",
+        "away",
         "caller",
         "check_target",
         "dead",
@@ -451,6 +455,7 @@ class AgentHost:
         "replies",
         "retries",
         "sinks",
+        "slept_in",
         "state",
         "state_is_logged",
         "steps",
@@ -477,6 +482,10 @@ class AgentHost:
         """It is placed by its shard, and not by its name."""
         self.stored: AgentSnapshot | None = None
         """Set while it wakes: its state is still in the store (`participant.snapshots.sleepers`)."""
+        self.away: SleepingTurn | None = None
+        """Set while the turn of the message at the head is put away. No turn begins meanwhile."""
+        self.slept_in: SleepingTurn | None = None
+        """The last value of `away`. It describes the open questions until their turn has asked them again."""
         self.forgotten = False
         """It only holds outputs (`participant.agents.forgetting`)."""
         self.state = agent._cc_state  # noqa: SLF001 - the agent's state is ours
@@ -668,6 +677,7 @@ class AgentHost:
             and self.turn is None
             and not self.dead
             and self.parked is None
+            and self.away is None
             and self.wait_until <= now
         )
 
@@ -675,6 +685,8 @@ class AgentHost:
         """Instant of the next timer or the next attempt, whichever comes first; None: there is neither."""
         due = self.timers[0][0] if self.timers else None
         retry = None if self.turn is not None else self.next_retry()
+        if self.away is not None:
+            retry = self.away.until
         if retry is None or due is None:
             return due if retry is None else retry
         return min(due, retry)
@@ -735,7 +747,9 @@ class AgentHost:
         self.retries.end_pauses(reason)
 
     def ask_again(self, now: int) -> None:
-        """If a turn was parked because its resolver raised, let it run again when its pause is over."""
+        """If a turn was put away, or parked because its resolver raised, let it run again when its time has come."""
+        if self.away is not None and self.away.until is not None and self.away.until <= now:
+            self.away = None
         if self.parked is not None and 0 < self.parked.again_at <= now:
             self.parked = None
 
@@ -860,6 +874,11 @@ class AgentHost:
     def beginning(self) -> bool:
         """Whether the turn that runs or comes next is `on_start`, `on_restored` or a migration."""
         return bool(self.mailbox) and self.mailbox[0][0].type.startswith(RESERVED_PREFIX)
+
+    @property
+    def may_have_slept(self) -> bool:
+        """Whether its open turn may have been put away before, perhaps by another process or by older code."""
+        return self.on_demand and (self.agent.__cleancut_sleeps__ or self.slept_in is not None)
 
     @property
     def restoring(self) -> bool:

@@ -22,6 +22,7 @@ from zlib import crc32
 
 import msgspec
 
+from participant.effects.entries import Kind, State
 from protocol.epochs.course import IN_DOUBT
 from protocol.epochs.journal import TRAIL, FinishedStep, Position
 from protocol.history.records import Step, followed
@@ -29,6 +30,7 @@ from protocol.history.records import Step, followed
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from participant.effects.entries import Entry
     from protocol.envelope import Envelope
 
 PAUSE: Final = "pause"
@@ -138,6 +140,13 @@ def owner_in(traits: bytes) -> str:
 def objects_in(traits: bytes) -> bytes:
     """The same for its objects."""
     return decode_traits(traits).objects if traits else b""
+
+
+def rests(entry: Entry) -> bool:
+    """Whether an entry has no end and needs none: its turn sleeps or is over, and it may be asked or done again."""
+    if entry.state is not State.CLAIMED or entry.closed_after < 0 or entry.key:
+        return False
+    return entry.kind is Kind.QUESTION or (bool(entry.traits) and decode_traits(entry.traits).harmless)
 
 
 class Trail:

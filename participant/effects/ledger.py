@@ -400,6 +400,7 @@ class EffectLedger:
                 if places is not None:
                     # Its turn is yet to commit.
                     self._replace(token, places=places, closed_after=-1)
+                    self._spared.discard(token)
             case Closed(after=after, tokens=tokens):
                 for token in tokens:
                     if token in self.entries:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from participant.effects.entries import Kind, State, shown_call
+import msgspec
+
+from participant.effects.entries import Entry, Kind, State, shown_call
 from protocol.control.operator_requests import CLAIMED, DIVERGED, IN_DOUBT, OPEN, UNDER_WAY, Cursor
 from protocol.epochs.contents import decode_value
 from protocol.epochs.course import without_course
@@ -15,8 +17,8 @@ from protocol.offline.reader import shown
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping
 
-    from participant.effects.entries import Entry
     from participant.effects.parked import Parked
+    from protocol.epochs.sleeping_turns import SleepingQuestion, SleepingTurn
 
 NS_PER_MS: Final = 1_000_000
 
@@ -86,6 +88,21 @@ def shown_effect(entry: Entry, stands: str, turn: Parked | None = None, schema: 
     if entry.state is State.DONE:
         found["result"] = _shown(result_for_people(entry.result))
     return found
+
+
+def shown_asleep(
+    agent: str, turn: SleepingTurn, question: SleepingQuestion, participant: str, now: int
+) -> dict[str, Any]:
+    """`shown_question` for a turn that is put away. The ledger may have no entry of it."""
+    message = turn.messages[0]
+    entry = Entry(
+        token=question.token, kind=Kind.QUESTION, agent=agent, message_id=message.turn_id, name="", ordinal=0, intent=b"",
+        shown="", payload=question.question, participant=participant, incarnation=0, session=0, claim_id=b"",
+        claimed_at=question.asked_at, origin=message.origin,
+    )  # fmt: skip
+    left = None if question.deadline is None else max(0, question.deadline - now) / 1e9
+    schema = msgspec.json.decode(question.schema)
+    return shown_question(entry, waits=True, expires_in=left, input_token=message.token, schema=schema)
 
 
 def shown_question(

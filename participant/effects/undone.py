@@ -264,6 +264,11 @@ class UndoneEffects:
         return self._known and not (self._left or self._placed or self._taken or self._begun)
 
     @property
+    def is_plain(self) -> bool:
+        """Nothing is undone, and each place has its own token."""
+        return self._known and not (self._left or self._taken)
+
+    @property
     def over(self) -> bool:
         """Each place has its own token from here on."""
         return self.empty and not self.partial

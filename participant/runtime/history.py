@@ -53,7 +53,7 @@ from protocol.limits import CONSULT_BYTES_MAX, MIB, REASON_CHARS_MAX, RUNNING_LI
 from protocol.system.uptime import read_clocks
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+    from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 
     from participant.agents.context import TurnRun
     from participant.agents.host import AgentHost, TurnResult
@@ -145,6 +145,8 @@ class Recorder(Part):
         self, core: Core, store: ObjectStore, turn_log: TurnLog | None, troubled: Callable[[], list[AgentHost]]
     ) -> None:
         self._core = core
+        self.asleep: Callable[[str], Awaitable[list[AgentHost]]] | None = None
+        """See `SleepingTurns.copies`; the driver sets it."""
         self._now = core.clock.now
         self._store = store
         self._turn_log = turn_log
@@ -537,11 +539,13 @@ class Recorder(Part):
         if what.tasks:
             return await self._for_tasks()
         agent, origin, before, limit = what.agent, what.origin, what.before, what.limit
+        asleep = await self.asleep(origin) if origin and self.on and self.asleep is not None else []
+        self.added(asleep)
         blocks, tombstones = self._turns.all(), self._tombstones.all()
         if not (agent or origin):
             return {"edges": [(*edge, count) for edge, count in sum((each.edges for each in blocks), Edges()).items()]}
         records, open_room = [], CONSULT_BYTES_MAX // 8
-        for record in self._unended(origin) if origin else ():
+        for record in self._unended(origin, asleep) if origin else ():
             if (open_room := open_room - len(record)) < 0:
                 break
             records.append(record)
@@ -611,10 +615,10 @@ class Recorder(Part):
         self._listed = listed
         return [*blocks, growing.sealed()] if growing.records else blocks, len(found) <= RUNNING_LISTED_MAX
 
-    def _unended(self, origin: str) -> Iterator[bytes]:
+    def _unended(self, origin: str, asleep: Iterable[AgentHost]) -> Iterator[bytes]:
         """Records for the turns of a task that run, or wait for their agent, an attempt or a decision."""
         now = self._now()
-        for host in (each for each in self._core.roster.hosts if each.mailbox or each.retries):
+        for host in (each for each in (*self._core.roster.hosts, *asleep) if each.mailbox or each.retries):
             failed = {each.message.id: each.reason for each in host.retrying()}
             for message, _ in host.unhandled():
                 if message.origin != origin or not message.version or host.history is None:

@@ -54,7 +54,15 @@ from participant.runtime.outside.quiet import look_from, until_quiet
 from participant.runtime.own_loop import OwnLoop, on_own_loop
 from participant.runtime.program import Program
 from participant.runtime.signals import SIGNALS
-from participant.runtime.steps.settlement import AnswerResult, Question, Settlement, answer, input_token_of, settle
+from participant.runtime.steps.settlement import (
+    AnswerResult,
+    Question,
+    Settlement,
+    answer,
+    input_token_of,
+    questions_of,
+    settle,
+)
 from participant.sinks.base import Sink
 from protocol.control.embedded import ApiPort
 from protocol.errors import ConfigError, Refused, SnapshotError
@@ -806,13 +814,17 @@ class Participant:
             return ()
         self._own_loop.demand_process()
         now = self._driver.clock.now()
-        return tuple(
+        sleeping = self._driver.sleeping
+        turns = ((each.agent, each.turn) for each in sleeping.find(agent=only)) if only else sleeping.all()
+        awake = tuple(
             Question.of(host.id, question, now, input_token_of(host, question))
             for host in tuple(self._program.roster.hosts)  # another thread may be asking
             if not only or host.id == only
             for question in tuple(host.questions.values())
             if not question.unsure
         )
+        asleep = (each for name, turn in turns for each in questions_of(name, turn, now))
+        return tuple({each.token: each for each in (*asleep, *awake)}.values())
 
     @on_own_loop
     async def answer(self, token: str, value: object, *, timeout: float | None = None) -> AnswerResult:

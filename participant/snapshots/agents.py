@@ -10,6 +10,7 @@ import msgspec
 from participant.snapshots.lists import SHIFTING_BYTES, array_chunks, block_chunks, lasting_chunks, shifting_chunks
 from participant.snapshots.packing import PIECE_BYTES
 from participant.snapshots.segments import encode_cell
+from participant.snapshots.sleepers import turn_at_cut
 from participant.snapshots.table import Record
 from participant.state.encoding.schema import ENCODER
 from participant.state.encoding.serializers import pickler
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from protocol.epochs.dead_letters import Letter
     from protocol.epochs.journal import FinishedStep, OpenQuestion
     from protocol.epochs.manifest import ChunkRef, StopCause
+    from protocol.epochs.sleeping_turns import SleepingTurn
     from protocol.outputs.output import Output
 
 REFS_PER_STEP: Final = 1_024
@@ -54,6 +56,7 @@ class FrozenAgent(NamedTuple):
     stored: AgentSnapshot | None = None
     """See `AgentHost.stored`."""
     past: int = 0
+    waits: SleepingTurn | None = None
 
     @property
     def unsettled(self) -> bool:
@@ -74,7 +77,7 @@ def freeze_agent(host: AgentHost, origin: int) -> FrozenAgent:
     return FrozenAgent(
         tuple(host.unhandled()),
         tuple(host.timers),
-        host.turn is not None,
+        host.turn is not None or host.away is not None,
         host.dead,
         tuple(host.outputs.values()),
         *host.frozen_journal(origin),
@@ -82,9 +85,10 @@ def freeze_agent(host: AgentHost, origin: int) -> FrozenAgent:
         host.stop_cause,
         () if host.replies is None else host.replies.freeze(),
         tuple(sorted(host.unheard)),
-        origin if host.timers or host.questions else None,
+        origin if host.timers or host.questions or host.away else None,
         host.stored,
         host.past,
+        host.away and turn_at_cut(host, origin),
     )
 
 
@@ -122,7 +126,15 @@ def _list(
     name: str, agent: FrozenAgent, old: WrittenAgent, writer: ChunkWriter
 ) -> Generator[None, None, tuple[Chunk, ...]]:
     items, chunks = getattr(agent, name), old.lists.get(name, ())
-    if items == getattr(old.frozen, name) and (name != "timers" or agent.origin == old.frozen.origin):
+    if name == "mailbox" and (agent.waits or _asleep_in_mailbox(agent)):
+        # While it wakes, new messages are added to chunks that have not been read. Only the header changes for that.
+        count = _asleep_in_mailbox(agent) + len(items)
+        return (yield from lasting_chunks((data for _, data in items), count, chunks, writer))
+    if (
+        items == getattr(old.frozen, name)
+        and not _asleep_in_mailbox(old.frozen)
+        and (name != "timers" or agent.origin == old.frozen.origin)
+    ):
         return chunks
     parts: Iterator[bytes] = map(ENCODER.encode, items)
     if name == "mailbox":
@@ -134,6 +146,11 @@ def _list(
     elif name == "letters" or (name == "journal" and sum(len(step.result) for step in items) > PIECE_BYTES):
         return (yield from lasting_chunks(parts, len(items), chunks, writer))
     return (yield from array_chunks(parts, len(items), chunks, writer))
+
+
+def _asleep_in_mailbox(agent: FrozenAgent) -> int:
+    """How many messages of a waking agent are still in the store."""
+    return 0 if agent.stored is None else agent.stored.mailbox_count
 
 
 def _timers(agent: FrozenAgent) -> Iterator[bytes]:
@@ -172,8 +189,17 @@ def describe(written: WrittenAgent) -> Generator[None, None, AgentSnapshot]:
         lists[name] = yield from _refs(chunks)
         lists[f"{name}_count"] = len(getattr(agent, name))
     if agent.stored is not None:
+        if agent.mailbox and agent.stored.mailbox_count:
+            header, *new = lists["mailbox"]
+            lists["mailbox"] = header, *agent.stored.mailbox[1:], *new
+            lists["mailbox_count"] += agent.stored.mailbox_count
         return msgspec.structs.replace(
-            agent.stored, dead=agent.dead, stop_cause=agent.stop_cause, ledgers=agent.ledgers, **lists
+            agent.stored,
+            dead=agent.dead,
+            stop_cause=agent.stop_cause,
+            ledgers=agent.ledgers,
+            waits=agent.waits,
+            **lists,
         )
     return AgentSnapshot(
         id=host.id,
@@ -186,6 +212,7 @@ def describe(written: WrittenAgent) -> Generator[None, None, AgentSnapshot]:
         was=host.lineage if host.lineage != host.id else "",
         ledgers=agent.ledgers,
         past=agent.past,
+        waits=agent.waits,
         timers_at=agent.origin,
         next_timer=max(0, agent.timers[0][0] - (agent.origin or 0)) if agent.timers else 0,
         schedules=_schedules(agent) if agent.timers else (),

@@ -12,7 +12,17 @@ from participant.snapshots.sleepers import first_timer, form_of
 from protocol.epochs.digests import pack_key
 from protocol.epochs.documents import agent_refs
 from protocol.epochs.packs import ChunkReader
-from protocol.epochs.sleeper_files import NEVER, Directory, SleeperFile, Summary, encode_frame, is_tombstone
+from protocol.epochs.sleeper_files import (
+    NEVER,
+    Directory,
+    SleeperFile,
+    Summary,
+    TurnPage,
+    TurnRow,
+    encode_frame,
+    is_tombstone,
+    name_hash,
+)
 from protocol.limits import PACK_OBJECT_BYTES_MAX
 from protocol.ports import distant, side_by_side
 from protocol.shards import shard_of
@@ -24,13 +34,14 @@ if TYPE_CHECKING:
     from protocol.epochs.sleeper_files import Keys
     from protocol.ports import ObjectStore
 
-Growth: TypeAlias = dict[tuple[str, int], tuple[int, int]]
-"""Kind and shard -> agents, and bytes of state."""
+Growth: TypeAlias = dict[tuple[str, int], tuple[int, int, int]]
+"""Kind and shard -> agents, bytes of state, and open questions."""
 
 _SAMPLES_MIN: Final = 8
 """The first so many agents of a form are samples, and ever fewer after them. A restore needs one that still counts."""
 _RECORDS_PER_STEP: Final = 16
 _PACKS_AT_ONCE: Final = 4
+_TURNS_PER_PAGE: Final = 256
 
 
 class Scratch(Protocol):
@@ -60,7 +71,7 @@ class LocalFile(SleeperFile):
         """Where a committed epoch has it; none: no epoch has."""
         self.next_due = min(self.dues, default=NEVER)
         """The earliest of `dues`. Those move on as timers come due."""
-        self.timed = self.next_due < NEVER
+        self.timed = self.next_due < NEVER or self.has_turns
         self.unread_replies = False
         """See `Sleepers.unread_replies`."""
 
@@ -109,6 +120,7 @@ def write_file(
             writer.add(record)
         if number % _RECORDS_PER_STEP == 0:
             yield
+    yield from writer.write_turns()
     return writer.finish(growth)
 
 
@@ -126,6 +138,7 @@ class _Writer:
         self._samples: list[str] = []
         self._ledgers: set[str] = set()
         self._replies = False
+        self._turns: list[TurnRow] = []
         self._schedules: dict[str, set[tuple[str, ...]]] = {}
 
     def add(self, record: AgentSnapshot) -> None:
@@ -150,15 +163,34 @@ class _Writer:
         self._ledgers.update(record.ledgers)
         self._replies |= bool(record.replies)
         self._schedules.setdefault(record.id.partition("/")[0], set()).add(record.schedules)
+        if (turn := record.waits) is not None:
+            for at, token in turn.places():
+                self._turns.append((at, token, record.id, b"".join(sorted(map(name_hash, turn.names(token))))))
+
+    def write_turns(self) -> Generator[None, None, None]:
+        self._end_page()
+        self._turns.sort(reverse=True)
+        scratch, pages = self._scratch, []
+        for first in range(0, len(self._turns), _TURNS_PER_PAGE):
+            rows, start = self._turns[first : first + _TURNS_PER_PAGE], scratch.size
+            scratch.append(encode_frame(rows))
+            pages.append(TurnPage(start, scratch.size, rows[-1][0], b"".join(row[3] for row in rows)))
+            yield
+        if pages:
+            self._directory = msgspec.structs.replace(self._directory, turns=(pages[0].start, scratch.size))
+            scratch.append(encode_frame(pages))
 
     def finish(self, growth: Growth) -> LocalFile:
-        self._end_page()
+        questions: dict[str, dict[int, int]] = {}
         shards: dict[str, dict[int, tuple[int, int, int]]] = {}
         for place in sorted(self._counts.keys() | growth.keys()):
-            shards.setdefault(place[0], {})[place[1]] = self._counts[place], *growth.get(place, (0, 0))
+            agents, size, asked = growth.get(place, (0, 0, 0))
+            shards.setdefault(place[0], {})[place[1]] = self._counts[place], agents, size
+            if asked:
+                questions.setdefault(place[0], {})[place[1]] = asked
         self._frame(dict(self._packs))
         schedules = {kind: sorted(marks) for kind, marks in self._schedules.items() if any(marks)}
-        self._frame(Summary(shards, self._samples, sorted(self._ledgers), self._replies, schedules))
+        self._frame(Summary(shards, self._samples, sorted(self._ledgers), self._replies, schedules, questions))
         self._frame(self._directory)
         return LocalFile(self._scratch, self._directory.offsets[-1])
 

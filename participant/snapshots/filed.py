@@ -97,8 +97,10 @@ class Filed:
     def __init__(self) -> None:
         self.views: tuple[View, ...] = ()
         """The oldest first."""
-        self.lifted: dict[str, int] = {}
-        """Agent -> bytes of state in its old record."""
+        self.lifted: dict[str, tuple[int, int]] = {}
+        """Agent -> bytes of state, and open questions, in its old record."""
+        self.questions = 0
+        """Open ones, of the agents that count."""
         self.purge_at = 0
         """See `FiledSleepers.purge_at`."""
         self.has_strangers = False
@@ -141,9 +143,10 @@ class Filed:
         """As `get`. The agent is not among these any more."""
         record = self.get(agent)
         if record is not None:
-            self.lifted[agent] = state_bytes_of(record)
+            self.lifted[agent] = state_bytes_of(record), record.questions_count
+            self.questions -= record.questions_count
             self._agents -= 1
-            self._state_bytes -= self.lifted[agent]
+            self._state_bytes -= self.lifted[agent][0]
         return record
 
     def hide(self, agent: str) -> bool:
@@ -188,7 +191,8 @@ class Filed:
 
     def _set(self, views: Iterable[View]) -> None:
         kept, self._records = [], 0
-        self._agents, self._state_bytes = -len(self.lifted), -sum(self.lifted.values())
+        self._agents, self._state_bytes = -len(self.lifted), -sum(size for size, _ in self.lifted.values())
+        self.questions = -sum(asked for _, asked in self.lifted.values())
         for view in views:
             own, records = view_counts(view)
             self.has_strangers |= sum(each[0] for each in own.values()) < records
@@ -197,6 +201,7 @@ class Filed:
                 self._records += records
                 self._agents += sum(each[1] for each in own.values())
                 self._state_bytes += sum(each[2] for each in own.values())
+                self.questions += sum(each[3] for each in own.values())
         self.views = tuple(kept)
         if not kept:
             self.purge_at, self.has_strangers = 0, False
@@ -232,6 +237,7 @@ class Filed:
         self.has_strangers |= other.has_strangers
         self._records += other._records
         self._agents += other._agents
+        self.questions += other.questions
         self._state_bytes += other._state_bytes
         self.views += other.views
 
@@ -269,9 +275,10 @@ class Filed:
         """Put the records of agents, and tombstones, into a new file."""
         growth: Growth = {}
         for record in records:
-            before = self.lifted.pop(record.id, None)
+            was_there, before = record.id in self.lifted, self.lifted.pop(record.id, (0, 0))
             there, size = int(not is_tombstone(record)), state_bytes_of(record)
-            _grow(growth, place_of(record.id), there - (before is not None), size - (before or 0))
+            _grow(growth, place_of(record.id), there - was_there, size - before[0], record.questions_count - before[1])
+            self.questions += record.questions_count
             self._agents += there
             self._state_bytes += size
         ordered = sorted(records, key=lambda each: each.id)
@@ -306,8 +313,8 @@ class Filed:
         purges = self.views == views and not self.tombstones and self.purge_at
         self.has_strangers &= not purges
         for view in views:
-            for shard, (_, agents, size) in view_counts(view)[0].items():
-                _grow(growth, shard, agents, size)
+            for shard, (_, *more) in view_counts(view)[0].items():
+                _grow(growth, shard, *more)
             yield
         records = (
             bounded_ledgers(each.record()) if each.due is not False else None if bottom else tombstone(each.agent)
@@ -331,14 +338,18 @@ def local(view: View) -> LocalFile:
     return cast("LocalFile", view.file)
 
 
-def view_counts(view: View) -> tuple[dict[tuple[str, int], tuple[int, int, int]], int]:
-    """`Summary.shards` for the shards that count, and the number of all records in the file."""
+def view_counts(view: View) -> tuple[dict[tuple[str, int], tuple[int, int, int, int]], int]:
+    """`Summary.shards` with `Summary.questions` for the shards that count, and the number of all records in the file."""
     bits, summary = view.ref.shards.bits, view.file.summary()
-    counts = {(kind, shard): each for kind, shards in summary.shards.items() for shard, each in shards.items()}
+    counts = {
+        (kind, shard): (*each, summary.questions.get(kind, {}).get(shard, 0))
+        for kind, shards in summary.shards.items()
+        for shard, each in shards.items()
+    }
     own = {place: each for place, each in counts.items() if bits.get(place[0], 0) >> place[1] & 1}
     return own, sum(each[0] for each in counts.values())
 
 
-def _grow(growth: Growth, shard: tuple[str, int], agents: int, size: int) -> None:
-    before = growth.get(shard, (0, 0))
-    growth[shard] = before[0] + agents, before[1] + size
+def _grow(growth: Growth, shard: tuple[str, int], agents: int, size: int, questions: int) -> None:
+    before = growth.get(shard, (0, 0, 0))
+    growth[shard] = before[0] + agents, before[1] + size, before[2] + questions

@@ -1,7 +1,8 @@
 """Agents that are asleep: all that a participant keeps of one is its record, which names chunks of a committed epoch. Pure.
 
 A message or a timer gives such an agent a host at once. That host has the record as `AgentHost.stored`, collects
-messages and runs no turn, until `load_stored` has given it the chunks.
+messages and runs no turn, until `load_stored` has given it the chunks. If the agent sleeps in a turn, that turn's mailbox and
+journal are in these chunks. New messages come behind them, and answers stay in the mailbox until then.
 """
 
 from __future__ import annotations
@@ -12,7 +13,9 @@ from msgspec.structs import replace
 
 from participant.agents.unmade import NO_STATE, Unmade
 from participant.effects.reach import added
+from protocol.epochs.turn_index import turn_of
 from protocol.errors import RecoveryError
+from protocol.limits import SLEEPING_MESSAGES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -20,7 +23,9 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.snapshots.loading import SavedAgent
     from participant.state.encoding.serializers import PickleAllowed
+    from protocol.envelope import Envelope
     from protocol.epochs.manifest import AgentSnapshot
+    from protocol.epochs.sleeping_turns import SleepingTurn
 
 
 def is_forgotten(record: AgentSnapshot) -> bool:
@@ -29,22 +34,43 @@ def is_forgotten(record: AgentSnapshot) -> bool:
 
 
 def is_quiet(host: AgentHost) -> bool:
-    """Whether nothing of an agent waits, except timers. What waits stays in memory, where operators see it."""
-    waits = host.mailbox or host.retries or host.outputs or host.letters or host.questions or host.dead
+    """Whether nothing of an agent waits, except timers and a turn that is put away. All else stays where operators see it."""
+    has_work = (host.mailbox or host.questions) and not _stays_away(host)
+    waits = has_work or host.retries or host.outputs or host.letters or host.dead
     return not waits and not host.forgotten and host.stored is None
+
+
+def _stays_away(host: AgentHost) -> bool:
+    return host.away is not None and len(host.mailbox) <= (SLEEPING_MESSAGES_MAX if host.stored is None else 0)
+
+
+def without_bodies(host: AgentHost) -> tuple[Envelope, ...]:
+    """See `SleepingTurn.messages`."""
+    return tuple(replace(message, body=b"", headers=()) for message, _ in host.mailbox)
+
+
+def turn_at_cut(host: AgentHost, origin: int) -> SleepingTurn | None:
+    """See `AgentSnapshot.waits`. `origin` is `AgentSnapshot.timers_at`."""
+    if host.away is None or not _stays_away(host) or not all(message.version for message, _ in host.mailbox):
+        return None
+    return host.stored.waits if host.stored else replace(host.away, messages=without_bodies(host)).shifted(-origin)
 
 
 def was_quiet(record: AgentSnapshot) -> bool:
     """As `is_quiet`, at a cut. The record must also tell when its first timer is due."""
-    waits = (
-        record.mailbox_count or record.outputs_count or record.letters_count or record.questions_count or record.dead
-    )
+    has_work = (record.mailbox_count or record.questions_count) and record.waits is None
+    waits = has_work or record.outputs_count or record.letters_count or record.dead
     return not waits and record.state_version != NO_STATE and (not record.timers_count or record.timers_at is not None)
 
 
 def first_timer(record: AgentSnapshot) -> int | None:
     """Driver time at which a sleeping agent has to wake; None: only for a message."""
-    return None if record.timers_at is None else record.timers_at + record.next_timer
+    if record.timers_at is None:
+        return None
+    if record.waits is None:
+        return record.timers_at + record.next_timer
+    dues = record.waits.until, record.next_timer if record.timers_count else None
+    return min((record.timers_at + due for due in dues if due is not None), default=None)
 
 
 def with_ledgers(record: AgentSnapshot, ledgers: Iterable[str]) -> AgentSnapshot:
@@ -70,6 +96,7 @@ def form_of(record: AgentSnapshot) -> tuple[object, ...]:
 def waking(host: AgentHost, record: AgentSnapshot) -> AgentHost:
     """Let a new host stand for a sleeping agent."""
     host.stored = record
+    host.away = host.slept_in = turn_of(record)
     host.descend(record.was or record.id)
     host.has_done(record.ledgers)
     return host
@@ -88,7 +115,8 @@ def load_stored(host: AgentHost, saved: SavedAgent, allowed: PickleAllowed | Non
     host.load(
         saved.fields,
         state_version=record.state_version,
-        mailbox=[data for _, data in host.mailbox],
+        mailbox=[*saved.mailbox, *(data for _, data in host.mailbox)],
+        questions=saved.questions,
         timers=saved.timers,
         journal=[*saved.journal, *host.frozen_journal(0)[0]],
         dead=host.dead,
@@ -100,5 +128,8 @@ def load_stored(host: AgentHost, saved: SavedAgent, allowed: PickleAllowed | Non
         allowed=allowed,
         migrate=migrate,
     )
+    for each in record.waits.questions if record.waits else ():
+        question = host.questions[each.token]
+        question.at, question.asked_at = question.at + each.at, each.asked_at
     host.stored = None
     host.touch()

@@ -150,6 +150,8 @@ def _rewritten(moment: Moment, change: Callable[[bytes], bytes]) -> Moment:
             new = {name: mapped(getattr(part, name), chunks) for name in part.__struct_fields__}
             if isinstance(reason := new.get("reason"), str):
                 new["reason"] = change(reason.encode()).decode()
+            if "waits" in new:
+                new["waits"] = None  # it has a copy of each question's text. Without it the turn runs at once
             return replace(part, **new)
         return part
 

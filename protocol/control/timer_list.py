@@ -77,7 +77,10 @@ def first_filed(views: tuple[View, ...], wanted: Callable[[str], bool], count: i
             break
         for agent, due in view.file.keys(page).items():
             entry = find(views, agent) if type(due) is int and wanted(agent) else None
-            if entry is not None and entry.view is view:
+            if entry is not None and entry.view is view and view.file.has_turns:
+                if (record := entry.record()).timers_count:  # `due` may be the end of a turn's wait
+                    best.append(((record.timers_at or 0) + record.next_timer, entry))
+            elif entry is not None and entry.view is view:
                 best.append((int(due or 0) + view.ref.shift, entry))
         best = nsmallest(count, best, key=itemgetter(0))
     return [entry.record() for _, entry in best]

@@ -20,6 +20,7 @@ from typing import Annotated, TypeAlias
 
 import msgspec
 
+from protocol.epochs.sleeping_turns import SleepingTurn
 from protocol.ids import AGENT_PATTERN
 from protocol.shards import Shards
 
@@ -129,6 +130,8 @@ class AgentSnapshot(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_de
     (`participant.effects.reach`). Sorted."""
     past: Count = 0
     """Digest of the messages that have led to its state (`participant.agents.trail.past_after`); 0: its handlers make no steps."""
+    waits: SleepingTurn | None = None
+    """Its turn was put away, and need not run before its wait ends. The first chunk of `mailbox` is then the array's header."""
 
 
 class SleeperFileRef(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -6,6 +6,7 @@ counts: that in the layers, or else that in the newest file that has one. A `tom
 A file is a row of zstd frames with msgpack in them::
 
     pages       two frames each: `Keys`, and an array with the records in the same order
+    turns       only if turns sleep in it: frames with a list of `TurnRow`s each, the newest first; then a list of `TurnPage`s
     packs       a map from each pack that a record names to the bytes of those chunks
     summary     `Summary`
     directory   `Directory`; `SleeperFileRef.directory` says where it begins
@@ -20,11 +21,12 @@ from __future__ import annotations
 import sys
 from array import array
 from bisect import bisect_right
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from heapq import merge
 from itertools import accumulate, groupby, pairwise
 from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias, TypeVar
+from zlib import crc32
 
 import msgspec
 from msgspec.structs import replace
@@ -51,6 +53,8 @@ _T = TypeVar("_T")
 Due: TypeAlias = int | bool | None
 """When an agent's first timer is due. None: it has none. False: its record is a tombstone."""
 Keys: TypeAlias = dict[str, Due]
+TurnRow: TypeAlias = tuple[int, str, str, bytes]
+"""One of `SleepingTurn.places`, the agent, and the `name_hash` of each of `SleepingTurn.names`."""
 
 NEVER: Final = 2**63 - 1
 _COMPRESSION: Final[dict[int, int]] = {
@@ -60,7 +64,17 @@ _COMPRESSION: Final[dict[int, int]] = {
 }
 
 
-class Directory(msgspec.Struct, frozen=True):
+class TurnPage(msgspec.Struct, frozen=True, array_like=True):
+    """One frame of `TurnRow`s."""
+
+    start: Count
+    end: Count
+    oldest: int
+    hashes: bytes
+    """Those of all its rows."""
+
+
+class Directory(msgspec.Struct, frozen=True, omit_defaults=True):
     """All that a reader keeps in memory."""
 
     firsts: list[str]
@@ -68,7 +82,9 @@ class Directory(msgspec.Struct, frozen=True):
     dues: list[int]
     """The earliest timer of each page, or `NEVER`."""
     offsets: list[Count]
-    """Where each frame begins, this one included."""
+    """Where each frame begins, this one included, and those of turns left out."""
+    turns: tuple[Count, Count] | None = None
+    """Where the frames of turns begin, and where the last of them does."""
 
 
 class Summary(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -84,6 +100,8 @@ class Summary(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether any agent has replies."""
     schedules: dict[str, list[tuple[str, ...]]] = {}
     """Kind -> all `AgentSnapshot.schedules` that its agents have. A kind is left out if none of them has any."""
+    questions: dict[str, dict[int, int]] = {}
+    """Kind -> shard -> by how many open questions it grows over the older files."""
 
 
 _directory: Final = msgspec.msgpack.Decoder(Directory).decode
@@ -91,6 +109,13 @@ _summary: Final = msgspec.msgpack.Decoder(Summary).decode
 _packs: Final = msgspec.msgpack.Decoder(dict[DigestText, Count]).decode
 _keys: Final = msgspec.msgpack.Decoder(Keys).decode
 _records: Final = msgspec.msgpack.Decoder(list[bytes]).decode
+_turn_pages: Final = msgspec.msgpack.Decoder(list[TurnPage]).decode
+_turn_rows: Final = msgspec.msgpack.Decoder(list[TurnRow]).decode
+
+
+def name_hash(name: str) -> bytes:
+    """Tells most rows that lack a name from those that have it."""
+    return crc32(name.encode(errors="replace")).to_bytes(4)
 
 
 def tombstone(agent: str) -> AgentSnapshot:
@@ -131,6 +156,17 @@ class SleeperFile:
         self.dues = array("q", (max(-NEVER, min(NEVER, due)) for due in found.dues))
         self._offsets = array("q", found.offsets)
         self._last: tuple[int, Keys] = -1, {}
+        self._turns = found.turns
+        self.has_turns = found.turns is not None
+
+    @cached_property
+    def turn_pages(self) -> list[TurnPage]:
+        """The index of its sleeping turns: 12 bytes for most of them, which are read when the first one is looked for."""
+        return [] if self._turns is None else self._decoded(_turn_pages, self._turns[1], self._offsets[-3])
+
+    def turn_rows(self, page: TurnPage) -> list[TurnRow]:
+        """Those of one page."""
+        return self._decoded(_turn_rows, page.start, page.end)
 
     def page_of(self, agent: str) -> int:
         """The only page that may have an agent."""
@@ -168,7 +204,8 @@ class SleeperFile:
         return self._frame(_summary, -2)
 
     def _frame(self, decode: Callable[[bytes], _T], number: int) -> _T:
-        return self._decoded(decode, self._offsets[number], self._offsets[number + 1])
+        start, end = self._offsets[number], self._offsets[number + 1]
+        return self._decoded(decode, start, self._turns[0] if self._turns and start < self._turns[0] < end else end)
 
     def _decoded(self, decode: Callable[[bytes], _T], start: int, end: int) -> _T:
         data, decompressor = self.read(start, end), zstd.ZstdDecompressor()

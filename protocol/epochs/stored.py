@@ -16,6 +16,7 @@ from protocol.epochs.digests import manifest_key, snapshot_key
 from protocol.epochs.outlines import decode_rows
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import entries, is_tombstone, stored_view, with_sleepers
+from protocol.epochs.turn_index import Waiting, find_turns, turn_of
 from protocol.errors import ObjectCorrupt, printable
 from protocol.limits import MANIFEST_BYTES_MAX, SNAPSHOT_OBJECT_BYTES_MAX
 from protocol.ports import side_by_side
@@ -198,9 +199,19 @@ class StoredEpoch:
         return self._bare[participant]
 
     def unfiled(self, participant: str) -> Iterator[AgentSnapshot]:
-        """A member's agents that are in no sleeper file. All for whom something waits are among them."""
+        """A member's agents that are in no sleeper file. All for whom something waits are among them, or are `sleeping`."""
         row, found = self.rows[participant], self.without_sleepers(participant).agents
         return (each for each in found if not is_tombstone(each) and (not row.left or row.holds(each.id)))
+
+    def sleeping(self, participant: str, name: str = "", before: tuple[int, str] | None = None) -> Iterator[Waiting]:
+        """A member's turns that were put away, as `find_turns` gives them."""
+        row, newer = self.rows[participant], {each.id for each in self.without_sleepers(participant).agents}
+        unfiled = ((each.id, turn) for each in self.unfiled(participant) if (turn := turn_of(each)))
+
+        def hidden(agent: str) -> bool:
+            return agent in newer or bool(row.left and not row.holds(agent))
+
+        return find_turns(unfiled, self.views(participant), hidden, name=name, before=before)
 
     def views(self, participant: str) -> tuple[View, ...]:
         """A member's sleeper files, the oldest first."""

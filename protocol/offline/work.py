@@ -28,7 +28,7 @@ class Work(NamedTuple):
 
 def work_in(store: ObjectStore, outline: Manifest, *, timers: bool) -> Work:
     """The work in an epoch. With `timers`, also timers count that are not due. Blocks."""
-    stored = StoredEpoch(store, outline, sleepers=timers)  # agents that sleep have no work but timers
+    stored = StoredEpoch(store, outline, sleepers=timers)
     left = list(islice(_left(stored, EpochReader(store, outline), timers=timers), WORK_NAMED_MAX))
     inputs = sum(stored.without_sleepers(name).input_position or 0 for name in stored.rows)
     return Work(outline.epoch, left, inputs)
@@ -46,6 +46,9 @@ def _left(stored: StoredEpoch, reader: EpochReader, *, timers: bool) -> Iterator
                 yield f"{agent.id} has {'stopped with ' * agent.dead}messages in its mailbox"
             elif agent.timers_count and (timers or (agent.timers_at and agent.next_timer <= part.timers_age(agent))):
                 yield f"{agent.id} has a timer"
+        named = {agent.id for agent in part.agents}
+        for each in (each for each in stored.sleeping(name) if each.agent not in named):
+            yield f"{each.agent} waits for the answer to a question" if each.token else f"{each.agent} is in a turn"
         yield from (
             f"messages are on their way from {each.source} to {name}" for each in part.incoming if each.messages
         )

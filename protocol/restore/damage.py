@@ -134,7 +134,11 @@ def check_epoch(store: ObjectStore, reader: EpochReader, has_time: Callable[[], 
     if damage.agents:
         shards = Shards.union(member.shards for member in members if member.shards)
         older = epoch_without(store, damage, reader.manifest.epoch)
-        if older or any(each.id in damage.agents for each in agents if each.id not in shards or each.mailbox_count):
+        if older or any(
+            each.id in damage.agents
+            for each in agents
+            if each.id not in shards or (each.mailbox_count and not each.waits)
+        ):
             raise damage.error(older)
     return damage
 

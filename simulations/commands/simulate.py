@@ -53,6 +53,7 @@ def simulate() -> None:
             "fleet",
             "rules",
             "rota",
+            "waiters",
         ]
     ),
     help="What the agents do.",

@@ -48,6 +48,7 @@ from simulations.mutants import sleep as at_sleep
 from simulations.mutants import stand_ins as at_stand_ins
 from simulations.mutants import stores as at_store
 from simulations.mutants import turns as at_turns
+from simulations.mutants import waiting as at_waiting
 from simulations.options import PATIENT_NS, Fault
 from simulations.world.event_queue import MS, SECOND
 
@@ -575,6 +576,7 @@ _STRAIGHT: Final[dict[str, Any]] = {**_CUT_OFF, "world": _API}
 _CALLS: Final[dict[str, Any]] = {"blind": False, "recovery": True, "workload": "calls"}
 _SHARDS: Final[dict[str, Any]] = {**_CALLS, "deploys": True, "workload": "customers"}
 _SLEEP: Final[dict[str, Any]] = {**_SHARDS, "workload": "guests"}
+_WAITERS: Final[dict[str, Any]] = {"blind": False, "workload": "waiters"}
 _ROTA: Final[dict[str, Any]] = {**_SHARDS, "workload": "rota"}
 _FAILING: Final[dict[str, Any]] = {"blind": False, "recovery": True, "workload": "failing"}
 _OUTSIDE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "workload": "orders"}
@@ -1563,6 +1565,38 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "sleeps-unsaved": Mutant(
         what="an agent falls asleep as soon as any epoch has it", patch=at_sleep.sleeps_unsaved, **_SLEEP
+    ),
+    "put-away-in-tool": Mutant(
+        what="a turn is put away inside any step", patch=at_waiting.put_away_in_tool, **_WAITERS
+    ),
+    "answer-overslept": Mutant(
+        what="nobody looks for answers that were given after the epoch", patch=at_waiting.answer_overslept, **_WAITERS
+    ),
+    "answer-stays-closed": Mutant(
+        what="a sleeping question's entry is not opened again for its answer",
+        patch=at_waiting.answer_stays_closed,
+        **_WAITERS,
+    ),
+    "wait-without-end": Mutant(
+        what="the record does not say when a wait ends", patch=at_waiting.wait_without_end, **_WAITERS
+    ),
+    "wakes-without-journal": Mutant(
+        what="a sleeping turn gets only its message back", patch=at_waiting.wakes_without_journal, **_WAITERS
+    ),
+    "answer-before-journal": Mutant(
+        what="a call's answer is taken while the journal is still in the store",
+        patch=at_waiting.answer_before_journal,
+        **_WAITERS,
+    ),
+    "mailbox-not-joined": Mutant(
+        what="a cut does not count the stored messages of an agent that wakes",
+        patch=at_waiting.mailbox_not_joined,
+        **_WAITERS,
+    ),
+    "old-question-listed": Mutant(
+        what="a file's index counts although a newer file has the agent",
+        patch=at_waiting.old_question_listed,
+        **_WAITERS,
     ),
     "schedule-stays": Mutant(
         what="an agent that comes back keeps the schedules of older code", patch=at_schedules.schedule_stays, **_ROTA

@@ -245,7 +245,12 @@ _Condition: TypeAlias = "Callable[[Step, Values], bool]"
 _Statement: TypeAlias = "Callable[[StepTables, Values], Rows | None]"
 _SEARCHES: Final[dict[str, tuple[str, _Condition]]] = {
     "true": ("", lambda *_: True),
-    "state = 'claimed'": ("", lambda row, _: row.state == "claimed"),
+    "state = 'claimed' AND NOT (kind = 'question' AND lasts = 2 AND closed_after >= 0)": (
+        "",
+        lambda row, _: (
+            row.state == "claimed" and not (row.kind == "question" and row.lasts == 2 and row.closed_after >= 0)
+        ),
+    ),
     "moved": ("", lambda row, _: row.moved),
     **{
         f"lasts = {lasts} AND {step_rows._CLOSED}": ("closed_after", partial(_is_closed_and_lasts, lasts))

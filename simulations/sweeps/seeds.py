@@ -23,6 +23,7 @@ from simulations.faults.operators.asking import ASKS_ONE_OF, add_asks
 from simulations.faults.ruled import draw_ruled
 from simulations.faults.same_way import draw_same_way
 from simulations.faults.swarm import draw_faults, draw_rota, draw_run
+from simulations.faults.waiters import draw_waiters
 from simulations.mutants.planted import MUTANTS
 from simulations.options import ASKED_FOR
 from simulations.run import CRASH, Outcome, run
@@ -48,6 +49,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "fleet": draw_fleet,
     "rules": draw_ruled,
     "rota": draw_rota,
+    "waiters": draw_waiters,
 }
 
 

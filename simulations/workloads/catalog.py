@@ -22,6 +22,7 @@ from simulations.workloads.rota import Rota
 from simulations.workloads.ruled import Ruled
 from simulations.workloads.same_way.long_turns import LongTurns
 from simulations.workloads.same_way.workload import SameWay
+from simulations.workloads.waiters import Waiters
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -64,4 +65,5 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "mixed": Mixed,
     "rules": Ruled,
     "rota": Rota,
+    "waiters": Waiters,
 }

@@ -12,6 +12,7 @@ from coordinator.cli.kinds import AGENT
 from coordinator.cli.local import local_option, reader
 from coordinator.cli.output import field, items, moment, print_json, print_table, say, span
 from coordinator.cli.settings import looks_at_cluster
+from coordinator.cli.stopped import Stopped
 from coordinator.cli.tokens import whole_tokens
 
 if TYPE_CHECKING:
@@ -36,8 +37,10 @@ def list_questions(
     session: Session, *, agent: AgentId | None, limit: int, before: str | None, local: Path | None
 ) -> None:
     """Open questions with their tokens, newest first."""
-    local = local or session.stopped_local
-    if local is not None:
+    if local is None and session.stopped_local is not None:
+        stopped = Stopped(session, session.stopped_local)
+        document = stopped.steps("questions", agent=agent or "", before=before or "", limit=limit)
+    elif local is not None:
         document = reader().questions_page(local, agent=agent or "", before=before or "", limit=limit)
         rows = items(document, "questions")
         document["before"] = field(rows[-1], "cursor") if rows and document["more"] else None

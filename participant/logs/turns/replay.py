@@ -641,4 +641,5 @@ class Replay:
         if loaded and agent.host.stored is not None and self._shards is not None:
             self._shards.load(agent.host)
             agent.mailbox = agent.host.mailbox
+            agent.host.away = None  # the log does not say whether its turn has gone on
         return agent

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from participant.runtime.core import Core
     from participant.runtime.epochs.scrubber import Scrubber
     from participant.runtime.hosting.folder_check import FolderCheck
+    from participant.runtime.hosting.sleeping_turns import SleepingTurns
     from participant.runtime.outside.replies import Replies
     from participant.runtime.turn_log.own_checkpoints import OwnCheckpoints
     from participant.runtime.turns.scheduler import TurnScheduler
@@ -32,6 +33,7 @@ class Heartbeats:
         folder_check: FolderCheck | None,
         control: Control,
         scheduler: TurnScheduler,
+        sleeping: SleepingTurns,
         alerts: AlertCollector,
         scrubber: Scrubber,
         retention: Retention,
@@ -43,6 +45,7 @@ class Heartbeats:
         self._ending = False
         self._control = control
         self._scheduler = scheduler
+        self._sleeping = sleeping
         self._alerts = alerts
         self._scrubber = scrubber
         self._retention = retention
@@ -60,6 +63,7 @@ class Heartbeats:
         listed, count, questions = OperatorAnswers.waiting(self._scheduler.troubled(), WAITING_LISTED_MAX)
         if beat is None:
             return None
+        questions += self._sleeping.count()
         alerts = self._alerts.collect()
         if self._folder_check is not None:
             beat = msgspec.structs.replace(beat, written=self._folder_check.written())

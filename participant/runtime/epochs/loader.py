@@ -340,7 +340,7 @@ class EpochLoader:
             if each.id in shards and was_quiet(each):
                 record = msgspec.structs.replace(
                     each,
-                    timers_at=cut - part.timers_age(each) if each.timers_count else None,
+                    timers_at=cut - part.timers_age(each) if each.timers_count or each.waits else None,
                     ledgers=each.ledgers and tuple(name for name in each.ledgers if not self._covers(name)),
                 )
                 unheard = not covered and (needing is None or each.id in needing)
@@ -604,6 +604,10 @@ class EpochLoader:
         agents = (*(agent for agent in part.agents if not is_tombstone(agent)), *more)
         return msgspec.structs.replace(part, agents=agents), filed if self._sleeps else Filed()
 
+    def _is_fork(self, order: Restore, manifest: Manifest, part: LocalSnapshot) -> bool:
+        identity = manifest.identity or manifest.cluster
+        return part.cluster != self._cluster or identity != identity_of(order.ancestry, self._cluster)
+
     def _read_sources(self, order: Restore) -> _Sources:
         stored, manifest, allowed = None, None, None
         if order.epoch:
@@ -634,7 +638,13 @@ class EpochLoader:
         filed: dict[str, Filed] = {}
         for source, found in snapshots.items():
             here = Placed(frozenset(wanted.agents.get(source, ())), wanted.shards.get(source, NO_SHARDS))
-            snapshot, filed[source] = self._open(found, here.shards, chain(own.named, _targets(found, reader)))
+            # A fork asks its questions under new tokens, and a turn may have called an agent that is renamed.
+            anew = stored is not None and (renames or self._is_fork(order, stored.outline, found))
+            turns = (each.agent for each in stored.sleeping(source)) if stored is not None and anew else ()
+            snapshot, filed[source] = self._open(found, here.shards, chain(own.named, _targets(found, reader), turns))
+            if anew:
+                awake = tuple(msgspec.structs.replace(each, waits=None) for each in snapshot.agents)
+                snapshot = msgspec.structs.replace(snapshot, agents=awake)
             snapshots[source] = snapshot
             read = _read_tokens(snapshot, reader)
             tokens += read

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from participant.runtime.epochs.writer import EpochWriter
     from participant.snapshots.file_writer import NewScratch
     from protocol.epochs.sleeper_files import View
+    from protocol.epochs.sleeping_turns import SleepingTurn
 
 
 class Asleep:
@@ -26,6 +27,8 @@ class Asleep:
     def __init__(self) -> None:
         self.recent: dict[str, int | None] = {}
         """Those whose records are in memory, each with the time at which its first timer is due."""
+        self.turns: dict[str, SleepingTurn] = {}
+        """Those of them that sleep in a turn."""
         self.filed = Filed()
 
     def __contains__(self, agent: str) -> bool:
@@ -131,9 +134,13 @@ class Filing:
             file.unread_replies = not self._unread_replies.keys().isdisjoint(agents)
             for agent in agents:
                 del asleep.recent[agent]
+                asleep.turns.pop(agent, None)
                 self._unread_replies.pop(agent, None)
             if len(asleep.recent) < len(agents):
-                asleep.recent = dict(asleep.recent)  # a dict does not shrink by itself
+                asleep.recent, asleep.turns = (
+                    dict(asleep.recent),
+                    dict(asleep.turns),
+                )  # a dict does not shrink by itself
         self._went_on()
 
     async def _merge(self, views: tuple[View, ...]) -> None:

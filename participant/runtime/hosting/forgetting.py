@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from participant.runtime.hosting.sleepers import Sleepers
     from participant.runtime.observer import Observer
     from participant.runtime.outside.replies import Replies
+    from participant.runtime.steps.runner import StepRunner
     from participant.runtime.turn_log.log import TurnLog
     from participant.runtime.turns.scheduler import TurnScheduler
 
@@ -38,6 +39,7 @@ class Forgetting(Part):
         scheduler: TurnScheduler,
         sleepers: Sleepers,
         replies: Replies,
+        steps: StepRunner | None,
         turn_log: TurnLog | None,
         history: Recorder,
         observer: Observer | None,
@@ -46,6 +48,7 @@ class Forgetting(Part):
         self._scheduler = scheduler
         self._sleepers = sleepers
         self._replies = replies
+        self._steps = steps
         self._turn_log = turn_log
         self._history = history
         self._observer = observer
@@ -65,12 +68,16 @@ class Forgetting(Part):
 
     def at_once(self, agent: str) -> bool:
         """Forget an agent with all its messages, whatever it is doing. Returns False if there is none."""
-        host = self._core.roster.get(agent)
+        turn = self._sleepers.turn_of(agent)
+        host = self._core.roster.get(agent) or (None if turn is None else self._sleepers.wake(agent))
         if host is None and agent not in self._sleepers.asleep:
             return False
         dropped = [] if host is None else list(host.unhandled())
         if host is not None:
-            calls = [each for each in dropped if each[0].is_call]
+            asleep = [(message, b"") for message in self._sleepers.messages_of(agent)]
+            calls = [each for each in (*asleep, *dropped) if each[0].is_call]
+            if (turn := turn or host.away) is not None and self._steps is not None:
+                self._steps.forgotten(host, turn)
             for message, data in calls:
                 letter = DeadLettered(agent=host.id, message=message, data=data, reason=FORGOTTEN, attempts=0, at=0)
                 self._scheduler.calls.given_up(host, letter)

@@ -16,7 +16,9 @@ from participant.runtime.base.part import Part
 from participant.runtime.base.python_gc import collector_off
 from participant.runtime.hosting.filing import Asleep, Filing
 from participant.runtime.hosting.schedules import PAUSE_NS, Behind
-from participant.snapshots.sleepers import first_timer, is_quiet, waking
+from participant.runtime.turns.only_waiting import may_be_put_away, progress_of
+from participant.snapshots.sleepers import first_timer, is_quiet, turn_at_cut, waking
+from protocol.epochs.turn_index import turn_of
 from protocol.limits import WAKE_READERS_MAX
 
 if TYPE_CHECKING:
@@ -30,10 +32,13 @@ if TYPE_CHECKING:
     from participant.runtime.hosting.waker import Waker
     from participant.runtime.observer import Observer
     from participant.runtime.program import Program
+    from participant.runtime.steps.runner import StepRunner
     from participant.runtime.turns.scheduler import TurnScheduler
     from participant.snapshots.file_writer import NewScratch
     from participant.snapshots.filed import Filed
+    from protocol.envelope import Envelope
     from protocol.epochs.manifest import AgentSnapshot
+    from protocol.epochs.sleeping_turns import SleepingTurn
     from protocol.shards import Shards
 
 _LOOKS: Final = 4
@@ -61,6 +66,7 @@ class Sleepers(Part):
         scheduler: TurnScheduler,
         epoch_writer: EpochWriter,
         waker: Waker,
+        steps: StepRunner | None,
         observer: Observer | None,
         busy: Callable[[], bool],
         guarded: Callable[[Callable[[], None]], Callable[[], None]],
@@ -72,6 +78,7 @@ class Sleepers(Part):
         self._scheduler = scheduler
         self._epoch_writer = epoch_writer
         self._waker = waker
+        self._steps = steps
         self.chunks = waker.chunks
         self._observer = observer
         self._busy = busy
@@ -93,8 +100,8 @@ class Sleepers(Part):
         self._alarm: Cancellable | None = None
         self._look: Cancellable | None = None
         self._wish: Cancellable | None = None
-        self._seen: dict[AgentHost, tuple[int, int]] = {}
-        """Agent -> its number of turns, and since when it has been quiet with that number."""
+        self._seen: dict[AgentHost, tuple[object, int]] = {}
+        """Agent -> its `progress_of`, and since when that has been the same."""
         self._ask_at = 0
         self._turns = 0
         """Of all agents, at the last look."""
@@ -121,7 +128,7 @@ class Sleepers(Part):
                 # The id stays and the decoded record goes. Without a copy, ids would pin all memory between them.
                 agent = record.id.encode().decode()
                 capturer.adopt(replace(record, id=agent))
-                self._add(agent, first_timer(record), replies=bool(record.replies))
+                self._add(agent, first_timer(record), turn_of(record), replies=bool(record.replies))
                 self._behind.note(record)
         for agent in filed.lifted:
             if agent not in self._core.roster.by_id and agent not in self.asleep.recent:
@@ -135,6 +142,19 @@ class Sleepers(Part):
         assert record is not None, f"{agent} sleeps without a record"
         return record
 
+    def turn_of(self, agent: str) -> SleepingTurn | None:
+        """The turn of an agent that sleeps or wakes; None: it has none, or is awake."""
+        if agent in self.asleep.recent:
+            return self.asleep.turns.get(agent)
+        host = self._core.roster.get(agent)
+        record = self.asleep.filed.get(agent) if host is None else host.stored
+        return None if record is None else turn_of(record)
+
+    def messages_of(self, agent: str) -> tuple[Envelope, ...]:
+        """The messages of that turn and behind it, which are in no mailbox in memory."""
+        turn = self.turn_of(agent)
+        return () if turn is None else turn.messages
+
     def wake(self, agent: str) -> AgentHost | None:
         """Begin to wake an agent, and return its host. None: it does not sleep."""
         record = self.record(agent) if agent in self.asleep.recent else self.asleep.filed.lift(agent)
@@ -142,6 +162,7 @@ class Sleepers(Part):
             return None
         host = waking(self._program.make(agent, new=True), record)
         self.asleep.recent.pop(agent, None)
+        self.asleep.turns.pop(agent, None)
         self._core.roster.add((host,))
         self._waker.add(host)
         return host
@@ -149,6 +170,7 @@ class Sleepers(Part):
     def remove(self, agent: str) -> None:
         """Leave an agent out of all later epochs, whether it sleeps or not."""
         self.asleep.recent.pop(agent, None)
+        self.asleep.turns.pop(agent, None)
         self.unread_replies.pop(agent, None)
         self._epoch_writer.capturer.remove(agent)
 
@@ -230,10 +252,13 @@ class Sleepers(Part):
     @property
     def crowded(self) -> bool:
         """Whether `file_all` is worth its time."""
-        return len(self._quiet()) + len(self.asleep.recent) >= self._epoch_writer.capturer.limits.filed_at
+        waiting = sum(map(may_be_put_away, self._core.roster.hosts)) if self._idle_ns else 0
+        return waiting + len(self._quiet()) + len(self.asleep.recent) >= self._epoch_writer.capturer.limits.filed_at
 
     async def file_all(self) -> None:
         """Get the records of all quiet agents into files, before a handover. The next host then reads none of them."""
+        if self._idle_ns and self._scheduler.running:
+            self._scheduler.put_away(self._core.roster.hosts)
         for waited in range(_LAST_EPOCHS + 1):
             hosts = self._quiet()
             for start in range(0, len(hosts), _LOOKED_AT_ONCE):
@@ -258,15 +283,15 @@ class Sleepers(Part):
         before, self._seen, self._look = self._seen, {}, None
         self._look_at([host for host in self._core.roster.hosts if host.on_demand], before)
 
-    def _look_at(self, hosts: list[AgentHost], before: dict[AgentHost, tuple[int, int]]) -> None:
+    def _look_at(self, hosts: list[AgentHost], before: dict[AgentHost, tuple[object, int]]) -> None:
         now, self._look = self._core.clock.now(), None
         if not hosts or not self._scheduler.running:
             return
         idle = []
         for host in hosts[-_LOOKED_AT_ONCE:]:
-            if self._core.roster.get(host.id) is host and is_quiet(host):
-                turns, since = before.get(host, (-1, now))
-                self._seen[host] = host.turns, (since := since if turns == host.turns else now)
+            if self._core.roster.get(host.id) is host and (is_quiet(host) or may_be_put_away(host)):
+                progress, (earlier, since) = progress_of(host), before.get(host, (None, now))
+                self._seen[host] = progress, (since := since if earlier == progress else now)
                 if now - since >= self._idle_ns and host.id not in self._scheduler.held:
                     idle.append(host)
         del hosts[-_LOOKED_AT_ONCE:]
@@ -280,19 +305,26 @@ class Sleepers(Part):
             self._put_to_sleep(idle, now)
 
     def _put_to_sleep(self, idle: list[AgentHost], now: int) -> None:
+        if waiting := [host for host in idle if host.turn is not None]:
+            self._scheduler.put_away(waiting)
+            self._seen.update((host, (progress_of(host), self._seen[host][1])) for host in waiting)
+            idle = [host for host in idle if host.turn is None]
         if self._rest(idle) < len(idle) and now >= self._ask_at and not self._core.machine.open_epochs:
             self._ask_at = now + max(_ASK_NS, self._idle_ns)
             self._core.feed(EpochWanted(reason="idle agents are to leave memory"))
 
     def _rest(self, idle: list[AgentHost]) -> int:
         """Returns how many have fallen asleep. The others need an epoch first."""
-        saved = [host for host in idle if self._epoch_writer.capturer.rest(host)]
+        capturer = self._epoch_writer.capturer
+        saved = [host for host in idle if not self._scheduler.has_thread(host) and capturer.rest(host)]
         self._core.roster.remove(saved)
         for host in saved:
             if self._observer is not None:
                 self._observer.fell_asleep(host)
             self._seen.pop(host, None)
-            self._add(host.id, host.timers[0][0] if host.timers else None, replies=host.replies is not None)
+            self._add(host.id, host.next_wake(), turn_at_cut(host, 0), replies=host.replies is not None)
+            if host.away is not None and self._steps is not None:
+                self._steps.fell_asleep(host, host.away)
             # Its fields point back to it, and an idle process would not collect such a circle for a long time.
             host.state.cells = {}
         self._set_alarm()
@@ -311,8 +343,10 @@ class Sleepers(Part):
 
     # --- timers -------------------------------------------------------------------------------------------------------
 
-    def _add(self, agent: str, due: int | None, *, replies: bool) -> None:
+    def _add(self, agent: str, due: int | None, turn: SleepingTurn | None, *, replies: bool) -> None:
         self.asleep.recent[agent] = due
+        if turn is not None:
+            self.asleep.turns[agent] = turn
         if replies:
             self.unread_replies[agent] = None
         if due is not None:

@@ -191,6 +191,7 @@ class Waker(Part):
             epoch=core.machine.newest_epoch,
             incarnation=core.machine.incarnation,
             host=core.id,
+            running=bool(saved.mailbox),
             waiting=len(host.mailbox),
             timers=len(host.timers) - overdue,
             overdue=overdue,

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from participant.runtime.turns.scheduler import TurnScheduler
     from protocol.control.operator_requests import ListAgents
     from protocol.envelope import Envelope
+    from protocol.epochs.sleeping_turns import SleepingTurn
 
 WAITS_LISTED_MAX: Final = 8
 """Of each kind, for one agent: a turn may call a thousand others."""
@@ -92,7 +93,8 @@ def quiet_row(agent: str, state_version: int) -> dict[str, Any]:
 
 def _row(agent: str, host: AgentHost | None, sleepers: Sleepers, calls: CallRunner) -> dict[str, Any]:
     if host is None:
-        return quiet_row(agent, sleepers.record(agent).state_version)
+        record = sleepers.record(agent)
+        return quiet_row(agent, record.state_version) | put_away_row(record.waits)
     turn, message = host.parked, _current(host)
     return quiet_row(agent, (host.stored or host.agent).state_version) | {
         "asleep": host.stored is not None,
@@ -101,7 +103,16 @@ def _row(agent: str, host: AgentHost | None, sleepers: Sleepers, calls: CallRunn
         "stopped": host.dead,
         "dead_letters": len(host.letters),
         **({} if message is None else {"turn": _turn(message)}),
+        **put_away_row(host.away),
     }
+
+
+def put_away_row(turn: SleepingTurn | None) -> dict[str, Any]:
+    """What a row says of a turn that is put away."""
+    if turn is None:
+        return {}
+    questions, calls = [each.token for each in turn.questions], [each[2:] for each in turn.calls]
+    return {"turn": _turn(turn.messages[0]), "waits_for": _waits(questions, calls, 0, sleeps=turn.sleeps)}
 
 
 def _current(host: AgentHost) -> Envelope | None:
@@ -125,12 +136,14 @@ def _turn(message: Envelope) -> dict[str, Any]:
 def _waits_for(host: AgentHost, calls: CallRunner) -> list[dict[str, Any]]:
     steps = None if host.turn is None else host.turn.context.calls
     running = 0 if steps is None else steps.running - len(host.questions)
-    found = {
-        "question": list(host.questions),
-        "call": [f"{wait.target} ({wait.name})" for wait in calls.waits_of(host.id)],
-    }
+    called = [(wait.target, wait.name) for wait in calls.waits_of(host.id)]
+    return _waits(list(host.questions), called, running, sleeps=calls.sleeps(host.id))
+
+
+def _waits(questions: list[str], calls: list[tuple[str, str]], running: int, *, sleeps: bool) -> list[dict[str, Any]]:
+    found = {"question": questions, "call": [f"{target} ({name})" for target, name in calls]}
     rows = [
         {"what": what, "count": len(all_), "which": all_[:WAITS_LISTED_MAX]} for what, all_ in found.items() if all_
     ]
-    counts = {"step": running, "sleep": int(calls.sleeps(host.id))}
+    counts = {"step": running, "sleep": int(sleeps)}
     return rows + [{"what": what, "count": count, "which": []} for what, count in counts.items() if count > 0]

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import json
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, assert_never
 
 import msgspec
@@ -16,7 +17,8 @@ import msgspec
 from participant.agents.steps.rules import DidNotHappen, encode_given
 from participant.agents.steps.table import LEFT_OVER
 from participant.effects.entries import Kind, State
-from participant.effects.shown import cursor, shown_effect, shown_question, standing
+from participant.effects.shown import cursor, shown_asleep, shown_effect, shown_question, standing
+from participant.runtime.base.threads import in_thread
 from participant.runtime.operators.agent_now import agent_now
 from participant.runtime.operators.failure_answers import answer_failures
 from participant.runtime.steps.settlement import Happened, TakeRecorded, input_token_of, settle
@@ -31,6 +33,7 @@ from protocol.control.operator_requests import (
     IN_DOUBT,
     TAKE_RECORDED,
     AnswerQuestion,
+    Cursor,
     DecideLetters,
     ForgetAgent,
     ListAgents,
@@ -47,6 +50,7 @@ from protocol.control.operator_requests import (
     cursor_of,
     page_of,
 )
+from protocol.epochs.turn_index import find_turns
 from protocol.errors import FencedError, LimitExceeded, Refused, SnapshotError, StoreError, Unsavable
 from protocol.limits import CONSULT_BYTES_MAX
 
@@ -58,6 +62,7 @@ if TYPE_CHECKING:
     from participant.effects.entries import Entry
     from participant.effects.parked import Parked
     from participant.runtime.base.clock import Clock
+    from participant.runtime.hosting.sleeping_turns import SleepingTurns
     from participant.runtime.operators.failures import Failures
     from participant.runtime.steps.runner import StepRunner
     from participant.runtime.steps.settlement import Settlement
@@ -79,6 +84,7 @@ class OperatorAnswers:
         participant: Id of this participant.
         folder: Its own folder for local files; None: it has none.
         resume: Lets an agent's parked turn begin again.
+        sleeping: Has the turns that were put away.
         failures: Has the dead letters and stopped agents.
         list_agents: Makes a page of the agents on demand.
         clock: Tells how much of a question's time is left.
@@ -92,6 +98,7 @@ class OperatorAnswers:
         participant: str,
         folder: Path | None,
         resume: Callable[[AgentId], None],
+        sleeping: SleepingTurns,
         failures: Failures,
         list_agents: Callable[[ListAgents], Awaitable[dict[str, Any]]],
         clock: Clock,
@@ -101,6 +108,7 @@ class OperatorAnswers:
         self._participant = participant
         self._folder = folder
         self._resume = resume
+        self._sleeping = sleeping
         self._failures = failures
         self._list_agents = list_agents
         self._clock = clock
@@ -200,6 +208,7 @@ class OperatorAnswers:
                 if entry.kind is not Kind.STEP and not what.token and entry.token not in parked:
                     continue
                 stands = standing(entry, self._participant, steps.running, parked)
+                stands = "" if entry.token not in parked and steps.needs_no_end(entry) else stands
                 if what.in_doubt and stands not in {IN_DOUBT, DIVERGED, CLAIMED}:
                     continue
                 if before is None or cursor(entry) < before:
@@ -241,7 +250,23 @@ class OperatorAnswers:
             wanted = None if question is None or question.answer is None else json_schema(question.answer)
             return shown_question(entry, waits=question is not None, expires_in=left, input_token=token, schema=wanted)
 
-        page = page_of(map(row, entries), what.limit)
+        # Until a turn that was put away asks again, its record knows more than the ledger, which may have no entry.
+        mine = (host for host in self._hosts if what.agent in {"", host.id} and host.stored is None)
+        back = [(host.id, host.slept_in) for host in mine if host.slept_in is not None]
+        unasked = (
+            each
+            for each in find_turns(back, (), bool, name=what.token, before=before)
+            if each.token in asked and (asked[each.token].answer is None or self._sleeping.of(each.agent))
+        )
+        found = self._sleeping.find(agent=what.agent, name=what.token, before=before)
+        asleep = [*islice(unasked, what.limit + 1)]
+        asleep += await in_thread(lambda: [*islice(found, what.limit + 1)]) if self._sleeping.count() else ()
+        rows = {entry.token: (cursor(entry), row(entry)) for entry in entries[: what.limit + 1]}
+        ended = {entry.token for entry in entries if entry.ended}
+        for at, token, agent, turn in asleep:
+            if (question := turn.question(token)) is not None and what.token in {"", token} and token not in ended:
+                rows[token] = Cursor(at, token), shown_asleep(agent, turn, question, self._participant, now)
+        page = page_of((each for _, each in sorted(rows.values(), key=lambda each: each[0], reverse=True)), what.limit)
         return {"questions": page.rows, "more": page.more}
 
     async def _history(self, what: ReadHistory) -> dict[str, Any]:
@@ -309,6 +334,7 @@ class OperatorAnswers:
     async def _take_answer(self, what: AnswerQuestion) -> dict[str, Any]:
         steps = self._ledger()
         token = what.token
+        await self._sleeping.ask_again(token)
         question = next((host.questions[token] for host in self._hosts if token in host.questions), None)
         schema = None if question is None else question.answer
         value = _value(schema, what.answer, "answer")

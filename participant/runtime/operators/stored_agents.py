@@ -7,7 +7,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from participant.logs.turns.records import BegunRecord, ForgottenRecord
-from participant.runtime.operators.agent_list import quiet_row
+from participant.runtime.operators.agent_list import put_away_row, quiet_row
 from participant.runtime.operators.stored_dead_letters import logged_since_base
 from participant.snapshots.sleepers import is_forgotten
 from protocol.control.operator_requests import Page
@@ -36,7 +36,7 @@ def stored_agents(
             filed = (each for each in stored.filed(name, what.after) if what.wants(each.agent, asleep=True))
             for each in (*stored.unfiled(name), *(entry.record() for entry in islice(filed, enough))):
                 if (declared or each.id in (member.shards or ())) and not is_forgotten(each):
-                    waits = {"stopped": each.dead, "dead_letters": each.letters_count}
+                    waits = {"stopped": each.dead, "dead_letters": each.letters_count, **put_away_row(each.waits)}
                     found[each.id] = quiet_row(each.id, each.state_version) | waits | {"participant": name}
     for name, record in logged:
         if isinstance(record, BegunRecord):

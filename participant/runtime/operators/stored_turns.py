@@ -26,6 +26,8 @@ from protocol.envelope import Envelope
 from protocol.epochs import contents
 from protocol.epochs.course import IN_DOUBT, Course
 from protocol.epochs.journal import CANCEL, TRAIL
+from protocol.epochs.packs import ChunkReader
+from protocol.epochs.sleeper_files import record_in
 from protocol.epochs.stored import StoredEpoch, read_outline
 from protocol.errors import StoreError
 from protocol.history.records import Step, Turn, encode_turn, step_of
@@ -143,7 +145,9 @@ class _Work:
     def _cut(self, stored: StoredEpoch, name: str) -> None:
         reader, part = EpochReader(self._store, stored.outline, samples=True), stored.without_sleepers(name)
         self._time = stored.outline.started_at
-        for agent in stored.unfiled(name):
+        asleep = {each.agent for each in stored.sleeping(name, self._origin)} if self._origin else set()
+        filed = (record_in(part, each, ChunkReader(self._store)) for each in sorted(asleep))
+        for agent in {each.id: each for each in (*stored.unfiled(name), *filter(None, filed))}.values():
             self._agent(reader, agent)
         if part.unrouted:
             self._add(reader.unrouted(name))

@@ -23,9 +23,12 @@ async def list_timers(core: Core, sleepers: Sleepers, what: ListAgents, offset: 
     found += [(due + offset, host.id, message) for host in hosts for due, _, message, _ in host.timers[:count]]
     found += [(at, host.id, message) for host in hosts for at, message in overdue(each for each, _ in host.unhandled())]
     recent = (
-        (due, agent) for agent, due in asleep.recent.items() if due is not None and what.wants(agent, asleep=True)
+        (due, agent)
+        for agent, due in asleep.recent.items()
+        if due is not None and agent not in asleep.turns and what.wants(agent, asleep=True)
     )
     records = [sleepers.record(agent) for _, agent in nsmallest(count, recent)]
+    records += [sleepers.record(agent) for agent in asleep.turns if what.wants(agent, asleep=True)]
     records += [host.stored for host in hosts if host.stored is not None and host.stored.timers_count]
     views, lifted, chunks = asleep.filed.views, set(asleep.filed.lifted), sleepers.chunks()
 

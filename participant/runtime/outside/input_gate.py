@@ -105,6 +105,8 @@ class InputGate:
         self.reads: Reads
         """Answers calls that are no input. The driver sets it."""
         self.log: InputLog | None = None
+        self.asleep: Callable[[str], tuple[Envelope, ...]] = lambda _: ()
+        """See `Sleepers.messages_of`; the driver sets it."""
         self.turns = None if log is None or turn_log is None else log.turns
         """The part of the log that has the turns on this input; None: they are not logged."""
         self._relay: Relay | None = None
@@ -155,7 +157,7 @@ class InputGate:
 
         def work() -> dict[bytes, int]:
             unrouted = [message for message, _ in core.machine.router.unrouted if message.target == target]
-            messages = work_of(core.roster.get(target), (*unrouted, *self._coming(target)))
+            messages = work_of(core.roster.get(target), (*unrouted, *self._coming(target)), self.asleep(target))
             return {message.id: message.commits for message in messages}
 
         def cancels() -> list[Named]:
@@ -183,7 +185,7 @@ class InputGate:
         return [] if self.log is None else self.log.coming(target)
 
     def _in_the_way(self, target: AgentId, when_busy: WhenBusy) -> list[Named]:
-        return in_the_way(target, self._core.roster.get(target), self._coming(target), when_busy)
+        return in_the_way(target, self._core.roster.get(target), self._coming(target), when_busy, self.asleep(target))
 
     def _order_volatile(self, target: AgentId, named: list[Named], by: Headers) -> None:
         if named:

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from participant.machine.events import Delivery, EnterTopology
     from participant.runtime.core import Core
     from participant.runtime.hosting.sleepers import Sleepers
+    from participant.runtime.hosting.sleeping_turns import SleepingTurns
     from participant.runtime.outside.input_gate import InputGate
     from participant.runtime.turn_log.log import TurnLog
     from participant.runtime.turns.scheduler import TurnScheduler
@@ -84,6 +85,7 @@ class Replies(Part):
         *,
         scheduler: TurnScheduler,
         sleepers: Sleepers,
+        sleeping: SleepingTurns,
         gate: InputGate,
         turn_log: TurnLog | None,
         store: ObjectStore,
@@ -91,6 +93,7 @@ class Replies(Part):
         self._core = core
         self._scheduler = scheduler
         self._sleepers = sleepers
+        self._sleeping = sleeping
         self._gate = gate
         self._turn_log = turn_log
         self._running = False
@@ -198,6 +201,8 @@ class Replies(Part):
             return left.outcome
         host = core.roster.get(agent)
         if host is None and self._scheduler.running:
+            if any(message.id == request for message in self._sleepers.messages_of(agent)):
+                return Outcome(PENDING)
             host = self._sleepers.wake(agent)
             if host is None and core.machine.router.is_here(agent) and core.machine.inputs.digest(request) is not None:
                 return Outcome(NO_REPLY, reason=NO_REPLY_REASON)
@@ -275,6 +280,9 @@ class Replies(Part):
         for message, _ in core.machine.router.unrouted:
             if message.id == request:
                 return {"state": PENDING, "agent": message.target, "message": request.hex()}
+        for each in self._sleeping.find(name=request.hex()):
+            if any(message.id == request for message in each.turn.messages):
+                return {"state": PENDING, "agent": each.agent, "message": request.hex()}
         if core.machine.inputs.digest(request) is None:
             return {"state": ELSEWHERE}
         agent = left.agent if (left := self._left_of(request)) is not None else self._stored.agent_of(request)

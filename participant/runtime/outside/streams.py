@@ -39,6 +39,7 @@ from protocol.control.messages import Consulted
 from protocol.envelope import OUTSIDE
 from protocol.epochs.contents import decode_value
 from protocol.limits import (
+    CIRCLE_AGENTS_MAX,
     STREAM_ITEM_BYTES_MAX,
     STREAM_KEPT_NS,
     STREAM_PEER_BYTES_PER_SECOND,
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.agents.streaming import StepSource
     from participant.runtime.core import Core
+    from participant.runtime.hosting.sleepers import Sleepers
     from participant.runtime.transports.peer_link import PeerLink
     from protocol.channels.frames import FrameHeader
     from protocol.control.messages import Consult
@@ -72,7 +74,8 @@ _RECORD_BYTES: Final = 150
 class Streams(Part):
     """See the module, and `participant.agents.streaming.Streamer`."""
 
-    def __init__(self, core: Core, peers: PeerLink, boot_id: str) -> None:
+    def __init__(self, core: Core, peers: PeerLink, sleepers: Sleepers, boot_id: str) -> None:
+        self._sleepers = sleepers
         self._core = core
         self._peers = peers
         self._loop = asyncio.get_running_loop()
@@ -146,19 +149,21 @@ class Streams(Part):
 
     def _pass_up(self, message: Envelope | None, record: Record) -> None:
         """Give what was streamed for a message to whoever waits for that."""
-        for _ in range(len(self._core.roster.hosts) + 1):  # agents may wait for each other in a circle
+        for _ in range(len(self._core.roster.hosts) + CIRCLE_AGENTS_MAX):  # agents may wait for each other in a circle
             if message is None or not message.is_call:
                 return
             if message.source == OUTSIDE:
                 self._keep(message, record)
                 return
-            if self._core.roster.get(message.source) is None:
+            if self._core.roster.get(message.source) is None and message.source not in self._sleepers.asleep:
                 self._send(message, record)
                 return
             message = self._cause_of(message.source, message.type, message.id)
 
     def _cause_of(self, caller: str, name: str, request: bytes) -> Envelope | None:
         """The message in whose turn an agent here has made a call."""
+        if (asleep := self._sleepers.turn_of(caller)) is not None:
+            return asleep.messages[0] if any(each[1] == request for each in asleep.calls) else None
         host = self._core.roster.get(caller)
         if host is None:
             return None
@@ -236,7 +241,8 @@ class Streams(Part):
             if now - buffer.written_at < STREAM_KEPT_NS:
                 return
             host = self._core.roster.get(buffer.agent)
-            if host is not None and any(message.id == call for message, _ in host.unhandled()):
+            in_memory = () if host is None else (message for message, _ in host.unhandled())
+            if any(message.id == call for message in (*self._sleepers.messages_of(buffer.agent), *in_memory)):
                 buffer.written_at = now
                 self._filled.move_to_end(call)
             else:

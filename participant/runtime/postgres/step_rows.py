@@ -147,8 +147,8 @@ class StepRows:
         return self._search("true")
 
     def claimed(self) -> Iterator[Entry]:
-        """Entries without an end."""
-        return self._search("state = 'claimed'")
+        """Entries without an end, but for the questions of turns that sleep or are dead letters."""
+        return self._search("state = 'claimed' AND NOT (kind = 'question' AND lasts = 2 AND closed_after >= 0)")
 
     def loose(self) -> Iterator[Entry]:
         """See `EffectLedger.loose`. An entry may come twice."""

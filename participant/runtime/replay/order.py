@@ -266,7 +266,7 @@ class Order:
         self._looks = False
         if self.closed:
             return
-        if self._spins < _SPINS_MAX and not self._rests():
+        if self._spins < _SPINS_MAX and not self.rests():
             self._calm, self._spins = 0, self._spins + 1
         elif self._calm < _CALM_LOOKS and self._spins < _SPINS_MAX:
             self._calm += 1
@@ -281,7 +281,8 @@ class Order:
             self._calm = 0
         self.wake()
 
-    def _rests(self) -> bool:
+    def rests(self) -> bool:
+        """Whether all tasks wait."""
         rests = True
         for task in list(islice(self.tasks, _TASKS_LOOKED_AT)):
             # Nothing public tells whether a task waits. anyio reads this attribute, too.

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from blake3 import blake3
 
+from participant.agents.trail import rests
 from participant.effects.entries import Entry, Kind, State
 from participant.effects.ledger import Lasts
 from protocol.errors import ObjectCorrupt, Unreachable
@@ -299,7 +300,7 @@ def _row(entry: Entry, lasts: Lasts) -> tuple[Any, ...]:
     call = _call(agent, entry) if not entry.key and entry.state in {State.DONE, State.FAILED} else None
     return (
         entry.token, zlib.crc32(entry.token.encode()), entry.closed_after, entry.closed_in, int(lasts), is_step, bool(entry.places),
-        entry.spent, entry.claimed_at, agent, _hash(entry.agent), _hash(entry.message_id), call, zlib.crc32(data), data,
+        entry.spent or rests(entry), entry.claimed_at, agent, _hash(entry.agent), _hash(entry.message_id), call, zlib.crc32(data), data,
     )  # fmt: skip
 
 

@@ -12,6 +12,7 @@ import logging
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from participant.agents.trail import rests
 from participant.effects.entries import State
 from participant.effects.ledger import Archived, Lasts, Put, Spared, encode_change
 from participant.runtime.disk.folder import LocalFolder
@@ -126,6 +127,11 @@ class Archiver:
         except StoreError as error:
             log.warning("old records of steps stay on the disk for now: %s", error)
 
+    def closed(self, count: int) -> None:
+        """So many entries were closed. They may be among those that the last move had to leave in memory."""
+        self._stayed = max(0, self._stayed - count)
+        self.work_if_due()
+
     def work_if_due(self) -> None:
         """Move and delete in the background."""
         if self._task is None and not self._closed and (self.expiring or self._crowded()):
@@ -187,7 +193,7 @@ class Archiver:
     def _at_rest(self, entry: Entry) -> bool:
         """Whether it has an end, and its turn does not run. A log of turns may yet turn out to have lost an open turn."""
         if entry.state is State.CLAIMED:
-            return False
+            return rests(entry)
         last = entry.had_by[-1]
         return entry.closed_after >= 0 or last.incarnation < self._ledger.fence.incarnation or not last.participant
 

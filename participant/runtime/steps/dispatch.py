@@ -291,6 +291,9 @@ class Dispatcher:
     async def _do(self, way: _Way, do: Do) -> None:
         """Claim a token, and ask the question or make the call. If the step runs already, wait for that."""
         context, calls, run, call = way.context, way.calls, way.run, way.call
+        if run.has_past and way.host.may_have_slept and run.came_to(way.begun):
+            await self._questions.resting.use(way.host.id, do.token)
+            run.cancel_if_over()
         if run.order.closed or run.in_ledger:
             await run.keep(durable=False)
             if run.holds(way.begun):

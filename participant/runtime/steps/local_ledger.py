@@ -329,7 +329,7 @@ class LocalEffects:
         """See `EffectBackend.close_turn`. This is written with the next batch, and nobody waits for it."""
         tokens = tuple(tokens)
         self._append(self._with(*tokens).close(tokens, after, fence))
-        self._open_archiver().work_if_due()
+        self._open_archiver().closed(len(tokens))
 
     async def reopen(self, base: int, fence: FencingToken) -> None:
         """See `EffectBackend.reopen`."""

@@ -218,6 +218,9 @@ class PostgresEffects:
     async def place(self, token: str, places: tuple[Place, ...], fence: FencingToken) -> Known:
         """See `EffectBackend.place`."""
         placed = await self._decide(token, fence, lambda ledger: ledger.place(token, places, fence), reopens=True)
+        if placed.entry.kind is Kind.QUESTION:  # it may have been spared while its turn slept
+            lasts = Lasts.KEYED if placed.entry.key else Lasts.PLAIN
+            self._log.append(_encode(Change("spare", fence.incarnation, (token,), lasts=lasts)), start=False)
         return Known(placed.entry)
 
     async def _decide(

@@ -15,6 +15,7 @@ from participant.agents.steps.rules import PLAIN, encode_given
 from participant.effects.entries import WITHDRAWN, Kind, State, intent_digest, reworded_token
 from participant.effects.ledger import Claimed
 from participant.runtime.replay.run import run_of
+from participant.runtime.steps.resting import RestingEntries
 from protocol.epochs.course import ANSWERED, Course
 from protocol.epochs.journal import ANSWERED_BY
 from protocol.errors import Refused
@@ -29,10 +30,35 @@ if TYPE_CHECKING:
     from participant.runtime.base.clock import Clock
     from participant.runtime.steps.ledger_client import LedgerClient
     from participant.runtime.steps.running import Runner
+    from protocol.epochs.sleeping_turns import SleepingTurn
 
 _CHECK_SECONDS: Final = 5.0
 _CHECKED_AT_ONCE: Final = 16
 _REWORDED_MAX: Final = 16
+
+
+class Sleeping:
+    """What questions need of the turns that were put away. This one has none."""
+
+    def of(self, agent: str) -> SleepingTurn | None:
+        """An agent's."""
+        del agent
+        return None
+
+    def count_all(self) -> int:
+        """The number of their questions."""
+        return 0
+
+    def is_here(self, agent: str) -> bool:
+        """Whether this participant hosts an agent, asleep or not."""
+        del agent
+        return True
+
+    async def ask_again(self, token: str) -> None:
+        """Run the turn with this question until it has said which type it wants. Raises `Refused` if it cannot wake."""
+
+    def answered(self, agent: str, token: str) -> None:
+        """A question has its end. If its turn is put away, it runs again."""
 
 
 class Questions:
@@ -62,7 +88,10 @@ class Questions:
         self.awaited: dict[str, list[asyncio.Future[Entry]]] = {}
         """Turns that wait for an answer, by token. A question with a key may be asked twice at the same time."""
         self.asked = self.replayed = 0
-        self._checking: asyncio.Task[None] | None = None
+        self._checking: set[asyncio.Task[None]] = set()
+        self.resting = RestingEntries(ledger, runner)
+        self.sleeping = Sleeping()
+        """The driver sets it."""
 
     def check(self, hosts: Iterable[AgentHost]) -> None:
         """Questions of a cut may have been answered since. They are not listed until the ledger has told."""
@@ -82,12 +111,28 @@ class Questions:
         for _, question in asked:
             question.unsure = True
         if asked:
-            self._checking = self._runner.spawn(check_all())
+            self.checks(self._runner.spawn(check_all()))
+
+    def checks(self, task: asyncio.Task[None] | None) -> None:
+        """Have `wait_checked` wait for this."""
+        if task is not None:
+            self._checking.add(task)
+            task.add_done_callback(self._checking.discard)
+
+    async def wake_answered(self, closed_from: int | None) -> None:
+        """Let the turns go on that are put away although their questions have ended. See `RestingEntries.ended_questions`."""
+        for entry in await self.resting.ended_questions(closed_from):
+            self.sleeping.answered(entry.had_by[-1].agent, entry.token)
+
+    def has_news(self, host: AgentHost, tokens: Iterable[str]) -> bool:
+        """Whether a turn with these tokens has a question whose end it has not seen, or one that it has not asked again."""
+        ended = any(future.done() for token in tokens for future in self.awaited.get(token, ()))
+        return ended or any(each.answer is None for each in host.questions.values())
 
     async def wait_checked(self) -> None:
         """Wait a while until it is known which of the restored questions are still open."""
-        if self._checking is not None:
-            await asyncio.wait({self._checking}, timeout=_CHECK_SECONDS)
+        if self._checking:
+            await asyncio.wait(self._checking, timeout=_CHECK_SECONDS)
 
     async def answer(self, token: str, value: object, by: str = "") -> Entry | None:
         """Answer a question. `by` says who does, for the history.
@@ -99,11 +144,19 @@ class Questions:
             Refused: There is no such question.
             Unsavable: The value does not have the type that the question wants.
         """
+        await self.sleeping.ask_again(token)
         question = next((host.questions[token] for host in self._hosts if token in host.questions), None)
         data = encode_given(None if question is None else question.answer, value, "answer")
         known = await self._ledger.ask(lambda: self._ledger.backend.entry(token))
         if known is None or known.kind is not Kind.QUESTION:
             raise Refused("no-question", f"there is no question {token[:64]!a}")
+        agent = known.had_by[-1].agent
+        elsewhere = not self.sleeping.is_here(agent)
+        if not known.ended and known.closed_after >= 0:
+            if elsewhere and not self._ledger.backend.shared:
+                raise Refused("no-question", f"question {token} has moved with {agent}; answer it at that agent's host")
+            if elsewhere or question is not None:
+                await self.resting.reopen(known)
         note = Course(ANSWERED, self._ledger.fence().incarnation).after(by and ANSWERED_BY + by)
         found = await self._ledger.ask(
             lambda: self._ledger.backend.end(token, self._ledger.fence(), b"", State.DONE, result=data, reason=note)
@@ -112,6 +165,9 @@ class Questions:
             why = "its turn was cancelled, or asks another one, with another token"
             raise Refused("no-question", f"question {token} was withdrawn: {why}")
         self.ended(found.entry)
+        if elsewhere and isinstance(found, Claimed) and self._ledger.backend.shared:
+            await self.resting.reopen(found.entry)  # its agent may have fallen asleep just now
+        self.sleeping.answered(agent, token)
         for host in self._hosts:
             _unlist(host, token)
         return None if isinstance(found, Claimed) else found.entry
@@ -136,6 +192,8 @@ class Questions:
         if (shown := host.questions.get(token)) is not None and shown.question != call.question:
             # People have seen this token with another text, perhaps at a participant with another ledger.
             entry.payload, entry.intent = shown.question, intent_digest(shown.question)
+        if shown is not None and shown.asked_at:
+            entry.claimed_at = shown.asked_at  # its first entry may have gone while the turn slept
         future: asyncio.Future[Entry] = asyncio.get_running_loop().create_future()
         # Do this before the claim, since the answer may come as soon as people can see the question.
         self.awaited.setdefault(token, []).append(future)
@@ -144,6 +202,8 @@ class Questions:
         try:
             answer = await self._ledger.ask(lambda: self._ledger.backend.claim(entry, self._ledger.fence()))
             known = answer.entry
+            if shown is not None and not known.ended:
+                await self.resting.reopen(known)
             alone = all(each is future or each.done() for each in self.awaited[token])
             if not known.ended and known.payload != call.question and alone:
                 # With another text it is another question. An answer counts only for what the person saw.
@@ -157,6 +217,7 @@ class Questions:
             if host.history is not None and not context.closed:
                 host.history.waits(host, call.question, known.claimed_at if token in host.questions else 0)
             question = self._question(host, context, call, token)
+            question.asked_at = max(1, known.claimed_at)
             self._runner.look()
             if question.deadline is not None:
                 timer = self._clock.call_at(question.deadline, partial(self._time_is_up, token))
@@ -226,7 +287,7 @@ class Questions:
 
     def withdraw_orphans(self, host: AgentHost) -> None:
         """A crash may have come after the end of a cancelled turn was saved, and before its questions were withdrawn."""
-        if host.undone is not None and (asked := host.undone.open_questions()):
+        if host.undone is not None and not self.sleeping.of(host.id) and (asked := host.undone.open_questions()):
             turns = {message.turn_id for message, _ in host.unhandled()}
             for entry in asked:
                 if entry.had_by[-1].message_id not in turns and entry.token not in host.questions:
@@ -238,9 +299,10 @@ class Questions:
 
         async def end() -> None:
             with suppress(Refused):  # it was not asked yet
-                await ledger.ask(
+                ended = await ledger.ask(
                     lambda: ledger.backend.end(token, ledger.fence(), b"", State.EXPIRED, reason=WITHDRAWN)
                 )
+                await self.resting.release(ended.entry)
 
         host.questions.pop(token, None)
         self._runner.spawn(end())

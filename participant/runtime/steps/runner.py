@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 from participant.agents.failures.failed_steps import round_of
 from participant.agents.steps.rules import DoubtfulStep, encode_given
 from participant.agents.steps.table import LEFT_OVER
-from participant.agents.trail import decode_page
-from participant.effects.entries import Kind, State, step_around
+from participant.agents.trail import decode_page, rests
+from participant.effects.entries import Kind, State, effect_token, round_token, step_around
 from participant.effects.undone import History
 from participant.runtime.base.part import Part
 from participant.runtime.replay.run import Run, is_busy, run_of
@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from participant.runtime.steps.places import Expected
     from participant.runtime.turns.hooks import Hooks
     from participant.state.encoding.schema import Schema
+    from protocol.epochs.sleeping_turns import SleepingTurn
     from protocol.ids import ClusterIdentity
     from protocol.outputs.output import FencingToken
     from protocol.restore.ancestry import Ancestry
@@ -143,6 +144,8 @@ class StepRunner(Part):
         """Turns in the replayed log that may have made steps: session, and id of the message. None: no log was
         replayed."""
         self._expiring: asyncio.Task[None] | None = None
+        self._lost_from: int | None = None
+        """The epoch of the last rollback or replay, until `look_for_answers` has used it."""
 
     # --- from contexts ------------------------------------------------------------------------------------------------
 
@@ -166,6 +169,8 @@ class StepRunner(Part):
         run = cast("Run | None", context.run)
         if done and run is not None and not calls.failed:
             run.say_what_is_left()
+        if calls.parking is not None and not done and cast("AgentHost", context.host).may_have_slept:
+            self.spawn(self.questions.resting.use(context.self_id, calls.parking.token, ended_too=True))
         if not done or self._closed:
             return
         calls.tokens.update(dict.fromkeys(self._inner_tokens(context)))
@@ -234,6 +239,7 @@ class StepRunner(Part):
         if self._unheard is not None:
             base = min(base, self._unheard[0])
         self._unheard = base, self._fence().incarnation
+        self._lost_from = base
         self._heard.clear()
         if ancestry is None or not self.extras.has_places:
             self.spawn(self._reopen())
@@ -306,6 +312,39 @@ class StepRunner(Part):
 
         self._expiring = self._begun(self._guarded(self._ledger.ask(unless_rolled_back)))
 
+    def fell_asleep(self, host: AgentHost, turn: SleepingTurn) -> None:
+        """A committed epoch has this turn, and its agent has left memory. See `participant.runtime.steps.resting`."""
+        if host.undone is not None and not host.undone.is_plain:
+            return  # only the open entries tell which place has which token
+        message, tokens = turn.messages[0].turn_id, [*turn.steps]
+        journal = host.journals.get(message, {})
+        token = functools.partial(effect_token, self._cluster(), host.lineage, message)
+        pages = {each.name: decode_page(each.result).number for each in journal.values() if each.kind == Kind.TRAIL}
+        tokens += (token(Kind.TRAIL, name, number) for name, count in pages.items() for number in range(count))
+        for step in (each for each in journal.values() if each.kind in {Kind.STEP, Kind.QUESTION}):
+            place = token(Kind(step.kind), step.name, step.ordinal, step.key)
+            tokens.append(round_token(place, round_of(journal, step.position)))
+        self.questions.resting.close(host.id, tokens, [each.token for each in turn.questions], self._epoch())
+
+    def forgotten(self, host: AgentHost, turn: SleepingTurn) -> None:
+        """An agent ends while its turn is put away."""
+        self.fell_asleep(host, turn)
+        for each in turn.questions:
+            self.questions.withdraw(host, each.token)
+
+    def look_for_answers(self) -> None:
+        """Wake the sleeping turns whose questions have ended since their epoch."""
+        learning, lost_from = self._places.learning, self._lost_from
+
+        async def look() -> None:
+            if learning is not None:
+                await asyncio.wait({learning})
+            await self.questions.wake_answered(lost_from)
+
+        self._lost_from = None
+        self.questions.checks(self.spawn(look()))
+        self.look()
+
     def turn_parked(self) -> None:
         """A turn here waits for a decision, which may be made at any participant."""
         self.look()
@@ -320,7 +359,7 @@ class StepRunner(Part):
 
         A step whose end is known is included as long as one of its calls still runs.
         """
-        found = await self.entries()
+        found = [entry for entry in await self.entries() if not self.needs_no_end(entry)]
         known = {entry.token for entry in found}
         for token in dict.fromkeys(step.token for step in self._running.hanging):
             entry = None if token in known else await self.entry(token)
@@ -328,12 +367,24 @@ class StepRunner(Part):
                 found.append(entry)
         return found
 
+    def needs_no_end(self, entry: Entry) -> bool:
+        """Whether a claimed step is not in doubt, since a turn sleeps inside it, or has ended, and it may be repeated."""
+        if entry.kind is not Kind.STEP or entry.state is not State.CLAIMED or entry.token in self.running:
+            return False
+        if rests(entry):
+            return True
+        turn = self.questions.sleeping.of(entry.agent)
+        return turn is not None and entry.token in turn.steps
+
     async def in_doubt(self, agents: Collection[str]) -> tuple[DoubtfulStep, ...]:
         """See `Steps.in_doubt`."""
         return tuple(
             DoubtfulStep(step=entry.name, ordinal=entry.ordinal, token=entry.token, shown=entry.shown)
             for entry in await self.entries()
-            if entry.kind is Kind.STEP and entry.agent in agents and entry.token not in self.running
+            if entry.kind is Kind.STEP
+            and entry.agent in agents
+            and entry.token not in self.running
+            and not self.needs_no_end(entry)
         )
 
     async def entry(self, token: str) -> Entry | None:
@@ -412,7 +463,7 @@ class StepRunner(Part):
             **self.extras.statistics(),
             "steps_running": len(self._running.by_token),
             "questions_asked": self.questions.asked,
-            "questions_open": len(self.questions.awaited),
+            "questions_open": len(self.questions.awaited) + self.questions.sleeping.count_all(),
             "ledger_retries": self._ledger.retries,
         }
 
@@ -428,7 +479,9 @@ class StepRunner(Part):
             while True:
                 await self._ledger.sleep(_LOOK_NS)
                 parked = {host.parked.token: host.parked for host in self._hosts if host.parked is not None}
-                if not parked and not self.questions.awaited:
+                if self.questions.sleeping.count_all():
+                    await self.questions.wake_answered(None)
+                elif not parked and not self.questions.awaited:
                     break
                 for token in (*self.questions.awaited, *parked):
                     entry = await self._ledger.ask(functools.partial(self.backend.entry, token))

@@ -17,7 +17,7 @@ from protocol.errors import Refused, SnapshotError
 from protocol.plain import Plain
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
     from pathlib import Path
 
     from participant.agents.host import AgentHost
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from participant.runtime.disk.log import Log
     from participant.runtime.steps.runner import StepRunner
     from participant.sinks.dry_run import KnownEffects
+    from protocol.epochs.sleeping_turns import SleepingTurn
     from protocol.ids import ClusterIdentity
 
 
@@ -81,6 +82,13 @@ class Question(Plain, frozen=True, kw_only=True):
             asked_for=(now - question.at) / 1e9,
             expires_in=None if question.deadline is None else max(0, question.deadline - now) / 1e9,
         )
+
+
+def questions_of(agent: str, turn: SleepingTurn, now: int) -> Iterator[Question]:
+    """Those of a turn that is put away."""
+    for each in turn.questions:
+        question = WaitingQuestion(each.token, b"", 0, each.question, each.deadline, None, each.at)
+        yield Question.of(agent, question, now, turn.messages[0].token)
 
 
 def input_token_of(host: AgentHost, question: WaitingQuestion) -> str:

@@ -6,6 +6,7 @@ import heapq
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from participant.agents.trail import rests
 from participant.effects.backend import by_time
 from participant.effects.entries import Kind, State
 from participant.effects.shown import cursor
@@ -25,7 +26,7 @@ class LedgerView(NamedTuple):
     """A ledger to read. With an archive its methods block, and raise as `Archive` does."""
 
     recent: Mapping[str, Entry]
-    """By token. They count in place of archived ones, and include all without an end."""
+    """By token. They count in place of archived ones, and include all without an end that do not `rest`."""
     archive: Archive | None = None
 
     def get(self, token: str) -> Entry | None:
@@ -62,7 +63,13 @@ class LedgerView(NamedTuple):
     def unspent_agents(self) -> set[str]:
         """Agents with an entry that is not `Entry.spent`."""
         older = self.archive.unspent_agents(self.recent) if self.archive else set()
-        return older | {entry.had_by[-1].agent for entry in self.recent.values() if not entry.spent}
+        return older | {entry.had_by[-1].agent for entry in self.recent.values() if not (entry.spent or rests(entry))}
+
+    def not_closed_before(self, epoch: int | None) -> Iterator[Entry]:
+        """Entries whose turns have not committed, or have since this epoch."""
+        for first, last in ((-1, -1),) if epoch is None else ((-1, -1), (epoch, _LAST)):
+            yield from (each for each in self.recent.values() if first <= each.closed_after <= last)
+            yield from self._older(self.archive.closed(first, last) if self.archive else ())
 
     def first_closed(self, messages: Container[bytes], most: int) -> int:
         """The least `Entry.closed_after` of the committed turns of these messages, or `most`."""

@@ -181,9 +181,13 @@ class BlockingTurns:
 
     def halt(self) -> None:
         """All running turns are abandoned. Their agents are `left_over` until their threads have ended."""
-        running, self._running = self._running, {}
-        for host, thread in running.items():
+        for host in list(self._running):
             log.info("agent %s goes on when the blocking handler of its abandoned turn has returned", host.id)
+            self.abandon(host)
+
+    def abandon(self, host: AgentHost) -> None:
+        """The same for one agent, if its handler blocks."""
+        if (thread := self._running.pop(host, None)) is not None:
             thread.abandon()
             self.left_over[host] = None
             self._tasks.spawn(self._outlast(host, thread), name=f"abandoned {thread.name}")

@@ -72,6 +72,7 @@ if TYPE_CHECKING:
     from participant.runtime.base.clock import Clock
     from participant.runtime.replay.begun import Begun
     from participant.runtime.turns.cancelling import Cancelling
+    from protocol.epochs.sleeping_turns import SleepingTurn
     from protocol.ids import AgentId
 
 log = logging.getLogger("cleancut.participant.turns")
@@ -81,6 +82,7 @@ _ERRORS: Final[dict[str, type[Exception]]] = {
 }
 _CALL_NS: Final = CALL_SECONDS * 1_000_000_000
 _CAUSES_MAX: Final = 16
+_PROBES_BEFORE_SLEEP: Final = 2
 
 
 class Surroundings:
@@ -138,8 +140,10 @@ class _Caller(msgspec.Struct):
     places: dict[Context, Places] = msgspec.field(default_factory=dict)
     """Of the turn, and of those of its steps that call."""
     count: int = 0
-    timed: int = 0
-    """How many of its waits have a timeout."""
+    deadlines: dict[bytes, int] = msgspec.field(default_factory=dict)
+    """Of the waits that have a timeout."""
+    probed: int = 0
+    """How often it has looked for a circle since its newest call."""
     waits: dict[bytes, tuple[Wait, asyncio.Future[None]]] = msgspec.field(default_factory=dict)
     raised: list[tuple[Exception, str, bytes]] = msgspec.field(default_factory=list)
     """Errors that the handler got, each with the name and the id of its request."""
@@ -189,15 +193,18 @@ class CallRunner:
         self.threads = OtherThreads()
         self.streams: Streamer | None = None
         self.commit: Callable[[Context], Awaitable[None]]
-        """The scheduler sets it."""
+        self.may_send: Callable[[AgentHost], bool]
+        """The scheduler sets both."""
         self._clock = clock
         self._send = send
         self._in_handler = in_handler
         self._callers: dict[str, _Caller] = {}
-        self._sleeps: dict[Context, dict[asyncio.Future[None], None]] = {}
+        self._sleeps: dict[Context, dict[asyncio.Future[None], int]] = {}
+        """Each with the instant of its end."""
         self._circles: dict[str, tuple[int, str]] = {}
         """Agent whose call has closed a circle -> when, and the circle."""
         self._probe_pause_max: int = getattr(clock, "probe_pause_ns_max", PROBE_PAUSE_NS_MAX)
+        self._asleep_min = self._probe_pause_max * (_CALL_NS // PROBE_PAUSE_NS_MAX)
         self.closed = False
 
     # --- from turns ---------------------------------------------------------------------------------------------------
@@ -259,11 +266,10 @@ class CallRunner:
             end = run.time(begun.of, self.time_of_day() + ns)
             await run.keep(durable=True)
             future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            timer = self._later(
-                min(ns, max(0, end - self.time_of_day())), lambda: None if future.done() else future.set_result(None)
-            )
+            left = min(ns, max(0, end - self.time_of_day()))
+            timer = self._later(left, lambda: None if future.done() else future.set_result(None))
             sleeps = self._sleeps.setdefault(context, {})
-            sleeps[future] = None
+            sleeps[future] = self._clock.now() + left
             try:
                 await future
             finally:
@@ -314,7 +320,7 @@ class CallRunner:
             raise CallDeadlock(f"{host.id} calls itself with {request.type}: call the method, or use ctx.send")
         if problem := self.around.no_way(request.target):
             raise CallFailed(f"{host.id} cannot call {request.target}: {problem}")
-        note = encode(CallNote(request.target, self.around.wall(), placed, lane=lane, read=read))
+        note = encode(CallNote(request.target, self.time_of_day(), placed, lane=lane, read=read))
         entry = FinishedStep(
             caller.context.turn_id, CALL, request.type, 0, "open", note, "", intent, within, request.id
         )
@@ -355,7 +361,7 @@ class CallRunner:
         note = decode_note(caller.entry(name, identity).result)
         if not note.error and note.answer is None:
             if not note.since:
-                note = self._note(caller, name, identity, since=self.around.wall())
+                note = self._note(caller, name, identity, since=self.time_of_day())
             insists = caller.host.beginning and caller.context.attempt > 1
             wait = Wait(note.since, identity, caller.host.id, note.target, name, insists)
             if note.read:
@@ -387,10 +393,11 @@ class CallRunner:
         caller.waits[wait.request] = wait, future
         timer = None
         if timeout_ns is not None:
-            left = max(0, timeout_ns - max(0, self.around.wall() - wait.since))
+            left = max(0, timeout_ns - max(0, self.time_of_day() - wait.since))
             sentence = f"{wait.target} has not answered {wait.name} within {timeout_ns / 1e9:g} s"
             timer = self._later(left, partial(self._fail, caller, wait, CallTimeout, sentence))
-            caller.timed += 1
+            caller.deadlines[wait.request] = self._clock.now() + left
+        caller.probed = 0
         if caller.probe_timer is None:
             self._probe_after(caller, PROBE_FIRST_NS)
         try:
@@ -402,7 +409,7 @@ class CallRunner:
             caller.reads.pop(wait.request, None)
             if timer is not None:
                 timer.cancel()
-                caller.timed -= 1
+                caller.deadlines.pop(wait.request, None)
         if caller.context.closed or self.closed:
             raise asyncio.CancelledError
 
@@ -472,12 +479,29 @@ class CallRunner:
 
     def will_time_out(self, agent: str) -> bool:
         """Whether an agent's turn sleeps, or waits for a call with a timeout."""
-        return self.sleeps(agent) or (agent in self._callers and self._callers[agent].timed > 0)
+        return self.sleeps(agent) or (agent in self._callers and bool(self._callers[agent].deadlines))
+
+    def ends_of_sleeps(self, context: Context) -> list[int]:
+        """The instants for which a handler, or the function of a step, waits in ``ctx.sleep``."""
+        return [end for future, end in self._sleeps.get(context, {}).items() if not future.done()]
+
+    def ends_of_calls(self, agent: str) -> list[int] | None:
+        """The instants at which a turn has to look after its calls. None: all the time, so it cannot be put away."""
+        caller = self._callers.get(agent)
+        if caller is None or not caller.waits:
+            return []
+        if caller.reads or caller.probed < _PROBES_BEFORE_SLEEP:
+            return None
+        # A crash may have lost its probes, and nobody else finds a circle that this call has closed.
+        waited = self.time_of_day() - max(wait.since for wait in caller.waits_for_turns)
+        return [*caller.deadlines.values(), self._clock.now() + max(self._asleep_min, waited)]
 
     # --- from other agents --------------------------------------------------------------------------------------------
 
     def take(self, host: AgentHost, count: int) -> int:
         """Take so many answers and probes out of a mailbox, and return their bytes. The machine may be within a step."""
+        if host.stored is not None and host.stored.waits is not None:
+            return 0  # the journal to which they belong is still in the store
         signals = call_journal.pop_signals(host, count)
         self.around.log_signals(host.id, signals)
         for message, _ in signals:
@@ -487,6 +511,10 @@ class CallRunner:
     def _take(self, host: AgentHost, message: Envelope) -> None:
         answer = call_journal.take_signal(host, message)
         caller = self._callers.get(host.id)
+        if host.away is not None and message.type == PROBE_TYPE:
+            self._probed_away(host, host.away, decode_probe(message.body))
+        elif message.type == CANCEL_TYPE or (answer is not None and answer.to):
+            host.away = None
         if message.type == CANCEL_TYPE:
             self._cancelling.ordered(host)
         elif answer is not None and not answer.to:
@@ -543,6 +571,7 @@ class CallRunner:
             if caller.waits and not self.closed:
                 self._probe_after(caller, min(2 * pause_ns, self._probe_pause_max))
                 self._probe(caller)
+                caller.probed += 1
 
         caller.probe_timer = self._later(pause_ns, due)
 
@@ -563,6 +592,15 @@ class CallRunner:
             self._circles[agent] = self._clock.now(), circle
             for wait in [wait for wait in caller.waits_for_turns if wait.target == first.target]:
                 self._fail(caller, wait, CallDeadlock, circle)
+
+    def _probed_away(self, host: AgentHost, turn: SleepingTurn, probe: Probe) -> None:
+        """A turn that is put away passes a probe on without running. If the probe is its own, it has to break the circle."""
+        if probe.path[0].caller == host.id:
+            host.away = None
+        elif all(wait.caller != host.id for wait in probe.path):
+            waits = [Wait(since, request, host.id, target, name) for since, request, target, name in turn.calls]
+            probes = Prober(host).pass_on(probe, waits)
+            self._later(0, lambda: self._send_probes(host, probes) if self.may_send(host) else None)
 
     def _send_probes(self, host: AgentHost, probes: list[Probe]) -> None:
         # Probes for an agent that is away would pile up.

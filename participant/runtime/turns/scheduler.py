@@ -37,17 +37,20 @@ from participant.effects.parked import Parked
 from participant.logs.turns.writer import Committed
 from participant.runtime.base.part import Part
 from participant.runtime.replay.run import run_of
+from participant.runtime.steps.inner import only_waits
 from participant.runtime.turns.blocking import BlockingTurns
 from participant.runtime.turns.calls import CallRunner
 from participant.runtime.turns.cancelling import Cancelling
 from participant.runtime.turns.commits import Commits
 from participant.runtime.turns.exits import EXITS, contained
 from participant.runtime.turns.guarded_tasks import guard_tasks
+from participant.runtime.turns.only_waiting import waits_of
 from participant.runtime.turns.tracebacks import traceback_of
 from participant.runtime.turns.watch import WATCH
+from participant.snapshots.sleepers import without_bodies
 from participant.state.fields import TURN_CONTEXT
 from protocol.errors import NoHost, SnapshotError
-from protocol.limits import TRACEBACKS_MAX, TURN_SLICE_NS
+from protocol.limits import SLEEPING_MESSAGES_MAX, TRACEBACKS_MAX, TURN_SLICE_NS
 from protocol.measures import Times, TimesByName
 from protocol.shards import NO_SHARDS, Shards
 
@@ -146,6 +149,7 @@ class TurnScheduler(Part):
         self.calls = CallRunner(clock, self._send_now, self._in_handler, self._cancelling)
         self._commits = Commits(self, None if steps is None else steps.dispatcher)
         self.calls.commit = self._commits.commit
+        self.calls.may_send = self._runs_here
         self.paused = False
         """No turn begins. Running ones go on."""
         self.held = NO_SHARDS
@@ -183,7 +187,7 @@ class TurnScheduler(Part):
         """Bytes of the encoded messages in all mailboxes, with those of running turns."""
         self.turns = 0
         self.times = TimesByName()
-        self.turns_failed = 0
+        self.turns_failed = self.turns_put_away = 0
         self.slice_ns_max = 0
 
     @property
@@ -233,6 +237,7 @@ class TurnScheduler(Part):
         return {
             "turns": self.turns,
             "turns_failed": self.turns_failed,
+            "turns_put_away": self.turns_put_away,
             "turns_cancelled": self._cancelling.count,
             "turns_rejected": self._cancelling.rejected,
             "mailbox_bytes": self.mailbox_bytes,
@@ -473,6 +478,7 @@ class TurnScheduler(Part):
             host.turn.abandon()
         # With nothing to do, it does no harm in the queue and the heap. To search these each time would take long.
         host.mailbox.clear()
+        host.away = None
         host.timers, host.timer_keys, host.retries, host.parked = [], None, Retries(), None
         self._dropped_wakes += len(runner.wakes)
         if 2 * self._dropped_wakes > len(self._wakes):
@@ -482,6 +488,10 @@ class TurnScheduler(Part):
     def woken(self, host: AgentHost, mailbox_bytes: int) -> None:
         """An agent has its state now. Its mailbox had so many bytes before."""
         self.mailbox_bytes += sum(len(data) for _, data in host.mailbox) - mailbox_bytes
+        self.note(host)
+        if host.beginning:
+            host.away = None  # `on_restored` or a migration comes first, and may change what the turn does
+        self._take_signals(host)
         if host.id not in self.held:
             self._go_on(self._runners[host.id])
 
@@ -525,6 +535,49 @@ class TurnScheduler(Part):
                 host.turn.abandon()
                 self.note(host)
 
+    def put_away(self, hosts: Iterable[AgentHost]) -> None:
+        """Abandon the turns of these agents that only wait (`participant.runtime.turns.only_waiting`), until the wait ends."""
+        workers: dict[object, _Worker] = {}
+        for host in hosts:
+            if host.turn is None or (waits := waits_of(host, self._steps, self.calls)) is None:
+                continue
+            workers = workers or {worker.task: worker for worker in self._busy}
+            worker, runner = workers[host.turn.task], self._runners[host.id]
+            del self._busy[worker]
+            worker.cancel()
+            host.state.rollback()
+            host.turn.abandon()
+            self._threads.abandon(host)
+            if host in self._threads.left_over:
+                self._set_aside([runner])
+            host.away = host.slept_in = waits
+            host.touch()
+            self.note(host)
+            self._note_wake(runner)
+            self.turns_put_away += 1
+            if host.history is not None:
+                host.history.sleeps(host)
+        self._listener.wake()
+
+    def bring_back(self, host: AgentHost) -> None:
+        """Run a turn again that was put away. If its agent still wakes, it runs after that."""
+        host.away = None
+        host.touch()
+        self.look_at(host.id)
+
+    @staticmethod
+    def only_waits(host: AgentHost) -> bool:
+        """Whether an agent's running turn comes no further by itself."""
+        return host.turn is not None and not host.beginning and only_waits(host.turn.context)
+
+    def has_thread(self, host: AgentHost) -> bool:
+        """Whether the blocking handler of an abandoned turn has not returned yet."""
+        return host in self._threads.left_over
+
+    def _runs_here(self, host: AgentHost) -> bool:
+        runner = self._runners.get(host.id)
+        return self._running and runner is not None and runner.host is host and host.id not in self.held
+
     def _runner_for(self, host: AgentHost) -> _Runner:
         host.steps = self._steps
         host.caller = self.calls
@@ -565,6 +618,12 @@ class TurnScheduler(Part):
         """Run some turns of one agent. `began` and the `end` of the slice are by the stopwatch."""
         host = runner.host
         host.state.clock.touched[host.id] = None  # `host.touch()`, without the cost of a call
+        if host.away is not None:
+            self._note_wake(runner)
+            if host.history is not None and len(host.away.messages) < len(host.mailbox) <= SLEEPING_MESSAGES_MAX:
+                host.away = replace(host.away, messages=without_bodies(host))
+                host.history.sleeps(host)
+            return
         mailbox, stopwatch = host.mailbox, self._stopwatch
         suspects, more, counts, lap = self.suspects, False, runner.times.counts, began
         for _ in _BURST:

@@ -7,6 +7,7 @@ must know exactly these agents as asleep, and when they have to wake, whether th
 
 from __future__ import annotations
 
+from collections import deque
 from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING
@@ -45,7 +46,7 @@ class GhostSleep:
                 if host.id not in found:
                     raise Violation("I51", f"{self._life.name} wakes {host.id}, which does not sleep there")
                 seen = found[host.id] = copy(found[host.id])
-                seen.mailbox, seen.letters = host.mailbox, host.letters
+                seen.mailbox, seen.letters = deque((*seen.mailbox, *host.mailbox)), host.letters
             elif host.id in found:
                 raise Violation("I51", f"{self._life.name} has another {host.id} beside the one that sleeps")
             elif not host.forgotten:
@@ -55,13 +56,15 @@ class GhostSleep:
     def fell_asleep(self, host: AgentHost) -> None:
         """An agent has left memory."""
         self.asleep[host.id] = host
-        self._life.cluster.probes.hit("sleep.fell_asleep")
+        self._life.cluster.probes.hit("waiting.fell_asleep" if host.mailbox else "sleep.fell_asleep")
 
     def woke(self, host: AgentHost) -> None:
         """An agent has its state again."""
         before, form = self.asleep.pop(host.id, None), self._life.cluster.workload.forms.at_cut
         if before is None or (form(host), timers_of(host)) != (form(before), timers_of(before)):
             raise Violation("I51", f"{self._life.name}: {host.id} wakes with another state or other timers")
+        if before.mailbox and _turn_of(before, len(before.mailbox)) != _turn_of(host, len(before.mailbox)):
+            raise Violation("I62", f"{self._life.name}: {host.id} wakes with other messages, steps or questions")
         self._life.cluster.probes.hit("sleep.woken_by_message" if host.mailbox else "sleep.woken_by_timer")
 
     def cut(self, driver: Driver) -> None:
@@ -76,7 +79,13 @@ class GhostSleep:
         alarm = asleep.filed.next_due()
         if dues and (alarm is None or alarm > min(dues)):
             raise Violation("I51", f"{name} looks at its sleeper files at {alarm}; a timer there is due at {min(dues)}")
+        asked = sorted((agent, token) for agent, host in self.asleep.items() for token in host.questions)
+        found = [each for each in driver.sleeping.find() if each.token]
+        shown = sorted((each.agent, each.token) for each in found)
+        if shown != asked or driver.sleeping.count() != len(asked):
+            raise Violation("I62", f"{name} counts {driver.sleeping.count()} and lists {shown}; asleep are {asked}")
         for probe, seen in (
+            ("waiting.filed", asleep.filed.questions),
             ("sleep.filed", filed),
             ("sleep.filed_with_timer", dues),
             ("sleep.file_hidden", asleep.filed.tombstones),
@@ -103,5 +112,10 @@ class GhostSleep:
             host = self.asleep[record.id] = AgentHost(agent, MessageRegistry.of_agents([agent], ()), CutClock())
             load_agent(host, record, read, now=record.timers_at or 0)
             hosts.append(host)
-            cluster.probes.hit("sleep.adopted")
+            cluster.probes.hit("waiting.adopted" if record.waits else "sleep.adopted")
         return hosts
+
+
+def _turn_of(host: AgentHost, messages: int) -> object:
+    deadlines = {token: each.deadline for token, each in host.questions.items()}
+    return [*host.mailbox][:messages], host.frozen_journal(0)[0], deadlines

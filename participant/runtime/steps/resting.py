@@ -1,0 +1,101 @@
+"""The entries of sleeping turns in the effect ledger.
+
+Rules:
+    * When an agent falls asleep, a committed epoch has its turn's journal. Only a rollback to an older epoch can need the
+      entries, so they are closed as if the turn had committed. A start reads none of them, and they go with the old epochs.
+    * A shared ledger spares the open questions, since any participant may take their answers.
+    * An entry is opened again before anything more happens to it. So an answer that its turn has not seen is among the
+      few entries that a start reads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from participant.effects.entries import Kind, State
+from protocol.errors import Refused
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from participant.effects.entries import Entry
+    from participant.runtime.steps.ledger_client import LedgerClient
+    from participant.runtime.steps.running import Runner
+
+
+class RestingEntries:
+    """See the module."""
+
+    def __init__(self, ledger: LedgerClient, runner: Runner) -> None:
+        self._ledger = ledger
+        self._runner = runner
+        self._closing: dict[str, asyncio.Task[None]] = {}
+        """By agent."""
+
+    def close(self, agent: str, tokens: Sequence[str], questions: Sequence[str], after: int) -> None:
+        """An agent has fallen asleep in a turn with these entries. `after` is the newest epoch."""
+        ledger, incarnation, before = self._ledger, self._ledger.fence().incarnation, self._closing.get(agent)
+        spare = ledger.extras.spare if ledger.backend.shared else None
+        if not ledger.extras.has_places or (ledger.backend.shared and spare is None):
+            return
+
+        async def write() -> None:
+            fence = ledger.fence()
+            if fence.incarnation == incarnation:
+                if spare is not None and questions:
+                    await spare(questions, fence)
+                await ledger.backend.close_turn((*tokens, *questions), after, fence)
+
+        async def close() -> None:
+            try:
+                if before is not None:
+                    await asyncio.wait({before})
+                await ledger.ask(write)
+                # Another participant may have taken an answer just before.
+                for token in questions if ledger.backend.shared else ():
+                    if (entry := await self._entry(token)) is not None and entry.ended:
+                        await self.reopen(entry)
+            finally:
+                if self._closing.get(agent) is task:
+                    del self._closing[agent]
+
+        if (task := self._runner.spawn(close())) is not None:
+            self._closing[agent] = task
+
+    async def use(self, agent: str, token: str, *, ended_too: bool = False) -> None:
+        """A turn that may have slept goes on with this entry, which must not be deleted meanwhile."""
+        if (closing := self._closing.get(agent)) is not None:
+            await asyncio.wait({closing})
+        entry = await self._entry(token)
+        if entry is not None and (ended_too or entry.state is State.CLAIMED):
+            await self.reopen(entry)
+
+    async def reopen(self, entry: Entry) -> None:
+        """Undo `close` for one entry."""
+        ledger = self._ledger
+        if entry.closed_after >= 0 and ledger.extras.has_places:
+            with suppress(Refused):  # it has just gone with its epoch
+                await ledger.ask(lambda: ledger.backend.place(entry.token, entry.places, ledger.fence()))
+
+    async def release(self, entry: Entry) -> None:
+        """A question was withdrawn while it was closed. It need not be spared any more."""
+        ledger = self._ledger
+        if entry.closed_after >= 0 and ledger.backend.shared:
+            await self.reopen(entry)
+            await ledger.ask(lambda: ledger.backend.close_turn((entry.token,), entry.closed_after, ledger.fence()))
+
+    async def ended_questions(self, closed_from: int | None) -> list[Entry]:
+        """Questions with an end whose turns have not committed, or have since this epoch. The ledger must know of all rollbacks."""
+        ledger = self._ledger
+        if (read := ledger.extras.perhaps_undone) is not None:
+            return [*filter(_has_ended, await ledger.ask(lambda: read(ledger.fence(), closed_from=closed_from)))]
+        return await ledger.search(lambda view: [*filter(_has_ended, view.not_closed_before(closed_from))])
+
+    async def _entry(self, token: str) -> Entry | None:
+        return await self._ledger.ask(lambda: self._ledger.backend.entry(token))
+
+
+def _has_ended(entry: Entry) -> bool:
+    return entry.kind is Kind.QUESTION and entry.ended

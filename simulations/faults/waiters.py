@@ -1,0 +1,30 @@
+"""Draws the worlds of `--workload waiters`: those of `mixed`, with frequent epochs and with faults that find turns asleep."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from simulations.faults.checkpoints import add_checkpoints
+from simulations.faults.mixed import draw_mixed
+from simulations.world.event_queue import MS, SECOND
+from simulations.world.prng import stream
+
+if TYPE_CHECKING:
+    from simulations.options import Run
+
+
+def draw_waiters(seed: int) -> Run:
+    """Hosts with their logs in a database or on their disks, which crash, vanish, are replaced and go back."""
+    run, random = draw_mixed(seed, changes=False), stream(seed, "waiters")
+    options = run.options
+    options.workload, options.features, options.interval_ns = "waiters", [], 1000 * MS
+    options.collects = bool(random.chance(1, 2))
+    run.faults = [fault for fault in run.faults if random.chance(2, 3)]
+    for fault in run.faults:
+        fault.at_ns += SECOND
+    options.faults_ns += SECOND
+    if options.turns and random.chance(1, 4):
+        faults = [*run.faults]
+        add_checkpoints(run)
+        run.faults = faults
+    return run

@@ -1,0 +1,228 @@
+"""Workload `waiters`: turns that pay, wait in one of many ways for longer than `idle_after`, and pay again.
+
+People give the jobs, answer slowly and only once, and cancel some. `simulations.oracles.recovery.waiting` judges it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
+
+import msgspec
+
+from participant import (
+    Agent,
+    AnswerResult,
+    Backoff,
+    CallDeadlock,
+    CallFailed,
+    Context,
+    DidNotHappen,
+    QuestionExpired,
+    Restoration,
+    Retry,
+    current,
+    handler,
+    keyed,
+)
+from participant.agents.steps.rules import WithSteps
+from protocol.errors import SnapshotError
+from simulations.oracles.recovery.waiting import WaitingJudge
+from simulations.workloads.customers import Customers
+from simulations.world.event_queue import MS, SECOND
+from simulations.world.prng import log_uniform
+
+if TYPE_CHECKING:
+    from participant import Question
+    from participant.agents.host import AgentHost
+    from participant.sinks.base import Sink
+    from protocol.offline.reader import EpochReader
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
+    from simulations.options import Options
+
+CASES: Final = ("case/0", "case/1", "case/2", "case/3", "folder/0")
+WAYS: Final = ("ask", "ask", "expire", "race", "sleep", "call", "circle", "node", "tool", "limit", "commit")
+_AGAIN: Final = Retry(attempts=1000, backoff=Backoff(first=0.5, factor=1))
+_LOOK_NS: Final = 300 * MS
+_JOBS_MAX: Final = 7
+
+
+class Job(msgspec.Struct, frozen=True):
+    """Waits in one of the `WAYS`."""
+
+    name: str
+    way: str
+
+
+class Case(Agent, kind="case", sleeps_while_waiting=True):
+    """Does jobs."""
+
+    ends = keyed(str, str)
+    life: ParticipantLife
+
+    def __init__(self, name: str, workload: Waiters) -> None:
+        super().__init__(name)
+        self._judged = workload.judged
+
+    @handler
+    async def on_job(self, ctx: Context, job: Job) -> str:
+        """What it writes before the wait must be undone when the turn is put away."""
+        if job.way == "nothing":
+            return ""
+        if not ctx.committed:
+            self._judged.require(job.name not in self.ends, f"{self.id} handles {job.name} twice")
+            self.ends[job.name] = ""
+            await self._pay(ctx, f"before {job.name}")
+            if job.way == "commit":
+                await ctx.commit()
+        self.ends[job.name] = end = await self._wait(ctx, job)
+        await self._pay(ctx, f"after {job.name}")
+        return end
+
+    async def _wait(self, ctx: Context, job: Job) -> str:
+        name = job.name
+        with suppress(QuestionExpired, TimeoutError, CallDeadlock, CallFailed):
+            match job.way:
+                case "expire":
+                    await ctx.ask(f"nobody {name}", timeout=2)
+                case "race":
+                    await asyncio.gather(self._ask(name), self._ask(f"{name} again"), ctx.sleep(1))
+                case "sleep":
+                    await ctx.sleep(2)
+                case "call" | "circle":
+                    way = "ask" if job.way == "call" else "back"
+                    await ctx.call(f"case/for-{name}", Job(f"{name} there", way), timeout=None)
+                case "back":
+                    await self._ask(name)
+                    await ctx.call(ctx.source, Job(name, "nothing"), timeout=None)
+                case "node":
+                    await ctx.step(self._node, name, repeatable=True)
+                case "tool":
+                    await ctx.step(self._tool, name, resolve=cast("Any", WithSteps(lambda _: True)))
+                case "limit":
+                    async with asyncio.timeout(1.5):
+                        await ctx.sleep(3600)
+                case _:
+                    await self._ask(name)
+        return "done"
+
+    async def _ask(self, name: str) -> None:
+        self._judged.seen(self.life, name, await current().ask(name, answer=int))
+
+    async def _node(self, name: str) -> None:
+        await self._pay(current(), f"inside {name}")
+        await self._ask(name)
+
+    async def _tool(self, name: str) -> None:
+        host = cast("AgentHost", current().host)
+        try:
+            await self._ask(name)
+        except asyncio.CancelledError:
+            self._judged.require(host.away is None, f"{self.id} is put away inside a step that must not be repeated")
+            raise
+
+    async def _pay(self, ctx: Context, what: str) -> None:
+        await ctx.step(self._charge, what, resolve=self._find, retry=_AGAIN)
+
+    async def _charge(self, what: str, *, token: str) -> bool:
+        life = self.life
+        # No effect ledger on a zombie's own disk can stop it, so this bank does.
+        if life.ghost.superseded or life.machine.incarnation < life.cluster.oracles.history.incarnation:
+            raise ConnectionError("the bank does not serve zombies")
+        self._judged.charged(what, token)
+        return True
+
+    async def _find(self, token: str) -> bool | DidNotHappen:
+        return token in self._judged.charges.values() or DidNotHappen()
+
+
+class Folder(Case, kind="folder"):
+    """Has a turn of its own each time that it wakes."""
+
+    async def on_restored(self, ctx: Context, what: Restoration) -> None:
+        """It comes before the turn that was put away."""
+
+
+class Waiters(Customers):
+    """The workload."""
+
+    messages: ClassVar[tuple[type, ...]] = (Job,)
+    kinds: ClassVar[tuple[type[Agent], ...]] = ()
+    hosted: ClassVar[tuple[type[Agent], ...]] = (Case, Folder)
+    judged: WaitingJudge  # type: ignore[mutable-override]  # it is set once
+
+    def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
+        super().__init__(options, targets)
+        self.judged = WaitingJudge(shared=self.shared)
+        self.idle_after = log_uniform(self._random, 150 * MS, 500 * MS) / SECOND
+        self._due: dict[str, int] = {}
+        """When people get round to each question."""
+        self._jobs = self._answers = 0
+
+    def agents(self, participant: str) -> list[Agent]:
+        """All are on demand."""
+        return []
+
+    def take(self, agent: str) -> Agent:
+        """See `Workload`."""
+        kind, _, name = agent.partition("/")
+        return (Case if kind == Case.kind else Folder)(name, self)
+
+    def sinks(self, life: ParticipantLife) -> list[Sink]:
+        """None is needed."""
+        return []
+
+    def begin(self, life: ParticipantLife) -> None:
+        """People come to a process when it first becomes a member."""
+        if not life.visited and life.host is None:
+            life.visited = True
+            life.later(self._random.below(_LOOK_NS), self._visit, life, set())
+
+    def _visit(self, life: ParticipantLife, answering: set[str]) -> None:
+        life.later(_LOOK_NS, self._visit, life, answering)
+        if not life.member:
+            return
+        random, now = self._random, life.cluster.world.now
+        if now < self.options.faults_ns and life.machine.router.is_here(case := random.pick(CASES)):
+            life.run(self._use(life, case), name="user")
+        for asked in life.participant.questions():
+            due = self._due.setdefault(asked.question, now + random.below(4 * SECOND))
+            wanted = not asked.question.startswith("nobody") and not self.judged.has_answer(life, asked.token)
+            if wanted and now >= due and asked.token not in answering:
+                others = [each for each in life.cluster.lives.values() if each.member and self.shared]
+                at = random.pick([life, life, *others])
+                if at is life:
+                    answering.add(asked.token)
+                at.run(self._answer(at, asked, answering), name="person")
+
+    async def _use(self, life: ParticipantLife, case: str) -> None:
+        assert life.driver is not None, "it is a member"
+        asleep = [each.token for each in life.driver.sleepers.messages_of(case) if each.token]
+        with suppress(SnapshotError):  # the participant leaves or ends
+            if asleep and self._random.chance(1, 4):
+                self.judged.cancelled.add(name := self._random.pick(asleep))
+                await life.driver.input.cancel(case, name)
+                life.cluster.probes.hit("waiting.cancelled")
+            elif self._jobs < _JOBS_MAX:
+                self._jobs += 1
+                job = Job(f"j{self._jobs}", self._random.pick(WAYS))
+                await life.driver.input.take(case, job, job.name)
+                self.judged.given.add(job.name)
+
+    async def _answer(self, life: ParticipantLife, asked: Question, answering: set[str]) -> None:
+        self._answers += 1
+        value = self._answers
+        with suppress(SnapshotError):  # if the question is still listed, the person comes again
+            result = await life.participant.answer(asked.token, value)
+            self.judged.answered(life, asked, value if result is AnswerResult.TAKEN else None)
+        answering.discard(asked.token)
+
+    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+        """See `Workload`."""
+        self.judged.raise_noted()
+
+    def demand(self, cluster: SimulatedCluster) -> None:
+        """See `Workload`."""
+        self.judged.demand_done(cluster)

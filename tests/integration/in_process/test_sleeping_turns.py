@@ -1,0 +1,283 @@
+"""Turns that only wait are put away, and their agents sleep: with both durabilities, and with records in memory and in files."""
+
+import asyncio
+import json
+from collections import Counter
+
+import msgspec
+import pytest
+
+from participant import (
+    Agent,
+    AnswerResult,
+    CallDeadlock,
+    CallFailed,
+    CallTimeout,
+    Context,
+    QuestionExpired,
+    current,
+    handler,
+    value,
+)
+from participant.agents.steps.rules import WithSteps
+from protocol.control.messages import Consult
+from protocol.control.operator_requests import AnswerQuestion, ListAgents, ListEffects, ListQuestions
+from protocol.epochs.stored import read_outline
+from protocol.errors import Refused, Unsavable
+from protocol.ids import cluster_name
+from protocol.offline.work import work_in
+from tests.integration.in_process.test_sleep import AwayStore, Do, Inn
+from tests.waiting import until
+
+ANN, BOB, CY = "case/ann", "case/bob", "case/cy"
+RUNS, PAID = Counter(), Counter()
+
+
+class Block(msgspec.Struct):
+    pass
+
+
+async def pay(what: str) -> None:
+    PAID[what] += 1
+
+
+async def inside() -> int:
+    await current().step(pay, "inside")
+    return await current().ask("how many?", answer=int)
+
+
+async def with_token(*, token: str) -> int:
+    return await inside()
+
+
+async def never() -> None:
+    await asyncio.get_running_loop().create_future()
+
+
+async def limited(ctx):
+    async with asyncio.timeout(3600):
+        await ctx.ask("how many?")
+
+
+WAITS = {
+    "nothing": lambda ctx: asyncio.sleep(0),
+    "ask": lambda ctx: ctx.ask("how many?", answer=int),
+    "expire": lambda ctx: ctx.ask("how many?", timeout=5000),
+    "sleep": lambda ctx: ctx.sleep(5000),
+    "node": lambda ctx: ctx.step(inside, repeatable=True),
+    "call": lambda ctx: ctx.call(BOB, Do("ask"), timeout=None),
+    "hurry": lambda ctx: ctx.call(BOB, Do("ask"), timeout=5000),
+    "round": lambda ctx: ctx.call(BOB, Do("on"), timeout=None),
+    "on": lambda ctx: ctx.call(CY, Do("ask back"), timeout=None),
+    "back": lambda ctx: ctx.call(ANN, Do("nothing"), timeout=None),
+}
+STAYS = {
+    "tool": lambda ctx: ctx.step(inside, resolve=WithSteps(lambda _: True)),
+    "token": lambda ctx: ctx.step(with_token, idempotent=True),
+    "step-limit": lambda ctx: ctx.step(inside, repeatable=True, timeout=3600),
+    "limit": limited,
+    "pause": lambda ctx: asyncio.gather(ctx.ask("how many?"), asyncio.sleep(3600)),
+    "own-work": lambda ctx: asyncio.gather(ctx.ask("how many?"), never()),
+}
+
+
+class Case(Agent, kind="case", sleeps_while_waiting=True):
+    did = value(list[str], default=[])
+
+    @handler
+    async def on_do(self, ctx: Context, do: Do) -> str:
+        RUNS[self.id] += 1
+        self.did.append(do.what)
+        await ctx.step(pay, f"{self.id} {do.what}")
+        try:
+            for word in do.what.split():
+                result = str(await (WAITS | STAYS)[word](ctx))
+        except (QuestionExpired, CallTimeout, CallDeadlock, CallFailed) as error:
+            result = type(error).__name__
+        except asyncio.CancelledError:
+            if ctx.cancelled:
+                await ctx.step(pay, "refund")
+            raise
+        self.did.append(result)
+        ctx.stream(Do(self.id))
+        return result
+
+    @handler(blocking=True)
+    def on_block(self, ctx, block: Block) -> None:
+        self.did.append("block")
+        self.did.append(str(ctx.ask("how many?", answer=int)))
+
+
+class Wakeful(Case, kind="wakeful", sleeps_while_waiting=False):
+    pass
+
+
+class Desk(Inn):
+    filed = False
+
+    async def night(self):
+        capturer = self.host._driver.epoch_writer.capturer
+        if self.filed:
+            capturer.limits = msgspec.structs.replace(capturer.limits, filed_at=1)
+        await self.advance(200)
+        await self.epoch()
+        await self.advance(40)
+        await self.epoch()
+
+    async def asleep(self, *whats, agent=ANN):
+        await self.do(agent, *whats)
+        await self.night()
+        assert not self.awake()
+        assert bool(self.statistics()["agents_filed"]) == self.filed
+
+    async def consult(self, what):
+        found = await self.host._driver.operator_answers.answer(Consult(session=1, request=1, what=what))
+        return found.code or json.loads(found.body)
+
+    async def says(self, answer):
+        (question,) = self.questions()
+        assert await self.answer(question.token, answer) is AnswerResult.TAKEN
+        await self.idle()
+
+
+@pytest.fixture(params=[("epoch", False), ("turn", True)], ids=["epoch", "turn-filed"])
+async def desk(request, tmp_path):
+    RUNS.clear()
+    PAID.clear()
+    store = AwayStore(cluster_name("test"))
+    async with Desk(hosts=[Case, Wakeful], local=str(tmp_path), durability=request.param[0], store=store) as made:
+        made.filed, made.away_store = request.param[1], store
+        yield made
+    assert set(PAID.values()) <= {1}
+
+
+@pytest.mark.parametrize("what", ["ask", "node"])
+async def test_a_restart_runs_no_sleeping_turn_and_the_answer_does_after_its_entries_have_gone(desk, what):
+    await desk.asleep(what)
+    (before,) = (await desk.consult(ListQuestions()))["questions"]
+    assert not (await desk.consult(ListEffects(in_doubt=True)))["effects"]
+    assert await desk.host._driver.steps.prune((await desk.epoch()).number) >= 2
+    await desk.restart()
+    assert (RUNS[ANN], desk.awake(), desk.statistics()["questions_open"]) == (1, set(), 1)
+    assert (await desk.consult(ListQuestions(token=before["token"])))["questions"] == [before]
+    with pytest.raises(Unsavable):
+        await desk.says("many")
+    assert (await desk.consult(ListQuestions()))["questions"] == [before]
+    await desk.says(3)
+    assert (desk[ANN].did, RUNS[ANN], desk.questions()) == ([what, "3"], 2, ())
+
+
+async def test_an_answer_outlasts_a_rollback_to_an_epoch_in_which_its_turn_sleeps(desk):
+    await desk.asleep("ask")
+    saved = await desk.epoch()
+    await desk.says(3)
+    await desk.restore(saved)
+    await desk.idle()
+    assert (desk[ANN].did, desk.questions()) == (["ask", "3"], ())
+
+
+@pytest.mark.parametrize(("what", "end"), [("sleep", "None"), ("expire", "QuestionExpired"), ("hurry", "CallTimeout")])
+async def test_the_time_wakes_it_and_goes_on_through_a_restart(desk, what, end):
+    await desk.asleep(what)
+    await desk.restart()
+    await desk.advance(4700)
+    assert desk[ANN].did == []
+    await desk.advance(100)
+    assert desk[ANN].did == [what, end]
+
+
+async def test_caller_and_called_sleep_and_the_stream_and_the_reply_reach_the_one_outside(desk):
+    async def listen():
+        return [each async for each in desk.host.stream(ANN, Do("call"), token="t")]
+
+    listening = asyncio.create_task(listen())
+    await until(desk.questions)
+    await desk.night()
+    await desk.night()
+    assert not desk.awake()
+    rows = (await desk.consult(ListAgents()))["agents"]
+    assert [[each["what"] for each in row["waits_for"]] for row in rows] == [["call"], ["question"]]
+    await desk.says(3)
+    await desk.epoch()
+    assert [each for each in await listening if isinstance(each, Do)] == [Do(BOB), Do(ANN)]
+    assert RUNS == {ANN: 2, BOB: 2}
+
+
+async def test_a_circle_through_sleeping_turns_is_broken(desk):
+    await desk.asleep("round")
+    await desk.says(1)
+    await desk.advance(5)
+    assert desk[ANN].did[:2] == ["round", "CallDeadlock"]
+
+
+async def test_new_messages_wait_behind_it_without_running_it_also_through_a_cut_while_it_wakes(desk):
+    await desk.asleep("ask")
+    await desk.asleep("nothing")
+    assert RUNS[ANN] == 1
+    desk.away_store.away = True
+    await desk.do(ANN, "nothing nothing")
+    assert len(desk.questions()) == 1
+    await desk.epoch()
+    desk.away_store.away = False
+    await desk.restart()
+    await desk.says(3)
+    assert desk[ANN].did[::2] == ["ask", "nothing", "nothing nothing"]
+
+
+async def test_it_counts_as_busy_and_as_work_and_tidies_up_when_it_is_cancelled(desk):
+    await desk.asleep("ask")
+    with pytest.raises(Refused, match="busy"):
+        await desk.host.ingest(ANN, Do("nothing"), when_busy="refuse")
+    assert work_in(desk.away_store, read_outline(desk.away_store, (await desk.epoch()).number), timers=False).left
+    assert await desk.cancel(ANN)
+    await desk.idle()
+    assert (desk[ANN].did, PAID["refund"], desk.questions()) == ([], 1, ())
+
+
+async def test_forgetting_it_ends_its_question_and_tells_its_caller(desk):
+    await desk.asleep("call")
+    (question,) = desk.questions()
+    await desk.host.forget_agent(BOB)
+    await desk.idle()
+    assert (desk[ANN].did, desk.questions()) == (["call", "CallFailed"], ())
+    with pytest.raises(Refused, match="withdrawn"):
+        await desk.answer(question.token, 1)
+
+
+async def test_questions_are_paged_in_one_order_asleep_or_not_and_an_answer_wakes_one_agent(desk):
+    agents = [f"{'case' if number % 3 else 'wakeful'}/{number * 7 % 10}" for number in range(10)]
+    for agent in agents:
+        await desk.do(agent, "ask")
+    awake = (await desk.consult(ListQuestions()))["questions"]
+    await desk.night()
+    rows, page = [], {"more": True}
+    while page["more"]:
+        page = await desk.consult(ListQuestions(limit=3, before=rows[-1]["cursor"] if rows else ""))
+        rows += page["questions"]
+    assert rows == awake
+    assert [row["agent"] for row in rows] == agents[::-1]
+    assert (await desk.consult(ListQuestions(agent=agents[1])))["questions"] == [rows[-2]]
+    assert await desk.consult(AnswerQuestion(token=rows[-2]["token"], answer=b'"x"')) == "bad-value"
+    await desk.consult(AnswerQuestion(token=rows[-2]["token"], answer=b"3"))
+    assert (desk.statistics()["agents_woken"], len(desk.questions())) == (1, 9)
+
+
+@pytest.mark.parametrize("what", STAYS)
+async def test_a_turn_stays_if_running_it_again_would_repeat_or_lose_something(desk, what):
+    await desk.do(ANN, what)
+    await desk.night()
+    assert (desk.awake(), desk.statistics()["turns_put_away"]) == ({ANN}, 0)
+
+
+async def test_a_blocking_handler_gives_its_thread_back(desk):
+    await desk.send(ANN, Block())
+    await until(desk.questions)
+    await desk.night()
+    assert not desk.awake()
+    await desk.says(3)
+    assert desk[ANN].did == ["block", "3"]
+
+
+def test_a_time_in_place_of_true_is_refused():
+    with pytest.raises(TypeError, match="idle_after"):
+        type("Wrong", (Agent,), {}, sleeps_while_waiting="10m")
