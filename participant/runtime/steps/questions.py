@@ -165,8 +165,11 @@ class Questions:
             why = "its turn was cancelled, or asks another one, with another token"
             raise Refused("no-question", f"question {token} was withdrawn: {why}")
         self.ended(found.entry)
+        # Its agent may have fallen asleep just now.
         if elsewhere and isinstance(found, Claimed) and self._ledger.backend.shared:
-            await self.resting.reopen(found.entry)  # its agent may have fallen asleep just now
+            await self.resting.reopen(found.entry)
+        elif (turn := self.sleeping.of(agent)) is not None and turn.question(token) is not None:
+            await self.resting.use(agent, token, ended_too=True)
         self.sleeping.answered(agent, token)
         for host in self._hosts:
             _unlist(host, token)
@@ -309,7 +312,8 @@ class Questions:
 
 
 def _unlist(host: AgentHost, token: str) -> None:
-    if host.questions.pop(token, None) is not None:
+    # A turn stays away in spite of an answer while its agent is handed over. By the question, the next host finds that answer.
+    if host.away is None and host.questions.pop(token, None) is not None:
         host.touch()
 
 
