@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 from contextlib import ExitStack, closing, contextmanager
+from itertools import combinations
 from urllib.parse import urlsplit
 
 import pytest
@@ -211,8 +212,11 @@ def test_a_question_is_answered_in_a_form_that_fits_its_type(shop, tab):
 
     # What was typed outlasts a change of the list.
     tab.press("No", tab.item("Questions", "Sell to Ann for €4,200.00?"))
+    tab.confirm("Send the answer")
     tab.lacks(tab.item("Questions", "Sell to Ann"))
     tab.press("Answer", refund)
+    tab.shows("9007199254740993", tab.page.locator("dialog"))
+    tab.confirm("Send the answer")
     tab.shows("Nothing to decide")
     block_until(lambda: shop.field("order/4701", "status") == "refused")
     block_until(lambda: shop.field("order/4700", "status") == """refunded 9007199254740993 late True ['a "lamp"'] """)
@@ -225,8 +229,8 @@ def test_a_step_in_doubt_or_that_has_diverged_is_settled(shop, tab):
     doubt = tab.item("Steps in doubt", "book_courier('4702', True)")
     (before,) = shop.api("effects?in_doubt=1")["effects"]
     tab.press("It did not happen", doubt)
-    tab.confirm("Do it")
-    tab.shows("is settled")
+    tab.confirm("Call it")
+    tab.shows("has your decision")
     block_until(
         lambda: any(
             each["claimed_at_ms"] > before["claimed_at_ms"] and each["waits"]
@@ -236,12 +240,14 @@ def test_a_step_in_doubt_or_that_has_diverged_is_settled(shop, tab):
     tab.page.reload()
     doubt.get_by_label("Result").fill("parcel by phone")
     tab.press("It happened", doubt)
+    tab.confirm("Yes, it happened")
     block_until(lambda: shop.field("shipping/main", "parcels").get("4702") == "parcel by phone")
 
     shop.give("payments/main", "Paid", "tip", order="tip", cents=100)
     diverged = tab.item("Steps in doubt", "diverged")
     tab.expect(diverged.get_by_role("button")).to_have_text(["Take the recorded result"])
     tab.press("Take the recorded result")
+    tab.confirm("Take it")
     block_until(lambda: shop.api("inputs/tip?wait=5s")["reply"] == "ch_tip_100")
 
 
@@ -258,6 +264,7 @@ def test_a_dead_letter_is_retried_or_dropped_and_a_stopped_agent_resumed(shop, t
     tab.expect(tab.item("Dead letters", "-20 cents")).to_be_visible()
     (shop.folder / "credit").touch()
     tab.press("Retry", tab.item("Dead letters", "-20 cents"))
+    tab.confirm("Retry")
     block_until(lambda: shop.field("books/main", "total") == total - 20)
 
     tab.shows("the warehouse is flooded", tab.card("Health"))
@@ -332,10 +339,11 @@ def test_an_order_is_followed_from_its_history_to_its_task_and_the_team(shop, ta
     tab.follow("task o-4712")
     tab.shows("open", tab.card("What came of it"))
     tab.press("Yes")
+    tab.confirm("Send the answer")
     tree = tab.card("What came of it")
     tab.expect(tree.locator(".lane strong")).to_have_count(5)
     tab.lacks(tree.locator(".badge"))
-    tab.shows(re.compile(r"Tokens1,936.*Cost0\.0042"))
+    tab.shows(re.compile(r"tokens1,936.*Cost0\.0042"))
     (order, charge, ship) = (
         tree.locator(".lane", has_text=agent).locator("b").bounding_box()
         for agent in ("order/", "payments/", "shipping/")
@@ -350,7 +358,7 @@ def test_an_order_is_followed_from_its_history_to_its_task_and_the_team(shop, ta
     tab.card("History").locator("summary", has_text="Place").locator("strong").click()
     tab.shows(re.compile(r"check_for_fraud.*Ship.*AskForReview.*Reply\"paid\""), tab.card("History"))
     tab.page.get_by_label("Search").fill("o-4712")
-    tab.shows("Place to order/4712", tab.card("Task"))
+    tab.shows("Place to order/4712", tab.card("Tasks"))
 
     tab.follow("Team", tab.page.locator("aside"))
     graph = tab.page.get_by_label("Who writes to whom")
@@ -418,7 +426,34 @@ def test_an_epoch_is_drawn_with_its_messages_in_flight_which_open(shop, tab):
     tab.shows('item"piano"', tab.page.locator("dialog"))
     tab.confirm("Close")
     tab.press("Verify every byte")
-    tab.shows("Sound: signature")
+    tab.shows("The epoch is whole")
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("width", [360, 1280])
+def test_no_label_of_a_crowded_cut_covers_another(open_tab, shop, width):
+    def crowd(route):
+        found = route.fetch().json()
+        for each in found["channels"]:
+            each.update(in_flight=1_500, messages=[{**each, "id": str(n), "type": "Paid"} for n in range(4)])
+        route.fulfill(json=found)
+
+    with open_tab(shop.link()) as tab:
+        tab.shows("operator")
+        tab.page.set_viewport_size({"width": width, "height": 740})
+        tab.page.route("**/channels?*", crowd)
+        tab.open(f"epochs/{shop.epoch()}")
+        tab.shows("and 2,996 more" if width == 360 else "and 2,992 more", tab.card("The cut"))
+        boxes = (
+            tab.card("The cut")
+            .locator("text, rect")
+            .evaluate_all("all => all.map(each => DOMRect.fromRect(each.getBBox()).toJSON())")
+        )
+        for a, b in combinations(boxes, 2):
+            apart = (
+                a[at] + a[size] <= b[at] or b[at] + b[size] <= a[at] for at, size in (("x", "width"), ("y", "height"))
+            )
+            assert any(apart), (a, b)
 
 
 @pytest.mark.thorough
@@ -448,6 +483,10 @@ def test_going_back_and_forking_show_first_what_would_happen(shop, tab):
     tab.expect(line.locator(".rollback")).to_have_count(1)
     tab.expect(line.locator(".undone")).to_have_attribute("aria-label", f"Epoch {later}")
 
+    for view in (f"epochs/{later}", f"epochs/{later}/fork", f"agents/order/4720?at={later}"):
+        tab.open(view)
+        tab.page.reload()
+        tab.shows(f"Epoch {later} was undone")
     tab.open("agents/order/4720?tab=history")
     tab.shows("undone", tab.card("History"))
 
@@ -475,6 +514,7 @@ VIEWS = {
     "search?q=%3Cimg%20src=x%3E": "No agent has that",
     "agents/order/4731?tab=history": "Place",
     "tasks/o-4730": "Sell to <img",
+    "tasks?state=waiting": "Sell to <img",
     "team": "payments",
     "epochs": "Time line",
     "epochs/1": "No message was in flight",
@@ -510,7 +550,11 @@ def test_at_a_coordinator_a_viewer_on_a_dark_phone_sees_all_as_text_and_changes_
             tab.open(view)
             tab.shows(text, page.locator("main"))
             tab.lacks(page.locator("main .loading"))
-            assert set(page.locator("main button").all_inner_texts()) <= {"Open agent", "Verify every byte"}, view
+            assert set(page.locator("main button").all_inner_texts()) <= {
+                "Open agent",
+                "Verify every byte",
+                "Filter",
+            }, view
             assert page.evaluate("[document.documentElement.scrollWidth, window.hit]") == [360, None], view
             assert page.locator("main img, main script").count() == 0
         tab.open("epochs/1/fork")
@@ -555,6 +599,9 @@ def test_a_cluster_that_does_not_run_is_shown_from_its_files_or_from_its_store(c
     tab.shows("No coordinator answers", tab.card("Health"))
     tab.page.reload()
     tab.shows("order/4741", tab.card("Questions"))
+    tab.follow("task o-4741")
+    tab.shows("waiting", tab.card("What came of it"))
+    assert cluster.document("task", "show", "o-4741", f"--dir={cluster.folder}")["turns"][0]["outcome"] == "open"
     tab.open("search?q=4740")
     tab.follow("order/4740")
     tab.shows('status"paid"', tab.card("State"))
@@ -624,7 +671,7 @@ def test_a_folder_is_shown_while_its_program_ends_and_starts_again(open_tab, tmp
         tab.follow("task o-1")
         tab.shows("shipping/main", tab.card("What came of it"))
         tab.open("epochs/latest")
-        tab.follow("order/2", tab.card("At work at the cut"))
+        tab.follow("order/2", tab.card("Unfinished work in this epoch"))
         tab.shows("piano", tab.card("Mailbox"))
         tab.open("epochs/latest/restore")
         tab.shows("Checked against the code that ran last")
@@ -633,6 +680,7 @@ def test_a_folder_is_shown_while_its_program_ends_and_starts_again(open_tab, tmp
         program = start()
         tab.open("")
         tab.press("Yes")
+        tab.confirm("Send the answer")
         block_until(lambda: ui.api("inputs/o-2?wait=5s")["reply"] == "paid")
         end(program)
         tab.open("agents/order/2")

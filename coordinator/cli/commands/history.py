@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import sys
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -11,7 +12,7 @@ from coordinator.cli.commands.effects import tell_unanswered
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.kinds import AGENT
 from coordinator.cli.local import local_option, reader
-from coordinator.cli.output import field, items, moment, plural, print_json, print_table, say
+from coordinator.cli.output import field, items, moment, note, plural, print_json, print_table, say
 from coordinator.cli.settings import looks_at_cluster
 from coordinator.cli.stopped import Stopped
 from coordinator.cli.turn_words import details, headline, stopped_lookup
@@ -84,6 +85,8 @@ def list_agents(
         say("no agents: no participant has registered yet, or no message has begun one")
     if field(document, "more"):
         say(f"more: add --after {shlex.quote(str(field(document, 'after')))}")
+    if known and session.stopped_local is not None:
+        note("the program does not run, so agents may wait for more than this shows: see `cleancut task list`")
     tell_unanswered(document)
 
 
@@ -171,6 +174,8 @@ def history(session: Session, *, name: AgentId, limit: int, before: int | None, 
         say(f"{moment(at // 1_000_000) if isinstance(at, int) else ''}  {headline(turn)}")
         for line, _ in (*([(f"task {origin}", "")] if origin else []), *details(turn)):
             say(f"    {line}")
+    if field(document, "kept") and not before and (session.stopped_local is not None or sys.stdout.isatty()):
+        note(f"turns that have not ended are not listed: see `cleancut task list --kind {name.partition('/')[0]}`")
     tell_unanswered(document)
 
 

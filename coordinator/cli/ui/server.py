@@ -19,6 +19,7 @@ import sys
 import threading
 import webbrowser
 from concurrent.futures import Future
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -33,6 +34,7 @@ from coordinator.runtime.api.page import add_page
 from coordinator.runtime.http.access import allowed_roles
 from coordinator.runtime.http.errors import ApiError, errors_middleware, json_answer, read_body, read_object
 from coordinator.runtime.http.signed_requests import bearer_token
+from protocol.advice import with_place
 from protocol.errors import SnapshotError
 from protocol.values import exact_json
 
@@ -120,7 +122,21 @@ class Server:
             raise ApiError(400, "bad-json", "the body is not JSON") from None
 
         ask = partial(self._source.ask, request.method, path, dict(request.query), body)
+        if path == ("status",):
+            return await self._answer(lambda: self._with_place(ask()))
         return await self._answer(self._whoami if path == ("whoami",) else ask)
+
+    def _runnable(self, text: str) -> str:
+        """The reader's terminal may be in any directory."""
+        given, folder = self._session.given, self._session.folder
+        return with_place(text, replace(given, folder=folder and folder.resolve()).place())
+
+    def _with_place(self, status: dict[str, Any]) -> dict[str, Any]:
+        problems = [
+            {**each, **{key: self._runnable(each[key]) for key in ("detail", "hint") if each.get(key)}}
+            for each in status["problems"]
+        ]
+        return {**status, "problems": problems}
 
     def _whoami(self) -> dict[str, Any]:
         found = self._source.ask("GET", ("whoami",), {}, None)
@@ -162,7 +178,8 @@ class Server:
                 return json_answer(await asyncio.wrap_future(future))
         except (Failure, SnapshotError, OSError) as error:
             failure = error if isinstance(error, Failure) else as_failure(error)
-            raise ApiError(_STATUS_OF.get(failure.exit, 409), failure.code, failure.message, failure.hint) from None
+            message, hint = self._runnable(failure.message), self._runnable(failure.hint)
+            raise ApiError(_STATUS_OF.get(failure.exit, 409), failure.code, message, hint) from None
 
 
 def _same(given: str, secret: str) -> bool:

@@ -189,7 +189,8 @@ class _Files:
             case "GET", "agents":
                 kind, after, search = (query.get(name, "") for name in ("kind", "after", "search"))
                 asleep = query["asleep"] == "1" if "asleep" in query else None
-                what = ListAgents(kind=kind, after=after, search=search.lower(), asleep=asleep, limit=limit)
+                only = query.get("agent", "")
+                what = ListAgents(only=only, kind=kind, after=after, search=search.lower(), asleep=asleep, limit=limit)
                 return stopped.agents(client.get("agents", query=query), what)
             case "POST", "epochs", epoch, "check" if self._session.one_folder is not None:
                 number, samples = client.get("epochs", epoch)["epoch"], bool((body or {}).get("samples"))

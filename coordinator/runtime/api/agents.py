@@ -47,10 +47,11 @@ class AgentRequests:
         """Agents in the order of their ids: who hosts them, who is asleep, and who waits for what.
 
         Query:
+            agent: Only this one. With ``busy`` it is listed also if its turn sleeps.
             kind: Only agents of this kind.
             asleep: 1: only sleeping agents. 0: only the others.
             search: Only agents with this text in their id, in any case.
-            busy: 1: only agents that are in a turn. Each has ``turn``: ``message``, ``type``, ``source``, ``token`` and ``attempt``.
+            busy: 1: only agents that are in a turn. Each has ``turn``: ``message``, ``type``, ``source``, ``token``, ``task`` and ``attempt``.
             after: Only agents behind this id: ``after`` of the answer before.
             limit: At most so many, up to 1,000. Without it 100, or all if there are no agents on demand.
 
@@ -60,6 +61,7 @@ class AgentRequests:
         query = request.query
         what = ListAgents(
             kind=_kind(request),
+            only=checked_agent(query["agent"]) if query.get("agent") else "",
             asleep=query_flag(request, "asleep") if "asleep" in query else None,
             after=checked_agent(query["after"]) if query.get("after") else "",
             limit=max(1, query_number(request, "limit", AGENTS_LISTED, CONSULT_ROWS_MAX)),

@@ -42,6 +42,8 @@ async def list_agents(core: Core, scheduler: TurnScheduler, sleepers: Sleepers, 
         from participant.runtime.operators.timer_list import list_timers
 
         return await list_timers(core, sleepers, what, scheduler.calls.time_of_day() - core.clock.now())
+    if what.only and not what.declared:
+        return {"agents": _one(core.roster.get(what.only), sleepers, scheduler.calls, what), "more": False}
     if what.busy:
         hosts = (host for host in core.roster.hosts if _current(host) is not None)
         what = replace(what, asleep=False)
@@ -67,6 +69,15 @@ async def list_agents(core: Core, scheduler: TurnScheduler, sleepers: Sleepers, 
         what.limit,
     )
     return {"agents": page.rows, "more": page.more}
+
+
+def _one(host: AgentHost | None, sleepers: Sleepers, calls: CallRunner, what: ListAgents) -> list[dict[str, Any]]:
+    """The row of the agent that is named, if it is wanted."""
+    if what.only not in sleepers.asleep if host is None else host.forgotten:
+        return []
+    row = _row(what.only, host, sleepers, calls)
+    listed = "turn" in row if what.busy else host is None or host.on_demand
+    return [row] if listed and what.wants(what.only, asleep=row["asleep"]) else []
 
 
 async def _search_files(sleepers: Sleepers, what: ListAgents, start: str) -> list[str]:
@@ -129,6 +140,7 @@ def _turn(message: Envelope) -> dict[str, Any]:
         "type": message.type,  # registered name
         "source": message.source,  # agent
         "token": message.token or None,  # of the input that it is, or that has begun its chain of calls
+        "task": message.origin or None,  # its token
         "attempt": message.attempts + 1,  # from 1
     }
 

@@ -17,18 +17,19 @@ from participant.agents.history import RECORD_BYTES_MAX, shortened, without_valu
 from participant.agents.steps.rules import finished_of
 from participant.agents.trail import decode_traits, mishaps_in
 from participant.effects.entries import Kind, State
+from participant.effects.reach import is_shared
 from participant.logs.turns import records as logged
 from participant.runtime.disk.folder import elsewhere_of
 from participant.runtime.operators import folder_reader
 from participant.runtime.operators.stored_dead_letters import base_of
 from protocol.calls import ANSWER_TYPE, CALL, decode_answer, noted
 from protocol.envelope import Envelope
-from protocol.epochs import contents
+from protocol.epochs import contents, layers
 from protocol.epochs.course import IN_DOUBT, Course
 from protocol.epochs.journal import CANCEL, TRAIL
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import record_in
-from protocol.epochs.stored import StoredEpoch, read_outline
+from protocol.epochs.stored import StoredEpoch, read_objects, read_outline, with_members
 from protocol.errors import StoreError
 from protocol.history.records import Step, Turn, encode_turn, step_of
 from protocol.offline.history import Unanswered
@@ -75,14 +76,33 @@ def add_open_turns(
     work = _Work(store, origin)
     try:
         here = folder_reader.participants_in(local) if local and local.is_dir() else []
-        away = work.read({each.name: each for each in here if elsewhere_of(each) is None}, epoch, incarnation)
+        work.read({each.name: each for each in here if elsewhere_of(each) is None}, epoch, incarnation)
+        lookup.unanswered += unseen(local, store, epoch=epoch, steps=True)
     except StoreError as error:
         lookup.unanswered.append(Unanswered("open work", f"it cannot be read: {error}"))
         return
-    why = f"its log is not in this folder, so what it did after epoch {epoch} may be missing"
-    lookup.unanswered += [Unanswered(name, why) for name in away]
     program = folder and read_last_program(folder)
     lookup.unstored += work.turns(program.history if program else {}, epoch, incarnation)
+
+
+def unseen(local: Path | None, store: ObjectStore, *, epoch: int, steps: bool) -> list[Unanswered]:
+    """The participants of an epoch whose later turns, or with `steps` also whose steps, the local files cannot tell."""
+    found = []
+    for row in with_members(store, read_outline(store, epoch)).members if epoch else ():
+        own = local and local / row.participant
+        if not row.left and not (own and own.is_dir() and elsewhere_of(own) is None):
+            why = f"its log is not in this folder, so what it did after epoch {epoch} may be missing"
+            found.append(Unanswered(row.participant, why))
+        elif steps and _ledger_is_elsewhere(store, row.snapshot):
+            why = "its steps and questions are kept outside of this folder, and are read only while it runs"
+            found.append(Unanswered(row.participant, why))
+    return found
+
+
+def _ledger_is_elsewhere(store: ObjectStore, snapshot: str) -> bool:
+    """An effect ledger of the user's own has no name. Nor had any in early snapshots, which are in one piece."""
+    first = next(read_objects(store, snapshot))
+    return is_shared(name) if (name := first.head.snapshot.ledger) else first.data.startswith(layers.MAGIC)
 
 
 class _Work:
@@ -103,8 +123,8 @@ class _Work:
         self._pages: defaultdict[bytes, list[Entry]] = defaultdict(list)
         self._entries: defaultdict[bytes, list[Entry]] = defaultdict(list)
 
-    def read(self, folders: Mapping[str, Path], epoch: int, incarnation: int) -> list[str]:
-        """Read the epoch and these participants' folders. Returns those who ran at the cut and have no folder here."""
+    def read(self, folders: Mapping[str, Path], epoch: int, incarnation: int) -> None:
+        """Read the epoch and these participants' folders."""
         newest = StoredEpoch(self._store, read_outline(self._store, epoch)) if epoch else None
         rows = {} if newest is None else newest.rows
         bases = {name: base_of(own, incarnation) for name, own in folders.items()}
@@ -131,7 +151,6 @@ class _Work:
                     self._pages[entry.message_id].append(entry)
                 elif entry.state is not State.RELEASED:
                     self._entries[entry.had_by[-1].message_id].append(entry)
-        return [name for name, row in rows.items() if name not in folders and not row.left]
 
     def _add(self, messages: Iterable[Envelope], *, waiting: bool = True) -> None:
         for each in messages:

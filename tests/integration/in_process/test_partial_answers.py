@@ -11,6 +11,7 @@ import pytest
 
 from coordinator.cli.root import run
 from participant import Agent, Backoff, Context, DeadLetter, Participant, Retry, handler
+from participant.effects.backend import MemoryEffects
 from tests.cli_cluster import ENVIRONMENT, ROOT
 from tests.waiting import until
 
@@ -122,6 +123,16 @@ async def test_a_stopped_program_shows_the_turns_that_its_next_start_would_run(t
     if killed:
         shutil.rmtree(next(each for each in (tmp_path / "desk/local").iterdir() if each.is_dir()))
         assert "its log is not in this folder" in await cleancut("task", "show", "early")
+        assert "not in this folder" in await cleancut("dead-letters", "list")
+
+
+async def test_a_stopped_program_names_the_effect_ledger_that_it_cannot_read(tmp_path, cleancut):
+    async with Participant(hosts=KINDS, folder=tmp_path / "desk", effects=MemoryEffects()) as desk:
+        await desk.ingest("claim/a", Case("a"), token="a")
+        await until(desk.questions)
+    for command in ("task show a", "questions list"):
+        assert "read only while it runs" in await cleancut(*command.split())
+    assert "Close a?" in await cleancut("task", "show", "a")
 
 
 async def test_commands_that_show_an_undone_epoch_say_so(tmp_path, cleancut):

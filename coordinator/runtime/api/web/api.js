@@ -7,6 +7,8 @@ const signals = new EventTarget();
 
 /** What all views know. The shell sets it: `me` is /v1/whoami, and `status` is /v1/status. */
 export const known = { me: null, status: null };
+/** Whether it is a program with one folder, whose user has never met a participant or a coordinator. */
+export const isAlone = () => known.status?.coordinators[0]?.id === "embedded" && known.status.stopped !== "cluster";
 
 // A cluster's token is kept in this tab only. The key of `cleancut ui` ends with that process, so other tabs may share it.
 export const token = () => sessionStorage.getItem(TOKEN) || localStorage.getItem(TOKEN) || "";
@@ -39,8 +41,8 @@ export async function ask(path, { body, method = body === undefined ? "GET" : "P
   try {
     response = await fetch(path, { method, headers, signal, cache: "no-store", body: typeof body === "object" ? JSON.stringify(body) : body });
   } catch {
-    const message = known.me?.ui ? "`cleancut ui` does not answer." : "This coordinator does not answer.";
-    throw new Refusal(0, { code: "no-answer", message, hint: method === "GET" ? "" : "Whether it was done is not known." });
+    const message = known.me?.ui ? "`cleancut ui` does not answer." : isAlone() ? "The program does not answer." : "This coordinator does not answer.";
+    throw new Refusal(0, { code: "no-answer", message, hint: method === "GET" ? "" : "It may or may not have been done. Look again when the page is back." });
   }
   const found = await response.json().catch(() => null);
   if (response.ok && found !== null) return found;

@@ -1,6 +1,6 @@
 // A form for a JSON Schema. It makes JSON as text, since a number of JavaScript would round what was typed.
 import { known } from "./api.js";
-import { html, isOperator, Problem, useWork } from "./parts.js";
+import { Confirm, html, isOperator, Problem, useWork } from "./parts.js";
 import { useId, useState } from "./vendor/hooks.js";
 import { sentence } from "./words.js";
 
@@ -15,6 +15,7 @@ function resolved(given, root, depth = 0) {
   if ("const" in schema) schema = { ...schema, enum: [schema.const] };
   const simple = ["boolean", "integer", "number", "string"].includes(schema.type);
   if (schema.enum || (schema.type === "boolean" && (schema.nullable || !depth))) return { enum: [true, false], ...schema, kind: "choice" };
+  if (schema.type === "string" && schema.format === "decimal") return { ...schema, kind: "decimal" };
   if (simple) return { ...schema, kind: schema.type };
   // A type that holds itself would have no end.
   if (depth < DEPTH_MAX && schema.properties && !(schema.nullable && depth)) {
@@ -25,13 +26,17 @@ function resolved(given, root, depth = 0) {
   return depth < DEPTH_MAX && schema.items ? { ...schema, kind: "list", item: resolved(schema.items, root, depth + 1) } : { ...schema, kind: "json" };
 }
 
+/** An approval is yes, no, or a record with the reason of a refusal. */
+export const isApproval = (schema) => schema?.anyOf?.length === 2 && schema.anyOf.some((each) => each.type === "boolean") && Boolean(schema.$defs?.Approval);
+
 const wordFor = (choice) => choice === true ? "Yes" : choice === false ? "No" : String(choice);
+const titled = (name) => sentence(name.replaceAll("_", " "));
 const own = (record, name) => record && Object.hasOwn(record, name) ? record[name] : undefined;
 
 /** JSON for what was entered; undefined if it is left to its default. */
-function written(schema, value) {
+function written(schema, value, name) {
   if (schema.kind === "record") {
-    const parts = schema.fields.map(([name, each]) => [JSON.stringify(name), written(each, own(value, name))]);
+    const parts = schema.fields.map(([key, each]) => [JSON.stringify(key), written(each, own(value, key), key)]);
     return `{${parts.filter(([, text]) => text !== undefined).map((pair) => pair.join(":"))}}`;
   }
   if (schema.kind === "boolean") return String(value ?? schema.default ?? false);
@@ -39,16 +44,21 @@ function written(schema, value) {
     if (schema.optional && (value === undefined || schema.kind !== "string")) return undefined;
     return schema.nullable ? "null" : { string: '""', list: "[]" }[schema.kind] ?? "null";
   }
-  if (schema.kind === "list") return `[${value.map((each) => written(schema.item, each))}]`;
+  if (schema.kind === "list") return `[${value.map((each, at) => written(schema.item, each, `${name} ${at + 1}`))}]`;
   if (schema.kind === "choice") return JSON.stringify(schema.enum[value]);
   if (schema.kind === "string") return JSON.stringify(schema.format === "date-time" ? new Date(value).toISOString() : value);
+  if (schema.kind === "decimal") {
+    // A comma is refused, since 1,100 is two amounts.
+    if (!/^[-+]?(\d+\.?\d*|\.\d+)(e[-+]?\d+)?$/i.test(value.trim())) throw new Error(`${titled(name)} must be a number such as 1.10.`);
+    return JSON.stringify(value.trim());
+  }
   if (schema.kind !== "json") return value.replace(/^(-?)0*(?=\d)/, "$1").replace(/^(-?)\./, "$10.");
-  try { JSON.parse(value); } catch { throw new Error('That is not JSON. Text stands in quotes, as in "yes".'); }
+  try { JSON.parse(value); } catch { throw new Error(`${titled(name)} must be JSON, such as "some text" in quotes, 12, true or null.`); }
   return value;
 }
 
 function Field({ name, schema, value, set }) {
-  const label = html`<span>${sentence(name.replaceAll("_", " "))}${(schema.optional || schema.nullable) && schema.kind !== "boolean" && html` <span class="dim">optional</span>`}</span>`;
+  const label = html`<span>${titled(name)}${(schema.optional || schema.nullable) && schema.kind !== "boolean" && html` <span class="dim">optional</span>`}</span>`;
   if (schema.kind === "record") {
     return html`<fieldset aria-label=${name}>${schema.fields.map(([key, each]) => html`
       <${Field} key=${key} name=${key} schema=${each} value=${own(value, key)} set=${(part) => set({ ...value, [key]: part })} />`)}</fieldset>`;
@@ -71,21 +81,29 @@ function Field({ name, schema, value, set }) {
     choice: () => html`<select ...${common}><option value="">${usual === "" ? "Choose…" : wordFor(usual)}</option>
       ${schema.enum.map((each, at) => html`<option value=${at}>${wordFor(each)}</option>`)}</select>`,
     string: () => moment ? html`<input type=${moment} ...${common} />` : html`<textarea rows="1" ...${common} required=${needed && !("optional" in schema)} maxlength=${schema.maxLength} />`,
+    decimal: () => html`<input autocomplete="off" ...${common} />`,
     json: () => html`<textarea rows="1" class="mono" spellcheck=${false} ...${common} placeholder="JSON" />`,
   }[schema.kind] ?? (() => html`<input type="number" step=${schema.kind === "integer" ? 1 : "any"} min=${schema.minimum} max=${schema.maximum} ...${common} />`);
   return html`<label>${label}${input()}${schema.description && html`<span class="dim small">${schema.description}</span>`}</label>`;
 }
 
-/** `send` gets the JSON, and returns what to tell. A few choices are a button each. `beside` is another way out. */
-export function Form({ schema: given, name, label, send, beside }) {
-  const [value, setValue] = useState(), [run, busy, error] = useWork(), id = useId();
+/**
+ * `confirms` and then `send` get the JSON. The first returns `{ asks, yes, says }` for a dialog, and the second what to tell.
+ * A few choices are a button each. `beside` is another way out.
+ */
+export function Form({ schema: given, name, label, confirms, send, beside }) {
+  const [value, setValue] = useState(), [{ json, wrong }, setEntered] = useState({}), [run, busy, refusal] = useWork(), id = useId();
   if (!isOperator() || known.status.stopped) return null;
-  // An approval is yes, no, or a record with the reason of a refusal.
-  const approval = given?.anyOf?.length === 2 && given.anyOf.some((each) => each.type === "boolean") && given.$defs?.Approval;
+  const approval = isApproval(given);
   const schema = resolved(approval ? { type: "boolean" } : given, given ?? {});
-  const chosen = (choice) => approval && !choice && value ? { approved: false, reason: value } : choice;
+  const chosen = (choice) => approval && !choice && value?.trim() ? { approved: false, reason: value.trim() } : choice;
   const buttons = schema.kind === "choice" && schema.enum.length <= 4 && !schema.nullable && !label;
-  const submit = (event) => { event.preventDefault(); run(() => send(written(schema, value))); };
+  function submit(event) {
+    event.preventDefault();
+    try { setEntered({ json: written(schema, value, name) }); } catch (thrown) { setEntered({ wrong: thrown }); }
+  }
+  // A refusal closes the dialog, too: it is shown beside the field that can mend it.
+  const error = wrong ?? refusal, dialog = json && confirms(json), sent = () => run(() => send(json)).then(() => true);
   return html`<div class="answer">
     <form id=${id} onSubmit=${submit} hidden=${buttons || given?.type === "null"}>
       ${!buttons && given?.type !== "null" && html`<${Field} name=${name} schema=${schema} value=${value} set=${setValue} />`}
@@ -94,9 +112,10 @@ export function Form({ schema: given, name, label, send, beside }) {
     ${error && html`<${Problem} error=${error} />`}
     <div class="row">
       ${buttons ? schema.enum.map((each) => html`<button type="button" class=${each === true ? "primary" : ""} aria-busy=${busy}
-        onClick=${(event) => event.detail > 1 || run(() => send(JSON.stringify(chosen(each))))}>${wordFor(each)}</button>`)
+        onClick=${(event) => event.detail > 1 || setEntered({ json: JSON.stringify(chosen(each)) })}>${wordFor(each)}</button>`)
     : html`<button form=${id} class="primary" aria-busy=${busy}>${label ?? "Answer"}</button>`}
       ${beside}
     </div>
+    ${dialog && html`<${Confirm} asks=${dialog.asks} yes=${dialog.yes} busy=${busy} does=${sent} closed=${() => setEntered({})}>${dialog.says}<//>`}
   </div>`;
 }

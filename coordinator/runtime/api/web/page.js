@@ -3,11 +3,13 @@ import { ask, known, logIn, refresh, token, useApi, v1 } from "./api.js";
 import { Empty, go, Heading, here, html, Icon, Loaded, Note, Problem, Said, to } from "./parts.js";
 import { useEffect, useErrorBoundary, useRef, useState } from "./vendor/hooks.js";
 import { render } from "./vendor/preact.js";
+import { number } from "./words.js";
 
 // A view is a file in views/ and its name here. It exports `path`, in which ":name" stands for any part, and the component `View`,
 // which gets these parts and `query`. With `title` and `icon` it is in the navigation; `under` names the view that is marked there.
 const VIEWS = await Promise.all([
   "overview",
+  "tasks",
   "agents",
   "agent",
   "task",
@@ -56,7 +58,7 @@ function Search() {
   });
   return html`<form role="search" onSubmit=${(event) => { event.preventDefault(); soon(0); }}>
     <${Icon} path="M11 4a7 7 0 1 0 0 14 7 7 0 0 0 0-14zM20 20l-4-4" />
-    <input ref=${input} type="search" aria-label="Search" placeholder="Find an agent or a token" autocomplete="off" spellcheck=${false} onInput=${() => soon(200)} />
+    <input ref=${input} type="search" aria-label="Search" placeholder="Find a task or an agent" autocomplete="off" spellcheck=${false} onInput=${() => soon(200)} />
     <kbd>/</kbd>
   </form>`;
 }
@@ -102,7 +104,7 @@ function Shell({ leave }) {
       <a class="brand" href="#/"><img src="/web/icon.svg" alt="" /><span><strong>${cluster ?? "Cleancut"}</strong>${cluster && html`<small>Cleancut</small>`}</span></a>
       <nav aria-label="Views">${VIEWS.filter((each) => each.icon).map((each) => html`
         <a href="#/${each.path}" aria-current=${(view.under ?? view.path) === each.path ? "page" : null}>
-          <${Icon} path=${each.icon} />${each.title}${!each.path && open > 0 && html`<span class="count">${open}</span>`}</a>`)}
+          <${Icon} path=${each.icon} />${each.title}${!each.path && open > 0 && html`<span class="count">${number(open)}</span>`}</a>`)}
       </nav>
       ${me.data && html`<div class="who"><span class="cut">${[me.data.name, me.data.role].filter(Boolean).join(", ")}</span>
         <button class="link" onClick=${() => leave()}>Log out</button></div>`}
@@ -110,6 +112,7 @@ function Shell({ leave }) {
     <header class="top"><${Search} /><a class="verdict ${tone}" href="#/" aria-label=${verdict}><i class="dot" /><span class="wide">${verdict}</span></a></header>
     <main ref=${main} tabindex="-1">
       ${status.error && status.data && html`<${Note} tone="bad"><strong><${Said} text=${status.error.message} /></strong> What is shown may be old. The page keeps trying.<//>`}
+      ${stopped && view.path !== "" && html`<${Note}>${stopped === "cluster" ? "No coordinator answers" : "The program does not run"}, so this is read from its files. Start it to answer or decide.<//>`}
       ${origin && html`<${Note}>This is a fork of ${origin.cluster}, from its epoch ${origin.epoch}.<//>`}
       <${Loaded} from=${me.data && status.data ? { data: true } : { error: status.error ?? me.error }}>${() => html`
         <${Guarded} key=${place}><${view.View} ...${named} query=${query} /><//>`}<//>

@@ -1,5 +1,5 @@
 // What views are made of.
-import { address, known, refresh } from "./api.js";
+import { address, isAlone, known, refresh } from "./api.js";
 import { useEffect, useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
 import htm from "./vendor/htm.js";
 import { h } from "./vendor/preact.js";
@@ -33,10 +33,10 @@ export const Task = ({ token }) => token && html`<a href=${to(["tasks", token])}
 // --- small things ---
 
 const TONES = {
-  good: "committed done member up matched added answered",
+  good: "committed done member up matched added answered resolved settled",
   busy: "started sealed running fencing restoring joining leaving open migrated",
   warn: "in-doubt diverged cancelled expired undone missing changed waiting superseded",
-  bad: "aborted failed lost down stopped dead-letter rejected refused unclaimed removed",
+  bad: "aborted failed lost down stopped dead-letter rejected refused unclaimed removed dropped",
 };
 export const toneOf = (word) => Object.keys(TONES).find((tone) => TONES[tone].split(" ").includes(word)) ?? "plain";
 export const Badge = ({ word, tone = toneOf(word) }) => html`<span class="badge ${tone}">${word.replace(/^(in|dead)-/, "$1 ")}</span>`;
@@ -65,6 +65,7 @@ export const Card = ({ title, count, tools, children }) => html`<section class="
 
 export const Empty = ({ title, children }) => html`<div class="empty"><strong>${title}</strong>${children && html`<p>${children}</p>`}</div>`;
 export const Note = ({ tone = "plain", children }) => html`<div class="note ${tone}" role=${tone === "bad" ? "alert" : null}>${children}</div>`;
+export const Undone = ({ record }) => record?.undone && html`<${Note} tone="warn"><strong>Epoch ${record.epoch} was undone.</strong> The team has gone back to an earlier one since, so the present does not come from it.<//>`;
 export const Problem = ({ error }) => html`<${Note} tone="bad">
   <strong><${Said} text=${sentence(error.message)} /></strong>${error.hint && html`<p><${Said} text=${sentence(error.hint)} /></p>`}
 <//>`;
@@ -78,36 +79,48 @@ export const Facts = ({ of, tiles }) => html`<dl class=${tiles ? "tiles" : "fact
 export const Loaded = ({ from: { data, error }, children }) => html`
   ${error && html`<${Problem} error=${error} />`}
   ${[...new Set(data?.unanswered?.map((each) => each.why))].map((why) => html`<${Note} tone="warn">
-    No answer from ${listed(data.unanswered.filter((each) => each.why === why).map((each) => each.participant))}, so something may be missing here: <${Said} text=${why} /><//>`)}
+    <strong>Something may be missing here.</strong> ${listed(data.unanswered.filter((each) => each.why === why).map((each) => each.participant))}: <${Said} text=${why} /><//>`)}
   ${data ? children(data) : !error && html`<div class="loading" role="status" aria-label="Loading"><i /><i /><i /></div>`}`;
 
-/** `columns` are [title, cell of a row, class]. A cell of class "wide" is left out on a phone. */
-export const Table = ({ rows, columns, empty, id = (_, index) => index }) => !rows.length ? empty : html`<div class="scroll"><table>
-  <thead><tr>${columns.map(([title, , more]) => html`<th class=${more}>${title}</th>`)}</tr></thead>
-  <tbody>${rows.map((row, index) => html`<tr key=${id(row, index)}>${columns.map(([, cell, more]) => html`<td class=${more}>${cell(row)}</td>`)}</tr>`)}</tbody>
-</table></div>`;
+/** `columns` are [title, cell of a row, class]. A cell of class "wide" is left out on a phone, and "Participant" for one folder. */
+export function Table({ rows, columns: all, empty, id = (_, index) => index }) {
+  const columns = all.filter(([title]) => title !== "Participant" || !isAlone());
+  return !rows.length ? empty : html`<div class="scroll"><table>
+    <thead><tr>${columns.map(([title, , more]) => html`<th class=${more}>${title}</th>`)}</tr></thead>
+    <tbody>${rows.map((row, index) => html`<tr key=${id(row, index)}>${columns.map(([, cell, more]) => html`<td class=${more}>${cell(row)}</td>`)}</tr>`)}</tbody>
+  </table></div>`;
+}
 
 /** Links to the first page and the next one. The cursor is the parameter `name` of the address. */
-export const Pages = ({ name, next, words = ["Newest", "Older"] }) => (here().query[name] || next) ? html`<footer class="row">
+export const Pages = ({ name, next, words = ["Newest", "Older"] }) => (here().query[name] || next) ? html`<footer class="row"
+  onClick=${({ target }) => target.href && target.closest(".card").scrollIntoView()}>
   ${here().query[name] && html`<a class="button" href=${changed({ [name]: "" })}>${words[0]}</a>`}
   ${next ? html`<a class="button" href=${changed({ [name]: next })}>${words[1]}</a>` : ""}
 </footer>` : "";
 
 export const Commands = ({ lines }) => html`<pre class="commands" tabindex="0">${lines.join("\n")}</pre>`;
 
-/** A drawing that fills its card, and scrolls where it has less than `least` pixels. The function among the children gets the width. */
-export function Drawing({ label, height, least = 640, children }) {
-  const box = useRef(), [room, setRoom] = useState(0), width = Math.max(least, room);
+/** `[ref, width]`: how many pixels the element with that ref has. */
+export function useRoom() {
+  const box = useRef(), [room, setRoom] = useState(0);
   useLayoutEffect(() => {
     const observer = new ResizeObserver(([entry]) => setRoom(Math.floor(entry.contentRect.width)));
     observer.observe(box.current);
     return () => observer.disconnect();
   }, []);
-  return html`<div class="scroll drawing" ref=${box}><svg role="group" aria-label=${label} width=${width} height=${height}>
+  return [box, room];
+}
+
+const SCALE_MIN = 0.7;
+
+/** A drawing that fills its card. With less than `least` pixels it shrinks while it can be read, and then scrolls. The function among the children gets the width. */
+export function Drawing({ label, height, least = 640, children }) {
+  const [box, room] = useRoom(), width = Math.max(least, room), scale = Math.max(SCALE_MIN, room / width);
+  return html`<div class="scroll drawing" ref=${box}><svg role="group" aria-label=${label} viewBox="0 0 ${width} ${height}" width=${width * scale} height=${height * scale}>
     <defs>${["plain", "accent", "warn"].map((tone) => html`
       <marker id="tip-${tone}" class=${tone} viewBox="0 0 10 10" refX="9" refY="5" markerWidth="9" markerHeight="9" markerUnits="userSpaceOnUse" orient="auto"><path d="M0 1 10 5 0 9z" /></marker>`)}</defs>
     ${children(width)}
-  </svg></div>`;
+  </svg></div>${room > 0 && room < width * SCALE_MIN && html`<footer class="dim small">Scroll sideways to see the rest.</footer>`}`;
 }
 
 // --- changing something ---
@@ -131,27 +144,33 @@ export function useWork() {
   return [run, state.busy, state.error];
 }
 
+/** A dialog that is open until it calls `closed`. `does` gets the values of its inputs, and returns whether it may close. */
+export function Confirm({ asks, yes, danger, busy, does, closed, children }) {
+  const dialog = useRef();
+  useLayoutEffect(() => dialog.current.showModal(), []);
+  async function submit(event) {
+    event.preventDefault();
+    if (await does(Object.fromEntries(new FormData(event.target)))) dialog.current?.close();
+  }
+  // The second half of a double click may land on this dialog, and confirms nothing.
+  return html`<dialog ref=${dialog} onClose=${closed} aria-label=${asks}><form onSubmit=${submit}>
+    <h2>${asks}</h2>
+    ${children}
+    <div class="row end">
+      <button type="button" onClick=${() => dialog.current.close()}>Close</button>
+      <button class=${danger ? "primary danger" : "primary"} aria-busy=${busy} onClick=${(event) => { if (event.detail > 1) event.preventDefault(); }}>${yes}</button>
+    </div>
+  </form></dialog>`;
+}
+
 /** A button for operators. With `asks`, a dialog with the children comes first, and `does` gets the values of its inputs. */
-export function Act({ label, does, asks, yes = label, kind = "", offline = false, children }) {
-  const [run, busy, error] = useWork(), [open, setOpen] = useState(false), dialog = useRef();
-  useLayoutEffect(() => { if (open) dialog.current.showModal(); }, [open]);
+export function Act({ label, does, asks, yes = label, kind = "", danger = kind.includes("danger"), offline = false, children }) {
+  const [run, busy, error] = useWork(), [open, setOpen] = useState(false);
   if (!isOperator()) return null;
   const stopped = known.status.stopped && !offline;
   // The second half of a double click may land on the next row, which has moved up.
   const press = async (event) => event.detail > 1 || ((asks || !(await run(does))) && setOpen(true));
-  async function submit(event) {
-    event.preventDefault();
-    const values = Object.fromEntries(new FormData(event.target));
-    if (await run(() => does(values))) dialog.current?.close();
-  }
   return html`<button type="button" class=${kind} onClick=${press} disabled=${stopped} aria-busy=${busy} title=${stopped ? "Only the running program can do this" : null}>${label}</button>
-    ${open && html`<dialog ref=${dialog} onClose=${() => setOpen(false)} aria-label=${asks ?? label}><form onSubmit=${submit}>
-      <h2>${asks ?? "That did not work"}</h2>
-      ${children}
-      ${error && html`<${Problem} error=${error} />`}
-      <div class="row end">
-        <button type="button" onClick=${() => dialog.current.close()}>Close</button>
-        <button class=${kind.includes("danger") ? "primary danger" : "primary"} aria-busy=${busy}>${asks ? yes : "Try again"}</button>
-      </div>
-    </form></dialog>`}`;
+    ${open && html`<${Confirm} asks=${asks ?? "That did not work"} yes=${asks ? yes : "Try again"} danger=${danger} busy=${busy}
+      does=${(values) => run(() => does(values))} closed=${() => setOpen(false)}>${children}${error && html`<${Problem} error=${error} />`}<//>`}`;
 }

@@ -11,7 +11,7 @@ const isBytes = (value) => has(value, "bytes") || has(value, "hex");
 
 /** The API's forms for what is not shown. */
 function placeholder(value) {
-  if (has(value, "left_out_bytes")) return `${size(value.left_out_bytes)}, too large to show here`;
+  if (has(value, "left_out_bytes")) return `${size(value.left_out_bytes)}, left out as too large or secret`;
   return has(value, "opaque,size") ? `${value.opaque}, ${size(value.size)}, not loaded` : "";
 }
 

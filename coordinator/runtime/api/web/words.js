@@ -4,9 +4,17 @@ const missing = (value) => value === null || value === undefined;
 
 export const number = (value) => value.toLocaleString("en-US");
 export const plural = (count, word, many = `${word}s`) => `${number(count)} ${count === 1 ? word : many}`;
-export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+/** With a capital, unless it begins with a name such as claim/4711. */
+export const sentence = (text) => /^\S*[/_(]/.test(text) ? text : text.charAt(0).toUpperCase() + text.slice(1);
+/** The text in a literal of Python. The record may have cut off its end. */
+export function unquoted(literal) {
+  const [, , text] = /^\(?(['"])((?:\\.|(?!\1)[^\\])*)(?:\1,?\)?)?$/s.exec(literal) ?? [];
+  return text?.replace(/\\([nt'"\\])/g, (_, each) => ({ n: "\n", t: "\t" })[each] ?? each) ?? literal;
+}
 /** The arguments of a step, which the API may give as a tuple of Python. */
 export const inBrackets = (text) => text.startsWith("(") ? text.replace(/,\)$/, ")") : `(${text})`;
+/** The text of a question. An adapter's approval is data, of which a record may have only the beginning. */
+export const asking = (text) => text.replace(/^\{["']?tool["']?: ?["']([\w.-]+)["'], ?["']?arguments["']?: ?(.*?)\}?$/s, "May it call $1 with $2?");
 export const listed = (names, most = 6) => names.slice(0, most).join(", ") + (names.length > most ? ` and ${names.length - most} more` : "");
 
 export function span(ms) {

@@ -1,11 +1,12 @@
 // One agent: its state, now or at an epoch, what has changed, what waits for it, what it did, and what it streams.
-import { ask, known, ofAgent, useApi, v1 } from "../api.js";
-import { Badge, Card, changed, Empty, Epoch, go, Heading, html, Loaded, Note, Pages, Problem, Table, Task, to } from "../parts.js";
+import { ask, isAlone, known, ofAgent, useApi, v1 } from "../api.js";
+import { Badge, Card, changed, Empty, Epoch, go, Heading, html, Loaded, Note, Pages, Problem, Table, Task, to, Undone } from "../parts.js";
 import { Branch, brief, entriesOf, Message, Tree } from "../tree.js";
 import { TurnList } from "../turns.js";
 import { useEffect, useState } from "../vendor/hooks.js";
 import { busyPath, busyRow, Cancel, Resume, Waiting, waitsFor } from "../waiting.js";
 import { clock, number, plural, sentence, span } from "../words.js";
+import { standing } from "./agents.js";
 
 export const path = "agents/:kind/:name", under = "agents";
 
@@ -31,7 +32,7 @@ function EpochChoice({ label, name, value, now = true }) {
     <select aria-label=${label} value=${value ?? ""} onChange=${(event) => go(changed({ [name]: event.target.value, offset: "" }))}>
       ${now && html`<option value="">Now</option>`}
       ${[...epochs].sort(([a], [b]) => b - a).map(([epoch, row]) => html`<option key=${epoch} value=${epoch}>
-        ${[`Epoch ${epoch}`, row && clock(row.started_at_ms), ...(row?.names ?? [])].filter(Boolean).join(" · ")}</option>`)}
+        ${[`Epoch ${epoch}`, row && clock(row.started_at_ms), ...(row?.names ?? []), row?.undone && "undone"].filter(Boolean).join(" · ")}</option>`)}
     </select></label>`;
 }
 
@@ -99,7 +100,7 @@ function History({ agent, query: { before } }) {
   const found = useApi(ofAgent(agent, "history", { limit: 50, before }));
   return html`<${Card} title="History"><${Loaded} from=${found}>${({ turns, more, kept }) => html`
     ${turns.length ? html`<${TurnList} turns=${turns.toReversed()} />` : html`<${Empty} title="No turns are recorded">
-      ${kept === false ? "This cluster keeps no history." : "Each turn leaves a record here when it has ended."}<//>`}
+      ${kept === false ? "No history is kept." : "Each turn leaves a record here when it has ended."}<//>`}
     <${Pages} name="before" next=${more && turns[0]?.number} />`}<//><//>`;
 }
 
@@ -143,24 +144,26 @@ export function View({ kind, name, query }) {
   const agent = `${kind}/${name}`, { tab = "state", at, field, key, offset } = query, Part = Object.hasOwn(PARTS, tab) && PARTS[tab];
   const found = useAgent(agent, at, { limit: PAGE, ...(Part && { field, key, offset }) }), { data } = found;
   const busy = busyRow(useApi(busyPath(agent), { every: tab === "stream" ? 500 : 2000 }).data, agent);
-  const word = !data || at ? "" : known.status.stopped || found.trouble ? "not running" : data.dead ? "stopped" : busy ? busy.waiting?.cause ?? "running" : found.asleep ? "asleep" : data.mailbox_count ? "waiting" : "idle";
-  const about = data && html`<span class="meta"><span>on ${data.participant}</span><span>state version ${data.state_version}</span>
-    ${busy && html`<span>handles ${busy.turn.type}</span><${Task} token=${busy.turn.token} />${waitsFor(busy) && html`<span>waits for ${waitsFor(busy)}</span>`}`}</span>`;
+  const word = !data || at ? "" : known.status.stopped || found.trouble ? "not running" : data.dead ? "stopped" : busy ? standing(busy) : found.asleep ? "asleep" : data.mailbox_count ? "waiting" : "idle";
+  const about = data && html`<span class="meta">${!isAlone() && html`<span>on ${data.participant}</span>`}<span>state version ${data.state_version}</span>
+    ${busy && html`<span>handles ${busy.turn.type}</span><${Task} token=${busy.turn.task} />${waitsFor(busy) && html`<span>waits for ${waitsFor(busy)}</span>`}`}</span>`;
+  const epochs = [at, tab === "changes" && query.since].map((each) => useApi(each && v1(["epochs", each]), { every: 10_000 }).data);
   const counts = { mailbox: data?.mailbox_count, timers: data?.timers_count }, absent = found.error?.code === "no-agent";
   return html`<${Heading} title=${agent} up=${["Agents", to("agents")]} badges=${word && html`<${Badge} word=${word} />`} about=${about}>
       ${busy && html`<${Cancel} row=${busy} />`}${word === "stopped" && html`<${Resume} agent=${agent} />`}
     <//>
     ${data?.stop_reason && html`<${Note} tone="bad"><strong>It has stopped.</strong> ${data.stop_reason}<//>`}
     ${found.trouble && html`<${Problem} error=${found.trouble} />`}
-    ${!absent && html`<${Waiting} agent=${agent} />`}
+    ${(!absent || known.status.stopped) && html`<${Waiting} agent=${agent} />`}
     <nav class="tabs" aria-label="Parts of the agent">${["state", "changes", "mailbox", "timers", "history", "stream"].map((each) => html`
       <a href=${to(["agents", kind, name], { tab: each === "state" ? "" : each, at })} aria-current=${each === tab ? "page" : null}>
         ${sentence(each)}${counts[each] > 0 && html`<span class="count">${number(counts[each])}</span>`}</a>`)}</nav>
+    ${(Part || tab === "changes") && epochs.map((each) => html`<${Undone} record=${each} />`)}
     ${tab === "changes" && html`<${Changes} agent=${agent} query=${query} />`}
     ${tab === "history" && html`<${History} agent=${agent} query=${query} />`}
     ${tab === "stream" && html`<${Stream} agent=${agent} turn=${busy?.turn} />`}
-    ${Part && html`<${Card} title=${sentence(tab)} tools=${html`${data?.epoch && !at && html`<span class="dim small">as in <${Epoch} number=${data.epoch} /></span>`}<${EpochChoice} label="At" name="at" value=${at} />`}>
-      ${absent ? html`<${Empty} title=${at ? `Epoch ${at} does not have this agent` : "There is no such agent"}>${sentence(found.error.message)}.<//>`
+    ${Part && html`<${Card} title=${sentence(tab)} tools=${html`${data?.epoch && !at && html`<span class="dim small">as in <${Epoch} number=${data.epoch} />${!found.asleep && ", without later turns"}</span>`}<${EpochChoice} label="At" name="at" value=${at} />`}>
+      ${absent ? html`<${Empty} title=${at ? `Epoch ${at} does not have this agent` : known.status.stopped ? "The newest epoch does not have this agent" : "There is no such agent"}>${sentence(found.error.message)}.<//>`
       : html`<${Loaded} from=${found}>${() => html`<${Part} found=${data} query=${query} />`}<//>`}
     <//>`}`;
 }

@@ -7,17 +7,6 @@ export const path = "epochs", title = "Epochs", icon = "M3 12h18M7 8v8M12 5v14M1
 
 const PAGE = 40, EARLIER = 5, BASE = 150;
 
-/** Whether the present does not descend from this epoch, because a rollback went back to before it. */
-function givenUp(epoch, rollbacks, epochs) {
-  let incarnation = Infinity, last = Infinity;
-  for (const each of rollbacks.filter((one) => one.state === "done" && one.incarnation > epoch.incarnation)) {
-    if (each.incarnation > incarnation) continue;
-    last = each.epoch;
-    incarnation = epochs.find((one) => one.epoch === last)?.incarnation ?? each.incarnation - 1;
-  }
-  return epoch.epoch > last;
-}
-
 function TimeLine({ epochs: page, rollbacks, ends }) {
   // The newest page also has the last savepoints and rollbacks from before it.
   const [oldest, newest] = [page.at(-1), page[0]], named = useApi(ends && v1("epochs", { named: 1, limit: EARLIER })).data?.epochs ?? [];
@@ -43,7 +32,7 @@ function TimeLine({ epochs: page, rollbacks, ends }) {
       const high = 8 + (72 * (each.duration_ms ?? 0)) / longest, flag = each.names.length ? 22 + 18 * (flags++ % 3) : 0, left = x(at) > width - 160;
       const skips = each.epoch > last + 1;
       last = each.epoch;
-      return html`${skips && html`<text class="halo" x=${x(at) - room / 2} y=${BASE + 4} text-anchor="middle">//</text>`}<a class="epoch ${toneOf(each.state)} ${givenUp(each, rollbacks, epochs) ? "undone" : ""}" href=${to(["epochs", each.epoch])} aria-label="Epoch ${each.epoch}">
+      return html`${skips && html`<text class="halo" x=${x(at) - room / 2} y=${BASE + 4} text-anchor="middle">//</text>`}<a class="epoch ${toneOf(each.state)} ${each.undone ? "undone" : ""}" href=${to(["epochs", each.epoch])} aria-label="Epoch ${each.epoch}">
         <title>Epoch ${each.epoch}: ${each.state}, ${clock(each.started_at_ms)}, took ${span(each.duration_ms)}</title>
         <rect class="hit" x=${x(at) - room / 2} y="60" width=${room} height=${BASE - 38} rx="4" />
         ${flag > 0 && html`<g class="accent flag"><path d="M${x(at)},${BASE - high}V${flag - 10}" /><circle cx=${x(at)} cy=${flag - 8} r="3.5" />
@@ -68,7 +57,7 @@ export function View({ query: { before, named } }) {
     <nav class="tabs" aria-label="Which epochs">${[["", "All"], ["1", "Savepoints"]].map(([key, words]) => html`
       <a href=${changed({ named: key, before: "" })} aria-current=${key === (named ?? "") ? "page" : null}>${words}</a>`)}</nav>
     <${Loaded} from=${found}>${({ epochs, more }) => !epochs.length ? html`<${Card}><${Empty} title=${named ? "No savepoints" : "No epochs yet"}>
-      ${named ? "Open an epoch and name it, and it is kept." : "The first one is taken when a participant has joined."}<//><//>` : html`
+      ${named ? "Open an epoch and name it, and it is kept." : "The first one is taken soon after agents have begun to work."}<//><//>` : html`
       <${Card} title="Time line" tools=${html`<div class="legend"><span>height: how long it took</span>${LEGEND.map(([tone, word]) => html`<span class=${tone}><i class="dot" />${word}</span>`)}</div>`}>
         <${TimeLine} epochs=${epochs} rollbacks=${rollbacks} ends=${!before} /><//>
       ${rollbacks.length > 0 && html`<${Card} title="Rollbacks" count=${rollbacks.length}><${Table} rows=${rollbacks.slice(0, 10)} columns=${[
@@ -78,7 +67,7 @@ export function View({ query: { before, named } }) {
       ]} /><//>`}
       <${Card} title="Epochs"><${Table} rows=${epochs} id=${(row) => row.epoch} columns=${[
         ["Epoch", (row) => html`<div class="row"><a href=${to(["epochs", row.epoch])}>${row.epoch}</a><${Savepoints} names=${row.names} /></div>`],
-        ["State", (row) => html`<div class="row"><${Badge} word=${row.state} />${givenUp(row, rollbacks, epochs) && html`<${Badge} word="undone" />`}</div>`],
+        ["State", (row) => html`<div class="row"><${Badge} word=${row.state} />${row.undone && html`<${Badge} word="undone" />`}</div>`],
         ["Why", (row) => row.abort?.cause ?? row.reason, "wide dim"], ["In flight", (row) => row.in_flight ? number(row.in_flight) : "", "number wide"],
         ["Size", (row) => size(row.state_bytes), "number wide"], ["Took", (row) => span(row.duration_ms), "number wide"],
         ["Started", (row) => html`<${Time} ms=${row.started_at_ms} exact />`, "number dim"],

@@ -1,6 +1,6 @@
 // Forking an epoch. A fork is a new folder, so `cleancut ui` makes one, and a coordinator's page gives the commands.
 import { ask, known, useApi, v1 } from "../api.js";
-import { Act, Card, Commands, Facts, Heading, html, isOperator, Loaded, Note, Savepoints, Time, to } from "../parts.js";
+import { Act, Card, Commands, Facts, Heading, html, isOperator, Loaded, Note, Savepoints, Time, to, Undone } from "../parts.js";
 import { useState } from "../vendor/hooks.js";
 import { number, plural, size } from "../words.js";
 
@@ -14,10 +14,11 @@ export function View({ epoch }) {
   // A coordinator does not know where the folder is on the reader's machine.
   const [source, setSource] = useState(original ?? `./${cluster}`), folder = source.replace(/[^/]*\/*$/, () => name);
   const start = (where) => [`cleancut coordinator --config ${quoted(`${where}/c1.toml`)}`, `cleancut ui --dir ${quoted(where)}`];
-  return html`<${Heading} title="Fork epoch ${found.data?.epoch ?? epoch}" up=${[`Epoch ${epoch}`, to(["epochs", epoch])]} badges=${found.data && html`<${Savepoints} names=${found.data.names} />`}
-      about="A cluster of its own that begins from this epoch, to try new code on real state." />
+  return html`<${Heading} title="Fork epoch ${found.data?.epoch ?? epoch}" up=${[`Epoch ${found.data?.epoch ?? epoch}`, to(["epochs", epoch])]} badges=${found.data && html`<${Savepoints} names=${found.data.names} />`}
+      about="A copy of the team that begins from this epoch, to try new code on real state." />
+    <${Undone} record=${found.data} />
     <${Loaded} from=${found}>${(record) => record.state !== "committed" || record.retired ? html`<${Note} tone="bad">Only a committed epoch that is kept can be forked.<//>` : html`
-      <${Facts} tiles of=${[["Begins at", html`<${Time} ms=${record.started_at_ms} exact />`, `epoch ${record.epoch}`], ["State to copy", size(record.state_bytes), `of ${plural(record.members_count, "participant")}`],
+      <${Facts} tiles of=${[["Begins at", html`<${Time} ms=${record.started_at_ms} exact />`, `epoch ${record.epoch}`], ["State to copy", size(record.state_bytes), "of all agents"],
         ["In flight", number(record.in_flight), "are delivered in the fork"], ["Changes to " + cluster, "None", "it is only read"]]} />
       ${made ? html`<${Card} title="The fork is ready"><div class="item">
         <p>${plural(made.objects_copied, "object")} (${size(made.bytes_copied)}) are in <code>${made.folder}</code>. Start its coordinator, and then your program with that folder.</p>

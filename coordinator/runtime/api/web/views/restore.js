@@ -1,6 +1,6 @@
 // Going back to an epoch. What would happen is shown first.
 import { ask, known, useApi, v1 } from "../api.js";
-import { Act, Agent, Badge, Card, changed, Empty, Facts, go, Heading, html, isOperator, Loaded, Note, Said, Savepoints, Table, Time, to } from "../parts.js";
+import { Act, Agent, Badge, Card, changed, Empty, Facts, go, Heading, html, isOperator, Loaded, Note, Said, Savepoints, Table, Time, to, Undone } from "../parts.js";
 import { number, plural, sentence, span } from "../words.js";
 
 export const path = "epochs/:epoch/restore", under = "epochs";
@@ -19,23 +19,25 @@ export function View({ epoch, query }) {
     go(to("epochs"));
     return `The team is back at epoch ${record.epoch}. That took ${span(done.took_ms)}.`;
   }
-  return html`<${Heading} title="Go back to epoch ${record?.epoch ?? epoch}" up=${[`Epoch ${epoch}`, to(["epochs", epoch])]} badges=${record && html`<${Savepoints} names=${record.names} />`}
+  return html`<${Heading} title="Go back to epoch ${record?.epoch ?? epoch}" up=${[`Epoch ${record?.epoch ?? epoch}`, to(["epochs", epoch])]} badges=${record && html`<${Savepoints} names=${record.names} />`}
       about="This is what would happen. Nothing has been changed." />
+    <${Undone} record=${record} />
     ${query.all && record && !checked.data && !checked.error && html`<${Note}>The state of each agent is being checked against the code. With very many agents this takes some seconds.<//>`}
     <${Loaded} from=${found.error ? found : checked.error?.code === "not-running" && known.status.stopped ? { error: { message: "Start the cluster to see what going back would do." } } : checked}>${(plan) => html`
       <${Note} tone=${plan.ok ? "good" : "bad"}><strong>${plan.ok ? "The epoch can be restored." : "The epoch would not be restored."}</strong>
         ${plan.problems.map((each) => html`<p><${Said} text=${each} /></p>`)}
-        ${unread > 0 && html`<p>${plural(unread, "sleeping agent")} are judged by samples of their kind, as a restore does it. <a href=${changed({ all: 1 })}>Check every agent</a></p>`}<//>
+        ${unread > 0 && html`<p>${plural(unread, "sleeping agent")} were not all read: samples of each kind stand for them. <a href=${changed({ all: 1 })}>Check every agent</a></p>`}<//>
       ${plan.damaged?.length > 0 && html`<${Note} tone="bad"><strong>Damaged agents could not wake afterwards.</strong><p>${plan.damaged.join(", ")}</p><//>`}
       <${Facts} tiles of=${[
         ["Time undone", span(Math.max(0, Date.now() - record.started_at_ms)), html`back to <${Time} ms=${record.started_at_ms} exact />`],
         ["Agents that come back", number(plan.counts.matched + plan.counts.migrated + unread),
           !plan.counts.migrated ? "none with a migration" : `${unread ? "at least " : ""}${number(plan.counts.migrated)} with a migration`],
-        ["Steps since", count(plan.effects_after), "stay done"], ["Outputs since", count(plan.outputs_after), "stay delivered"],
+        ["Steps since", count(plan.effects_after), "are not undone"], ["Outputs since", count(plan.outputs_after), "are not taken back"],
       ]} />
       <${Card} title="Go back"><div class="item">
         <p>Every agent gets the state, mailbox and timers that it had in this epoch${record.in_flight > 0 && `, and ${plural(record.in_flight, "message")} in flight are delivered`}.
-          ${" "}Then the input that was logged since is handled again. Its finished steps and its outputs are not repeated.</p>
+          ${" "}Then the input that was logged since is handled again. A step that is done already gives its recorded result, and an output that has left is not sent again.
+          ${" "}If your code now comes to other steps or outputs, those are new, and happen.</p>
         ${plan.notes.map((each) => html`<p class="dim"><${Said} text=${sentence(each)} /></p>`)}
         ${plan.counts.unclaimed > 0 && html`<label class="check"><input type="checkbox" checked=${allow} onChange=${() => go(changed({ unclaimed: allow ? "" : 1 }), { replace: true })} />
           <span>Give up the ${plural(plan.counts.unclaimed, "agent")} that nobody takes</span></label>`}
@@ -44,10 +46,10 @@ export function View({ epoch, query }) {
             <label><span>Why <span class="dim">optional</span></span><input name="reason" maxlength="200" /></label><//></div>`}
       </div><//>
       ${plan.agents.length > 0 && html`<${Card} title="Agents that do not simply come back"><${Table} rows=${plan.agents} columns=${[
-        ["Agent", (row) => html`<${Agent} id=${row.agent} query=${{ at: record.epoch }} />`], ["Fate", (row) => html`<${Badge} word=${row.fate} />`], ["Why", why, "dim"],
+        ["Agent", (row) => html`<${Agent} id=${row.agent} query=${{ at: record.epoch }} />`], ["What happens", (row) => html`<${Badge} word=${row.fate} />`], ["Why", why, "dim"],
       ]} /><//>`}
       <${Card} title="What has reached the world since"><${Table} rows=${plan.outside.slice(0, 100)} empty=${html`<${Empty} title=${plan.effects_after === 0 ? "Nothing" : "Nothing that is known"} />`} columns=${[
         ["Agent", (row) => html`<${Agent} id=${row.agent} query=${{ tab: "changes", since: record.epoch }} />`], ["What", (row) => row.kind === "output" ? "output" : "step", "dim wide"],
-        ["Where", (row) => row.place, "mono"], ["Detail", (row) => row.detail, "wide dim"],
+        ["Where", (row) => html`<span class="mono">${row.place}</span><div class="dim small breaks">${row.detail.replace(/^claimed:/, "begun, and may or may not have happened:")}</div>`],
       ]} />${plan.outside.length > 100 && html`<footer class="dim">These are the first 100.</footer>`}<//>`}<//>`;
 }

@@ -1,7 +1,8 @@
 // Users' rules, each with its verdicts over time.
-import { ask, useApi, v1 } from "../api.js";
+import { ask, isAlone, useApi, v1 } from "../api.js";
 import { Act, Badge, Card, Drawing, Empty, Epoch, Facts, Heading, html, Loaded, Note, Table, Time, to } from "../parts.js";
 import { clock, listed } from "../words.js";
+import { TaskTable } from "./tasks.js";
 
 export const path = "rules", title = "Rules", icon = "M12 3 5 6v6c0 4 3 7 7 9 4-2 7-5 7-9V6zM9 12l2 2 4-4";
 
@@ -27,6 +28,14 @@ function Line({ verdicts }) {
   }}<//>`;
 }
 
+/** A rule sees only epochs, so all tasks between two of them are suspects. */
+function Suspects({ breach: { epoch, since_ms: since, until_ms: until } }) {
+  const found = useApi(v1("tasks", { since_ms: since, until_ms: until, limit: 5 }), { every: 30_000 });
+  return html`<div class="item line"><p>It was broken by the time of <${Epoch} number=${epoch} />. These tasks were at work ${since ? "since it last held" : "before that"}.</p>
+      ${found.data?.more && html`<a class="button" href=${to("tasks", { since, until })}>All of them</a>`}</div>
+    <${Loaded} from=${found}>${({ tasks }) => html`<${TaskTable} rows=${tasks} empty=${html`<${Empty} title="No task of that time was found" />`} />`}<//>`;
+}
+
 function Rule({ rule }) {
   const holds = rule.otherwise === "hold" && rule.state !== "held", lately = rule.verdicts.filter((each) => each.state !== "held");
   const release = async () => `Outputs may leave up to epoch ${(await ask(v1(["rules", rule.rule, "release"]), { method: "POST" })).through}`;
@@ -40,15 +49,16 @@ function Rule({ rule }) {
       ["Verdict", (row) => html`<${State} state=${row.state} />`], ["Epochs", (row) => html`<a href=${to(["epochs", row.first])}>${epochs(row)}</a>`],
       ["It says", (row) => row.says, "wide"], ["Since", (row) => html`<${Time} ms=${row.since_ms} />`, "number dim"],
     ]} />
+    ${rule.breach && html`<${Suspects} breach=${rule.breach} />`}
     <footer><${Facts} of=${[
       ["Last held in", rule.last_held && html`<${Epoch} number=${rule.last_held} />`],
       ["Savepoint", rule.savepoint && html`<a href=${to(["epochs", rule.savepoint])}>${rule.savepoint}</a>`],
-      ["Otherwise", rule.otherwise], ["Released up to", rule.released_through && html`<${Epoch} number=${rule.released_through} />`], ["Hosts", listed(rule.hosts) || "none"],
+      ["When it is broken", rule.otherwise], ["Released up to", rule.released_through && html`<${Epoch} number=${rule.released_through} />`], !isAlone() && ["Checked by", listed(rule.hosts) || "none"],
     ]} /></footer><//>`;
 }
 
 export function View() {
   return html`<${Heading} title="Rules" about="What must hold over all agents, in each epoch." /><${Loaded} from=${useApi(v1("rules"))}>${({ rules }) => rules.length
     ? rules.map((rule) => html`<${Rule} key=${rule.rule} rule=${rule} />`)
-    : html`<${Card}><${Empty} title="No rules">A participant brings them: <code>Participant(..., rules=[...])</code><//><//>`}<//>`;
+    : html`<${Card}><${Empty} title="No rules">Your program brings them: <code>Participant(..., rules=[...])</code><//><//>`}<//>`;
 }

@@ -1,25 +1,24 @@
-// Agents by a part of their id, a task by its token, and what waits by the beginning of its token.
+// Agents by a part of their id, tasks by a label, and tasks and what waits by the beginning of a token.
 import { useApi, v1 } from "../api.js";
-import { Card, Empty, Heading, html, Loaded, Pages, Table, Time, to } from "../parts.js";
+import { Card, Empty, Heading, html, Loaded, Pages, to } from "../parts.js";
 import { Waiting } from "../waiting.js";
-import { plural, span } from "../words.js";
 import { AgentTable } from "./agents.js";
+import { TaskTable } from "./tasks.js";
 
 export const path = "search";
 
-export function View({ query: { q, after } }) {
-  const agents = useApi(q && v1("agents", { search: q, after, limit: 50 }), { every: 0 }), task = useApi(q && v1(["tasks", q]), { every: 0 });
-  if (!q) return html`<${Heading} title="Search" /><${Card}><${Empty} title="What are you looking for?">Type a part of an agent's id, or the token of an input, a question or a step.<//><//>`;
+export function View({ query: { q = "", after } }) {
+  const [, name, value] = /^([\w.-]+)=([^=].*)$/.exec(q) ?? [], filter = name ? { [`label.${name}`]: value } : { prefix: q };
+  const agents = useApi(q && v1("agents", { search: q, after, limit: 50 }), { every: 0 }), tasks = useApi(q && v1("tasks", { ...filter, limit: 10 }), { every: 0 });
+  // Newer tasks whose tokens begin with this one may fill the list.
+  const exact = useApi(q && v1(["tasks", q]), { every: 0 }).data, listed = tasks.data?.tasks ?? [];
+  const rows = !exact || listed.some((each) => each.token === q) ? listed : [{ ...exact, agent: exact.turns[0].agent, type: exact.turns[0].message.type, changed_ms: exact.ended_ms }, ...listed];
+  if (!q) return html`<${Heading} title="Search" /><${Card}><${Empty} title="What are you looking for?">Type a part of an agent's id, the beginning of a token, or a label such as customer=ann.<//><//>`;
   return html`<${Heading} title="Search" about=${`Results for “${q}”`} />
-    ${(task.data || task.error?.status >= 500) && html`<${Card} title="Task"><${Loaded} from=${task}>${(found) => html`<${Table} rows=${[found]} columns=${[
-      ["Token", (row) => html`<a href=${to(["tasks", row.token])}>${row.token}</a>`],
-      ["Input", (row) => `${row.turns[0]?.message.type} to ${row.turns[0]?.agent}`, "wide"],
-      ["Turns", (row) => plural(row.turns.length, "turn")],
-      ["Took", (row) => span(row.ended_ms - row.began_ms), "number wide"],
-      ["Began", (row) => html`<${Time} ms=${row.began_ms} />`, "number dim"],
-    ]} />`}<//><//>`}
-    ${/^[0-9a-f]{8,}$/.test(q) && html`<${Waiting} token=${q} />`}
+    ${tasks.error?.code !== "no-history" && html`<${Card} title="Tasks" tools=${tasks.data?.more && html`<a href=${to("tasks", filter)}>All</a>`}><${Loaded} from=${tasks}>${({ more }) => html`
+      <${TaskTable} rows=${rows} empty=${html`<${Empty} title=${more ? "None among the newest tasks" : name ? "No task has this label" : "No task's token begins so"} />`} />`}<//><//>`}
+    ${/^[0-9a-f]{8,}$/.test(q) && html`<${Waiting} only=${(row) => (row.token ?? row.id).startsWith(q)} />`}
     <${Card} title="Agents"><${Loaded} from=${agents}>${(page) => html`
-      <${AgentTable} rows=${page.agents} empty=${html`<${Empty} title="No agent has that in its id">${!task.data && "A task is found by the whole token of its input."}<//>`} />
+      <${AgentTable} rows=${page.agents} empty=${html`<${Empty} title="No agent has that in its id" />`} />
       <${Pages} name="after" next=${page.after} words=${["First", "Next"]} />`}<//><//>`;
 }
