@@ -121,3 +121,5 @@ class Line:
     """Of a call: its arguments as JSON. A file of the user's stands there as ``[name]``."""
     tool: str = ""
     """The tool's name, for a call and a result."""
+
+    __cleancut_unchanging__ = True  # so a turn need not look into each line of a long transcript

@@ -5,16 +5,19 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
 from cleancut.adapters.failures import Failure, failure_of
 from cleancut.adapters.keys import hide_keys
-from cleancut.adapters.turns import Work, awaited
+from cleancut.adapters.turns import Work, awaited, setting
+from cleancut.adapters.values import is_of_the_program
 from participant import Backoff, Codec, Context, Rejected, Restarted, Retry, current
 from participant.agents.failures.pauses import asked_pause_ns, errors_in
+from participant.agents.lanes import ONE_LANE
+from participant.agents.steps.rules import INNER
 from participant.state.fields import TURN_CONTEXT
 from protocol.errors import SnapshotError
 from protocol.limits import EFFECT_SHOWN_CHARS_MAX
@@ -121,6 +124,15 @@ class _Request(Work):
                 raise
             vars(own)[_NOTE] = ["refusal", vars(rejected)["status"]]
             raise own from own.__cause__
+
+
+def in_client(model: object) -> AbstractContextManager[None]:
+    """Goes around the call of a model, inside its step.
+
+    A library's client starts tasks and timers for each connection, or even each word. No steps race in these, so a later run
+    need not repeat their order, and they get no lanes.
+    """
+    return setting(ONE_LANE, None if not hasattr(model, "__module__") or is_of_the_program(model) else INNER.get())
 
 
 def _about(ctx: Context, about: object) -> object:

@@ -44,7 +44,10 @@ def _parts(holder: Any) -> dict[Any, Any]:
 
 
 def _outline(value: object) -> list[object]:
-    """The objects that a value is made of, as far as the program's own classes and a bound reach."""
+    """The objects that a value is made of, as far as the program's own classes and a bound reach.
+
+    A library's client changes with each use, and nobody wants that kept.
+    """
     found, seen = [value], set()
     for each in found:
         if len(found) > _OUTLINE_MAX or id(each) in seen:
@@ -52,14 +55,14 @@ def _outline(value: object) -> list[object]:
         seen.add(id(each))
         if isinstance(each, list | tuple | set | frozenset | deque):
             found.extend((len(each), *islice(each, _OUTLINE_MAX)))
-        elif isinstance(each, dict) or _is_of_the_program(type(each)):
+        elif isinstance(each, dict) or is_of_the_program(type(each)):
             parts = each if isinstance(each, dict) else _parts(each)
             found.extend((len(parts), *chain.from_iterable(islice(parts.items(), _OUTLINE_MAX))))
     return found
 
 
-def _is_of_the_program(cls: type) -> bool:
-    """A library's client changes with each use, and nobody wants that kept."""
+def is_of_the_program(cls: object) -> bool:
+    """Whether a class, or an instance or a function, is no library's."""
     file = getattr(sys.modules.get(cls.__module__), "__file__", None) or ""
     is_library = cls.__module__.partition(".")[0] in sys.stdlib_module_names or "-packages" in file
     return cls is SimpleNamespace or not is_library

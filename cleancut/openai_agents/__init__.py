@@ -17,6 +17,6 @@ if _found and _found.origin and not os.path.isfile(os.path.join(os.path.dirname(
     )
 
 with tried_with("openai-agents", "0.28.0", extra="openai-agents"):
-    from cleancut.openai_agents.conversation import kind, run
+    from cleancut.openai_agents.conversation import kind, run, run_streamed
 
-__all__ = ["kind", "run"]
+__all__ = ["kind", "run", "run_streamed"]

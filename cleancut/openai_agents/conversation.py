@@ -4,7 +4,9 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any, Final, Union, cast
 
@@ -24,9 +26,17 @@ from protocol import LocalProtocolError
 _OPTIONS: Final = ("max_turns", "hooks", "run_config", "error_handlers")
 
 
+def _in_steps(name: str, cut_off: Any, *, stream: bool) -> AbstractContextManager[None]:
+    if in_turn() is None:
+        raise LocalProtocolError(
+            f"cleancut.openai_agents.{name} works only below a handler; elsewhere use Runner.{name}"
+        )
+    return setting(RUN, Run(ToolRules(cut_off), stream, begun=False))
+
+
 async def run(
-    agent: agents.Agent[Any],
-    input: str | list[Any],  # noqa: A002 - as `Runner.run` calls it
+    agent: agents.Agent[Any] | None = None,
+    input: Any = None,  # noqa: A002 - as `Runner.run` calls it
     *,
     cut_off: CutOff | Mapping[str, CutOff] | None = None,
     stream: bool = True,
@@ -35,7 +45,7 @@ async def run(
     """`Runner.run` for a handler. Model requests and tool calls are steps, and approvals are questions.
 
     Args:
-        agent: It is not changed.
+        agent: It is not changed. ``starting_agent=`` is the same.
         input: As for `Runner.run`.
         cut_off: What happens to a tool call that was cut off: one rule, or one for each tool's name.
         stream: Whether the model is asked for a stream, whose words go to the turn's listeners.
@@ -45,15 +55,26 @@ async def run(
         Rejected: The model has refused a request, as `cleancut.adapters.refusal` says. The client's error is its cause.
         agents.UserError: Something cannot be made durable, such as ``session=`` or a `ComputerTool`.
     """
-    if in_turn() is None:
-        raise LocalProtocolError("cleancut.openai_agents.run works only below a handler; elsewhere use Runner.run")
+    if (agent := agent or options.pop("starting_agent", None)) is None or input is None:
+        raise TypeError("run() needs an agent and its input")
     try:
-        with setting(RUN, Run(ToolRules(cut_off), stream, begun=False)):
+        with _in_steps("run", cut_off, stream=stream):
             return await agents.Runner.run(agent, input, **options)
     except Exception as error:
         if noted_failure(error) and (refused := refusal(error)):
             raise refused from error
         raise
+
+
+def run_streamed(
+    *given: Any, cut_off: CutOff | Mapping[str, CutOff] | None = None, stream: bool = True, **options: Any
+) -> agents.RunResultStreaming:
+    """`Runner.run_streamed` for a handler, with steps as in `run`. Its errors and interruptions are left to the handler.
+
+    The events of a request come when that has ended. With `stream`, the turn's listeners get the words at once.
+    """
+    with _in_steps("run_streamed", cut_off, stream=stream):
+        return agents.Runner.run_streamed(*given, **options)
 
 
 def _closed(answers: list[Answer], durable: Run) -> list[dict[str, Any]]:
@@ -156,11 +177,11 @@ def kind(
                     text = agents.ItemHelpers.text_message_output(last)
                     if not durable.answers or text not in durable.answers[-1][1]:
                         written.answered(text)  # of an error handler
-            items, known = result.to_input_list(mode="normalized"), len(self.items)
-            if items[:known] == self.items:
-                self.items.extend(items[known:])
-            else:
-                self.items = items
+            # `to_input_list` copies all of the input. Unless a handoff's filter has changed the past, only the rest is needed.
+            same = len(self.items) if result.input[: len(self.items)] == self.items else 0
+            rest = copy.copy(result)
+            rest.input = result.input[same:]
+            self.items[same:] = rest.to_input_list(mode="normalized")
             self.changed.update(watch.found())
             self.speaker = result.last_agent.name
             return result.final_output
@@ -172,8 +193,7 @@ def kind(
             return found or agent
 
     # A caller finds the class of a typed reply through this. With `object`, a text does not name the other classes.
-    outputs = (
-        each.output_type for each in team(agent) if not isinstance(each.output_type, agents.AgentOutputSchemaBase)
-    )
+    given = (each.output_type for each in team(agent))
+    outputs = (getattr(each, "output_type", None) if isinstance(each, agents.AgentOutputSchemaBase) else each for each in given)  # fmt: skip
     Kind.on_say.__annotations__["return"] = Union[(object, *filter(None, outputs))]
     return Kind

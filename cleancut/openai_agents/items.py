@@ -5,12 +5,25 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from typing import Any, Final
+
+from openai._models import construct_type
+from openai.types.responses import Response, ResponseStreamEvent
 
 from cleancut.adapters import Attachment, Say
 
 _LOCAL: Final = frozenset({"function_call", "custom_tool_call", "shell_call", "local_shell_call", "apply_patch_call"})
 """The calls that need an output."""
+_WORDS: Final = {
+    "output_text": ("output_text", "text"),
+    "refusal": ("refusal", "refusal"),
+    "reasoning_text": ("reasoning_text", "text"),
+    "summary_text": ("reasoning_summary_text", "text"),
+    "function_call": ("function_call_arguments", "arguments"),
+    "custom_tool_call": ("custom_tool_call_input", "input"),
+}
+"""For the items and parts that come in pieces: the name of their events, and the field with the whole text."""
 
 
 def dumped(value: Any) -> Any:
@@ -59,3 +72,28 @@ def output_for(call: dict[str, Any], text: str, *, ended: bool) -> dict[str, Any
     if call["type"] == "shell_call":
         output["output"] = [{"stdout": text, "stderr": "", "outcome": {"type": "exit", "exit_code": int(not ended)}}]
     return output | ({"status": "completed" if ended else "failed"} if call["type"] == "apply_patch_call" else {})
+
+
+def events_of(response: Response) -> list[Any]:
+    """A stream that gives this recorded answer, with each text in one piece."""
+
+    def of(whole: dict[str, Any], name: str, key: str, **place: Any) -> Iterator[tuple[str, dict[str, Any]]]:
+        words, text = _WORDS.get(whole["type"], ("", ""))
+        empty = {field: whole[field][:0] for field in (text, "summary", "content") if whole.get(field)}
+        yield f"{name}.added", {**place, key: whole | empty}
+        for field, inner in (("summary", "reasoning_summary_part"), ("content", "content_part")):
+            for at, part in enumerate(whole.get(field) or () if whole["type"] in {"message", "reasoning"} else ()):
+                yield from of(part, inner, "part", **place, **{f"{field}_index": at})
+        if words:
+            yield f"{words}.delta", {**place, "delta": whole[text]}
+            yield f"{words}.done", {**place, text: whole[text]}
+        yield f"{name}.done", {**place, key: whole}
+
+    record = dumped(response)
+    events = [("created", {"response": {"id": response.id, "output": []}})]
+    for at, item in enumerate(record["output"]):
+        events += of(item, "output_item", "item", output_index=at, item_id=item.get("id"))
+    return [
+        construct_type(type_=ResponseStreamEvent, value={"type": f"response.{name}", "sequence_number": at, **fields})
+        for at, (name, fields) in enumerate([*events, ("completed", {"response": record})])
+    ]

@@ -29,15 +29,16 @@ from agents.run import AgentRunner
 from agents.run_internal import run_loop, tool_actions, tool_execution
 from agents.tool import _FunctionToolInvocationResult
 from agents.tool import maybe_invoke_function_tool_failure_error_function as _failure_text
-from openai.types.responses import Response, ResponseCompletedEvent
+from openai.types.responses import Response
 
 from cleancut import adapters
 from cleancut.adapters import UNKNOWN, Line, Shown, ToolRules, current_transcript, in_turn
+from cleancut.adapters.models import in_client
 from cleancut.adapters.recording.shown import asked
 from cleancut.adapters.second_call import run_has_ended
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes, packed, unpacked
-from cleancut.openai_agents.items import call_of, dumped, text_of, waits
+from cleancut.openai_agents.items import call_of, dumped, events_of, text_of, waits
 from participant import current, report_usage
 from participant.state.warn_once import warn_once
 from protocol.history.records import without_type
@@ -243,7 +244,8 @@ class _Model:
 
         async def recorded() -> Any:
             """Only what the runner reads. A whole response repeats the instructions and all tools."""
-            response_id, output, usage = await request()
+            with in_client(self._model):
+                response_id, output, usage = await request()
             if usage:
                 report_usage(
                     input_tokens=usage.input_tokens or 0,
@@ -284,9 +286,13 @@ class _Model:
 
     async def get_response(self, **given: Any) -> agents.ModelResponse:
         async def request() -> Any:
-            with suppress(NotImplementedError):  # a model of the program's own need not stream
+            events: list[Any] = []
+            try:
                 if self._shown and inspect.isasyncgenfunction(self._model.stream_response):
-                    return await self._streaming(given, [])
+                    return await self._streaming(given, events)
+            except NotImplementedError:
+                if events:  # Otherwise it is a model that cannot stream.
+                    raise
             answer = await self._model.get_response(**given)
             return answer.response_id, answer.output, answer.usage
 
@@ -298,12 +304,8 @@ class _Model:
         names = ("system_instructions", "input", "model_settings", "tools", "output_schema", "handoffs", "tracing")
         given, events = dict(zip(names, arguments, strict=False)) | settings, list[Any]()
         response = await self._step(partial(self._streaming, given, events), given)
-        for event in events:
-            if event.type != "response.completed":
-                yield event
-        yield ResponseCompletedEvent.construct(
-            type="response.completed", sequence_number=len(events), response=response
-        )
+        for event in events or events_of(response):
+            yield event
 
 
 def _get_model(original: Any, agent: Any, run_config: Any) -> Any:

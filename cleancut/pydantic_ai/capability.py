@@ -148,6 +148,15 @@ class Cleancut(BaseDurabilityCapability[Any]):
         with tried_with(**_TRIED):
             return super(Cleancut, of_run).for_agent(_WithToolsets(self.agent, toolset)).get_wrapper_toolset(toolset)
 
+    # The base searches each capability's class for operations, which is slow. These two leave out searches that find none.
+
+    def _bind_capability_operations(self, agent: AbstractAgent[Any, Any]) -> None:
+        if not agent.toolsets:
+            super()._bind_capability_operations(agent)
+
+    def _has_unbound_operations(self, capability: AbstractCapability[Any]) -> bool:
+        return type(capability) is not Cleancut and super()._has_unbound_operations(capability)
+
     # A step runs in the turn's process, so it can use any instance of a model, such as a fallback. Without these two
     # methods, the base refuses those that are not registered.
 

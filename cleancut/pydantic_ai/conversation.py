@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from functools import partial, reduce
 from operator import or_
 from typing import Any, Final, get_origin, get_type_hints
@@ -18,6 +18,7 @@ from cleancut.adapters.recording.clients import watch_model_calls
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from cleancut.pydantic_ai.capability import Cleancut, outputs_of
+from cleancut.pydantic_ai.memory import Memory
 from cleancut.pydantic_ai.steps import SHARED
 from participant import Agent, Context, handler, keyed, value
 
@@ -25,25 +26,6 @@ _OURS: Final = {"user_prompt", "message_history", "conversation", "deferred_tool
 _LASTING: Final = (ai.UnexpectedModelBehavior, ai.UsageLimitExceeded, ai.exceptions.RunCancelled, ai.UserError)
 """They rest on recorded answers, so a further attempt would end the same way."""
 _URLS: Final[dict[str, Any]] = {"image": ai.ImageUrl, "audio": ai.AudioUrl, "video": ai.VideoUrl}
-
-
-class _Stored:
-    """A message as its text and as an object. Shallow copies of its lists and dicts show a change in place at little cost."""
-
-    def __init__(self, text: str) -> None:
-        self.text, [self.message] = text, ai.ModelMessagesTypeAdapter.validate_json(text)
-        self.now: list[Any] = [vars(self.message)]
-        for holder in self.now:
-            for each in holder.values() if type(holder) is dict else holder:
-                if type(inner := getattr(each, "__dict__", each)) in {dict, list}:
-                    self.now.append(inner)
-        self.then = [each.copy() for each in self.now]
-
-
-def _stored(messages: list[ai.ModelMessage], before: Sequence[_Stored]) -> list[_Stored]:
-    """Encode only what is new, or what a history processor has changed. That is read back, as it is after a restart."""
-    same = {id(each.message): each for each in before if each.now == each.then}
-    return [same.get(id(each)) or _Stored(ai.ModelMessagesTypeAdapter.dump_json([each]).decode()) for each in messages]
 
 
 def _content(part: str | Attachment, agent: AbstractAgent[Any, Any]) -> Any:
@@ -66,9 +48,7 @@ def _closed(so_far: list[ai.ModelMessage], past: list[ai.ModelMessage], answers:
     accepted = [(each.text, [call.id for call in each.calls]) for each in given[-1:]]
     if kept and (last := kept[-1]).kind == "response" and kept[-1:] != past[-1:]:
         ids = [part.tool_call_id for part in last.parts if isinstance(part, ai.messages.BaseToolCallPart)]
-        if [
-            (last.text or "", ids)
-        ] != accepted:  # The run has ended before it took this answer, as at a limit of tokens.
+        if [(last.text or "", ids)] != accepted:  # The run has not taken this answer, as at a limit of tokens.
             kept.pop()
     at = max((at for at, each in enumerate(kept) if each.kind == "response"), default=0)
     if given and (calls := getattr(kept[at], "tool_calls", ())):
@@ -129,7 +109,7 @@ def kind(
         """What the model gets, as pydantic-ai writes it. A history processor may have shortened it."""
         changed = keyed(str, bytes)
         """What tools have changed in the conversation's own ``deps``."""
-        _memory: Sequence[_Stored] = ()
+        _memory: Memory | None = None
         """The same as objects, from one turn to the next."""
 
         @handler
@@ -139,15 +119,14 @@ def kind(
             private = None if made is deps else made
             Changes.apply(dict(self.changed.items()), private)
             # A run that fails may have changed the objects, so they are put back only with their texts.
-            watch, memory, self._memory = Changes(private, "deps"), self._memory, ()
-            if [each.text for each in memory] != self.messages:
-                memory = [*map(_Stored, self.messages)]
-            past = [each.message for each in memory]
+            watch, memory, self._memory = Changes(private, "deps"), self._memory, None
+            memory = memory if memory and memory.texts == self.messages else Memory(self.messages)
+            past = [*memory.messages]
 
             def keep(messages: list[ai.ModelMessage]) -> None:
-                self._memory = _stored(messages, memory)
+                same = memory.become(messages)
+                self.messages[same:], self._memory = memory.texts[same:], memory
                 self.changed.update(watch.found())
-                self.messages[:] = [each.text for each in self._memory]
 
             async def remember(answers: list[Answer] | None) -> None:
                 if answers is not None:

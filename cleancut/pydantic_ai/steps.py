@@ -36,6 +36,7 @@ from cleancut.adapters import (
     showing,
     tool_step,
 )
+from cleancut.adapters.models import in_client
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from participant import current, report_usage
@@ -115,22 +116,29 @@ class _Request:
 
     async def ask(self, model: Model, whole: Callable[..., Any], given: tuple[Any, ...], named: Any) -> Any:
         """Make the request. In a `FallbackModel` each model's is a step, so that a crash repeats only the last one."""
-        can = type(model).request_stream is not Model.request_stream and getattr(model, "stream_function", True)
 
         async def answer() -> Any:
-            if not (can and self.run.streams):
+            stream, streamer = None, getattr(model, "stream_function", model)
+            with in_client(streamer):
+                try:
+                    if self.run.streams and streamer:
+                        async with model.request_stream(*given, **named) as stream:
+                            await self.show(None, stream)
+                        return stream.get()
+                except NotImplementedError:
+                    if stream is not None:  # Otherwise it is a model that cannot stream.
+                        raise
                 return await whole(model, *given, **named)
-            async with model.request_stream(*given, **named) as stream:
-                await self.show(None, stream)
-            return stream.get()
-
-        async def recorded() -> Any:
-            return _JSON.dump(ModelResponse, await answer())
 
         with setting(REQUEST, None):
-            if len(self.models) == 1:
-                return await answer()
-            return _JSON.load(ModelResponse, await model_step(recorded, about=next(self.tries), retry=None))
+            return await (answer() if len(self.models) == 1 else _answer_step(answer, about=next(self.tries)))
+
+
+async def _answer_step(answer: Callable[[], Awaitable[ModelResponse]], **settings: Any) -> Any:
+    async def recorded() -> Any:
+        return _JSON.dump(ModelResponse, await answer())
+
+    return _JSON.load(ModelResponse, await model_step(recorded, retry=None, **settings))
 
 
 @functools.cache
@@ -151,10 +159,10 @@ class _Direct(WrapperModel):
     """The model of a request through ``pydantic_ai.direct``."""
 
     async def request(self, *given: Any, **named: Any) -> Any:
-        async def recorded() -> Any:
-            return _JSON.dump(ModelResponse, _report(await self.wrapped.request(*given, **named)))
+        async def answer() -> ModelResponse:
+            return _report(await self.wrapped.request(*given, **named))
 
-        return _JSON.load(ModelResponse, await model_step(recorded, asked=_asked(given[0]), retry=None))
+        return await _answer_step(answer, asked=_asked(given[0] if given else named["messages"]))
 
 
 def _prepare_direct(*given: Any, prepare: Any = direct._prepare_model) -> Model:  # noqa: SLF001 - it has no hook
@@ -168,7 +176,7 @@ def _asked(sent: Sequence[messages.ModelMessage]) -> str:
     """What is new in a request. A file counts by its class."""
     contents = [getattr(part, "content", "") for last in sent[-1:] for part in last.parts]
     pieces = (each for content in contents for each in (content if isinstance(content, list) else [content]))
-    return "\n".join(f"[{type(each).__name__}]" if hasattr(each, "media_type") else str(each) for each in pieces)
+    return "\n".join(f"[{type(each).__name__}]" if hasattr(each, "vendor_metadata") else str(each) for each in pieces)
 
 
 def _report(answer: ModelResponse) -> ModelResponse:

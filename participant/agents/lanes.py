@@ -72,3 +72,5 @@ NO_LANE: Final = Lane("none")
 """Of the participant's own code, while it does a step, a question or a call."""
 LANE: Final[ContextVar[Lane | None]] = ContextVar("cleancut lane", default=None)
 """The lane of the running code; None: the handler's own."""
+ONE_LANE: Final[ContextVar[object]] = ContextVar("cleancut context with one lane", default=None)
+"""The context of a step whose tasks share its lane from here on, and whose timers are not recorded."""

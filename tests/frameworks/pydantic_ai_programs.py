@@ -38,6 +38,7 @@ from cleancut import (
     handler,
 )
 from cleancut.pydantic_ai import Cleancut, kind
+from cleancut.pydantic_ai.memory import Memory
 from cleancut.testing import Cluster, StandInModel
 from tests.frameworks.rig import act, act_blocking, follow_plan, saying_yes
 from tests.waiting import until
@@ -439,3 +440,30 @@ def conformance(folder):
     strict = ["-W", "error", "-W", "ignore::pytest.PytestAssertRewriteWarning"]
     pytest.main([*alone, *strict, f"--basetemp={folder}", "tests/frameworks/pydantic_ai_conformance.py"], [Tally()])
     return outcomes
+
+
+async def stream_that_is_not_implemented(folder, begins):
+    async def stream(*_):
+        if begins:
+            yield "half"
+        raise NotImplementedError
+
+    model = FunctionModel(lambda *_: pydantic_ai.ModelResponse([pydantic_ai.TextPart("whole")]), stream_function=stream)
+    async with Participant(hosts=[kind("desk", pydantic_ai.Agent(model))], folder=folder) as host:
+        try:
+            return await host.call("desk/ann", "hello")
+        except Rejected as rejected:
+            return rejected.error
+
+
+def memory_after_changes(_):
+    def message(text):
+        return pydantic_ai.ModelResponse([pydantic_ai.TextPart(text)])
+
+    def become(*messages):
+        return memory.become([*messages]), "".join(each.text for each in Memory(memory.texts).messages)
+
+    memory = Memory([])
+    seen = [become(message("a"), message("b")), become(*memory.messages, message("c"))]
+    memory.messages[0].parts[0].content = "A"
+    return [*seen, become(*memory.messages), become(*memory.messages[:2]), become(message("d"), *memory.messages[::-1])]

@@ -5,7 +5,7 @@ import importlib
 import json
 import subprocess
 import sys
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass
 
 import pytest
@@ -527,7 +527,8 @@ async def test_a_run_inside_a_tool_asks_its_approvals_unless_it_sees_to_them(sdk
 
     tool = {"run": run, "run_sync": run_sync, "own policy": own_policy, "session": with_session}[how]
     agent = sdk.agents.Agent(name="Desk", tools=[sdk.function_tool(tool, name_override="work")])
-    async with Cluster(hosts=sdk.hosts(agent), local=str(tmp_path)) as cluster:
+    rules = {"work": "repeat"} if how == "run_sync" else None  # closing its loop counts as an act
+    async with Cluster(hosts=sdk.hosts(agent, cut_off=rules), local=str(tmp_path)) as cluster:
         before = await cluster.epoch()
         await cluster.send(ANN, Say("DO work()"))
         if how.startswith("run"):
@@ -571,3 +572,55 @@ async def test_a_step_in_doubt_is_no_error_of_a_tool(sdk, rig, tmp_path, text):
         await host.settle(parked.token, Happened("done"))
         assert (await until(lambda: host.call(ANN, History())))[-1].text == "ok"
     assert (errors, began) == ([], [1])
+
+
+@pytest.mark.parametrize("begins", [False, True])
+async def test_only_a_model_that_cannot_begin_a_stream_is_asked_without_one(sdk, rig, hosting, begins):
+    class Model(sdk.agents.OpenAIResponsesModel):
+        async def stream_response(self, **given):
+            if begins:
+                events = [each async for each in super().stream_response(**given)]
+                yield events[0]
+            raise NotImplementedError
+
+    async with sdk.AsyncOpenAI() as client, hosting(sdk.agents.Agent(name="Desk", model=Model("m", client))) as host:
+        with pytest.raises(Rejected, match="NotImplementedError") if begins else nullcontext():
+            await host.call(ANN, "hello")
+    assert {bool(call.body.get("stream")) for call in rig.model.calls} == {begins}
+
+
+@BOTH
+async def test_a_streamed_run_in_a_handler_gets_the_events_of_recorded_answers(sdk, rig, tmp_path, api):
+    from cleancut.openai_agents import run, run_streamed
+
+    agent, seen = sdk.desk(api), []
+
+    class Own(Agent, kind="desk"):
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> str:
+            result, texts = run_streamed(agent, say.text), {}
+            async for event in result.stream_events():
+                data = getattr(event, "data", event)
+                if data.type != "response.in_progress":
+                    texts[type(data)] = texts.get(type(data), "") + getattr(data, "delta", "")
+            seen.append(texts)
+            await run(starting_agent=agent, input="thanks")
+            if ctx.attempt == 1:
+                raise ConnectionError
+            return result.final_output
+
+    async with Participant(hosts=[Own], folder=str(tmp_path / "host")) as host:
+        assert await host.call(ANN, Say("DO buy(tea)")) in seen[1].values()
+    assert seen[0].items() <= seen[1].items()
+    assert (len(rig.model.calls), rig.tool_calls()) == (3, {"buy tea": 1})
+
+
+async def test_a_caller_finds_the_class_inside_an_output_schema(sdk, rig, hosting):
+    @dataclass
+    class Stock:
+        counts: dict[str, int]
+
+    rig.model.script = lambda _: '{"response": {"counts": {"tea": 2}}}'
+    schema = sdk.agents.AgentOutputSchema(Stock, strict_json_schema=False)
+    async with hosting(sdk.agents.Agent(name="Desk", output_type=schema)) as host:
+        assert await host.call(ANN, Say("hello")) == Stock({"tea": 2})

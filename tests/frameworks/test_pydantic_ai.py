@@ -260,3 +260,12 @@ def test_typed_outputs(rig):
 def test_wrong_arguments_are_refused_by_name(rig):
     words = ["not object", "usage_limit=", "message_history=", "'again'", "give cut_off= to that"]
     assert [word in text for word, text in zip(words, rig.run(P + "refusals"), strict=True)] == [True] * 5
+
+
+@pytest.mark.parametrize(("begins", "end"), [(False, "whole"), (True, "NotImplementedError")])
+def test_only_a_model_that_cannot_begin_a_stream_is_asked_without_one(rig, begins, end):
+    assert rig.run(P + "stream_that_is_not_implemented", begins) == end
+
+
+def test_the_stored_messages_follow_each_kind_of_change(rig):
+    assert rig.run(P + "memory_after_changes") == [[0, "ab"], [2, "abc"], [0, "Abc"], [0, "Ab"], [0, "dbA"]]

@@ -13,7 +13,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.context import Context
-from participant.agents.lanes import LANE, NO_LANE
+from participant.agents.lanes import LANE, NO_LANE, ONE_LANE
 from participant.agents.steps.rules import INNER
 from participant.agents.trail import LIMIT, PAUSE
 from participant.runtime.replay.order import Wait
@@ -36,6 +36,8 @@ _KINDS: Final = {"asyncio.futures": PAUSE, "asyncio.tasks": LIMIT, "asyncio.time
 def _turn() -> Context | None:
     """The open turn whose handler's code runs, or the step that may be made of steps whose function does."""
     context = INNER.get() or TURN_CONTEXT.get()
+    if context is ONE_LANE.get():
+        return None
     return context if isinstance(context, Context) and not context.closed and LANE.get() is not NO_LANE else None
 
 

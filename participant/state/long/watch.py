@@ -127,7 +127,7 @@ def inner_holders(holder: Any, *, items: bool = True) -> list[Any]:  # noqa: ANN
 def _holders(level: Sequence[object]) -> list[Any] | None:
     """All objects that hold others. None: one of them can change unseen, as an array does."""
     found: dict[int, object] = {}
-    while kinds := {cls for cls in set(map(type, level)) - _IMMUTABLE if not issubclass(cls, type | enum.Enum)}:
+    while kinds := {cls for cls in set(map(type, level)) - _IMMUTABLE if _may_change(cls)}:
         if not all(map(_shows_its_parts, kinds)):
             return None
         new = {id(each): each for each in level if type(each) in kinds and id(each) not in found}
@@ -135,6 +135,11 @@ def _holders(level: Sequence[object]) -> list[Any] | None:
         attributes = [vars(each) for each in new.values() if type(each).__dictoffset__]
         level = [*attributes, *gc.get_referents(*new.values())]
     return [each for each in found.values() if type(each) is not tuple]
+
+
+def _may_change(cls: type) -> bool:
+    """``object.__setattr__`` changes even a frozen record. A class of Cleancut's own can say that nobody does that to it."""
+    return not issubclass(cls, type | enum.Enum) and "__cleancut_unchanging__" not in vars(cls)
 
 
 def _shows_its_parts(cls: type) -> bool:
