@@ -6,6 +6,7 @@ A `Runner` is busy as long as its task runs. So the tasks are in another agent, 
 from __future__ import annotations
 
 import asyncio
+import logging
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
@@ -170,6 +171,11 @@ class Tasks(Agent, kind="a2a-tasks"):
 
 def ending(task: str, error: Exception) -> Move:
     """The end of a task whose call has raised. The text of a failure may hold secrets, so the caller does not get it."""
+    if type(error) is Rejected and {"tool", "error"} & vars(error).keys():  # an adapter quotes an error
+        logging.getLogger("cleancut.a2a").warning("task %s is rejected: %s", task, error)
+        return Move(
+            task, "rejected", "A tool or the model has failed. The agent's operator finds the cause in the log."
+        )
     if isinstance(error, Rejected):
         return Move(task, "rejected", str(error))
     if isinstance(error, CallCancelled):

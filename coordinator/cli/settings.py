@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import os
+import shlex
 import stat
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -280,7 +281,9 @@ def read_token(path: Path) -> str:
     try:
         with path.open("rb") as file:
             if os.fstat(file.fileno()).st_mode & (stat.S_IRWXO | stat.S_IWGRP):
-                raise ConfigError("--token", f"{str(path)!a} can be read by others; run: chmod 600 {path}")
+                raise ConfigError(
+                    "--token", f"{str(path)!a} can be read by others; run: chmod 600 {shlex.quote(str(path))}"
+                )
             text = file.read(TOKEN_BYTES_MAX + 1)
     except OSError as error:
         raise ConfigError("--token", f"{str(path)!a} cannot be read: {error.strerror}") from None

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.cli.local import reader
 from coordinator.cli.output import field, items, note, span
+from coordinator.cli.typed import runnable
 
 if TYPE_CHECKING:
     from coordinator.cli.settings import Session
@@ -53,7 +54,7 @@ def headline(turn: Any, *, sender: bool = True) -> str:  # noqa: ANN401 - JSON
     words += f"  {outcome}" + (f" by {turn['decided_by']}" if field(turn, "decided_by") else "")
     words += f" {'for' if outcome == 'open' else 'in'} {span(max(took, 0.1))}" if took else ""
     words += f", attempt {tries}" if isinstance(tries, int) and tries > 1 else ""
-    words += f": {field(turn, 'reason')}" if field(turn, "reason") else ""
+    words += f": {runnable(field(turn, 'reason'))}" if field(turn, "reason") else ""
     return words + ("  UNDONE by a rollback" if field(turn, "undone") else "")
 
 

@@ -403,6 +403,6 @@ def _message_types(cls: type[Agent], function: Any, names: Mapping[str, Any]) ->
     for option in options:
         if not is_message_type(option):
             raise TypeError(
-                f"{where}: {option!r} is neither a dataclass nor a msgspec Struct nor a pydantic or protobuf class"
+                f"{where}: {option!r} is neither a dataclass nor a msgspec Struct nor a pydantic or protobuf class: write a class with @dataclass"
             )
     return tuple(options)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from participant.effects.entries import Entry, Kind, State, shown_call
+from participant.effects.entries import LEFT_OVER, Entry, Kind, State, shown_call
 from protocol.control.operator_requests import CLAIMED, DIVERGED, IN_DOUBT, OPEN, UNDER_WAY, Cursor
 from protocol.epochs.contents import decode_value
 from protocol.epochs.course import without_course
@@ -81,6 +81,8 @@ def shown_effect(entry: Entry, stands: str, turn: Parked | None = None, schema: 
         "ended_at_ms": entry.ended_at // NS_PER_MS if entry.ended_at else None,  # null if it has no end
         "settled": entry.settled,  # whether an operator said so
         "waits": turn is not None,  # whether a turn waits for a decision
+        # it was done, and its turn wants another step in its place: did_not_happen has that one done
+        "left_over": turn is not None and turn.cause == "diverged" and turn.intent.startswith(LEFT_OVER),
         "why": why,  # reason of the doubt, or of the failure
         # JSON Schema of the result that a waiting turn wants; null if that is not known
         "result_schema": schema,

@@ -357,7 +357,8 @@ class Client:
             async with self._within(timeout, "answer"):
                 found = await self._link.ask("POST", f"questions/{quote(token)}/answer", body=body, seconds=timeout)
         except Refused as error:
-            if error.code == "bad-value" and (problem := str(error).partition("cannot be saved: ")[2]):
+            if error.code == "bad-value" and len(token) <= 64:  # of a longer token, the route refuses that
+                problem = str(error).partition("cannot be saved: ")[2] or str(error)
                 raise Unsavable("", "answer", type_name(value), problem) from None
             if error.code not in {"answered-before", "expired"}:
                 raise

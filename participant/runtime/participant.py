@@ -520,7 +520,7 @@ class Participant:
 
     def _running(self) -> Driver:
         if self._driver is None:
-            raise Refused("not-started", f"{self.id} has not been started (async with)")
+            raise Refused("not-started", f"participant {self.id} has not been started: use it inside `async with`")
         return self._driver
 
     # --- what happens -------------------------------------------------------------------------------------------------
@@ -1026,4 +1026,5 @@ def _no_setting(name: str) -> ConfigError:
     close = get_close_matches(
         name, [*known, "messages", "takes", "hosts", "sinks", "hooks", "folder", "http"], n=1, cutoff=0.7
     )
+    close = ["folder"] if name in {"dir", "directory", "path"} else close
     return ConfigError(name, f"is no setting of a participant{f'; {close[0]} is one' if close else ''}")

@@ -73,7 +73,7 @@ async def test_an_operator_finds_what_waits_decides_it_and_is_told_when_somebody
 
         for arguments, code, said in [
             (("effects", "settle", "f" * 32, "--did-not-happen"), 3, "there is no effect"),
-            (("effects", "settle", token, "--result", '"paid"'), 2, "Receipt is wanted"),
+            (("effects", "settle", token, "--result", '"paid"'), 2, "The result must be an object"),
             (("effects", "settle", token, "--take-recorded"), 6, "no result"),
             (("questions", "answer", token, "true"), 3, "there is no question"),
         ]:

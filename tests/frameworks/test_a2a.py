@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from cleancut import Agent, Client, ConfigError, Context, Say, a2a, handler
+from cleancut import Agent, Client, ConfigError, Context, Rejected, Say, a2a, handler
 from cleancut.a2a import tasks
 from cleancut.testing import Cluster
 from tests.waiting import until
@@ -194,7 +194,7 @@ async def test_messages_that_come_twice_wrong_answers_and_all_ends(rig, worker):
     screen = Screen((await second.caller(streaming=True, version="0.3")).stream("buy tea"))
     await screen.ended
     assert screen.states[-1] == ("input_required", APPROVAL)
-    with error("InvalidParams", "bool is wanted"):
+    with error("InvalidParams", "must be true or false"):
         await one.send("perhaps", taskId=screen.task)
     twins = await asyncio.gather(*(each.send("yes", "m2", taskId=screen.task) for each in (one, other)))
     assert [standing(each) for each in twins] == [("input_required", "How many?")] * 2
@@ -329,3 +329,9 @@ def test_wrong_settings_are_named(tmp_path):
         a2a.app("desk", client, url="desk.example.com")
     with pytest.raises(ConfigError, match="skils"):
         a2a.app("desk", client, url="http://127.0.0.1", card={"skils": []})
+
+
+def test_the_error_of_a_tool_goes_to_the_log_and_not_to_the_caller(caplog):
+    error = Rejected("tool read has failed with FileNotFoundError: /srv/desk/prices", tool="read")
+    assert "/srv" not in repr(tasks.ending("t1", error))
+    assert "/srv/desk/prices" in caplog.text

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import time
 from typing import TYPE_CHECKING, Any, Final
 
@@ -67,7 +68,7 @@ def add(session: Session, *, newcomer: str, wait: bool) -> None:
     _describe(session, add=body["http"])
     if group.get(name, {}).get("role") == "joining":
         note(
-            f"start it with: cleancut coordinator --config {settings}"
+            f"start it with: cleancut coordinator --config {shlex.quote(str(settings))}"
             if settings
             else f"{name} votes once it has caught up; its settings need join = true, and the others as peers"
         )

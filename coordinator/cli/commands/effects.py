@@ -216,11 +216,11 @@ def task_command(task: str) -> str:
     return f"`cleancut task show {'-- ' * task.startswith('-')}{shlex.quote(task)}`"
 
 
-def tell_more(document: Any, _: str = "") -> None:  # noqa: ANN401 - JSON
-    """Say how to see older rows, if there are any."""
+def tell_more(document: Any, **fixed: str) -> None:  # noqa: ANN401 - JSON
+    """Say how to see older rows, if there are any. `fixed`: options such as "2h", which would mean something else by then."""
     cursor = field(document, "before")
     if field(document, "more") and cursor:
-        say(f"older ones: {again(before=cursor)}")
+        say(f"older ones: {again(**fixed, before=cursor)}")
 
 
 def tell_unanswered(document: Any) -> None:  # noqa: ANN401 - JSON

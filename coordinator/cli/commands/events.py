@@ -14,6 +14,7 @@ import click
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.output import field, moment, note, say
 from coordinator.cli.settings import looks_at_cluster
+from coordinator.cli.typed import runnable
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -42,7 +43,7 @@ def events(session: Session, *, since: int | None, count: int | None) -> None:
             elif kind == "gap":
                 say(f"({field(event, 'missed')} events were missed)")
             elif kind != "stream":
-                say(line_of(event))
+                say(runnable(line_of(event if session.one_folder is None else _of_one_folder(event, session.needless))))
             if kind not in {"stream", "gap"}:
                 shown += 1
                 if shown == count:
@@ -67,6 +68,12 @@ def parsed(lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:
             data = b""
             if isinstance(event, dict):
                 yield event
+
+
+def _of_one_folder(event: dict[str, Any], needless: frozenset[str]) -> dict[str, Any]:
+    kind = str(event.get("kind")).replace("incarnation", "restore")
+    kind = {"leader-elected": "program-started", "topology-changed": "agents-placed"}.get(kind, kind)
+    return {**{name: value for name, value in event.items() if name not in needless}, "kind": kind}
 
 
 def line_of(event: dict[str, Any]) -> str:

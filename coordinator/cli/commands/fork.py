@@ -6,6 +6,7 @@ It needs no coordinator, except for what a savepoint's name stands for.
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -109,7 +110,8 @@ def fork(
     say(f"dry-run: its participants do {steps} and write to no sink; the original is untouched")
     note(f"the fork's secret is {place.secret_file}" + (" (new)" if made_secret else ""))
     note(
-        f"check it: cleancut epoch verify {epoch} --store {place.store} --cluster {name} --secret-file {place.secret_file}"
+        f"check it: cleancut epoch verify {epoch} --store {shlex.quote(str(place.store))} --cluster {name} "
+        f"--secret-file {shlex.quote(str(place.secret_file))}"
     )
     note("then start its coordinators with this cluster, store and secret, and participants that host its agents")
 
@@ -142,6 +144,9 @@ def place_of(cluster: str | None, store: str | None, secret_file: Path | None, i
         Failure: Something is missing.
         ConfigError: The folder holds no description.
     """
+    if into is not None and not into.exists():
+        hint = "make it first, with a name and ports of its own; `cleancut epoch fork --help` has an example"
+        raise Failure(Exit.USAGE, f"--into: there is no folder {into}", hint)
     said: dict[str, Any] = {} if into is None else read_description("--into", into)
     name, where = cluster or said.get("cluster"), store or said.get("store")
     if not name or not where:

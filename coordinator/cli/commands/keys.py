@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import shutil
 import tempfile
 from pathlib import Path
@@ -196,7 +197,7 @@ def init(
     for path in files:
         say(path)
     for each in sorted(peers):
-        note(f"start with: cleancut coordinator --config {folder / each}.toml")
+        note(f"start with: cleancut coordinator --config {shlex.quote(f'{folder / each}.toml')}")
     if growth is not None:
         note(f"then start the program with folder={str(folder)!r}; {source} does not start any more")
         if growth.other_files:

@@ -69,7 +69,7 @@ def list_questions(
             tell_task(rows)
         else:
             say("no question is open")
-        tell_more(document, "questions list")
+        tell_more(document)
     tell_unanswered(document)
 
 

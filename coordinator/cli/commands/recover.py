@@ -228,7 +228,7 @@ def _tell(session: Session, made: Recovered, index: Index | None, brought: list[
         warnings.append(
             f"{gap.why}. So steps that are not known {fate}, also those of new orders. "
             "A step without key= is found only in the turn of the same message, so send that time's input in its old order. "
-            f"When you have checked that time: cleancut effects close-gap {gap.name}"
+            f"When you have checked that time: `cleancut effects close-gap {gap.name}`"
         )
     savepoints = {name: each.epoch for name, each in sorted(state.savepoints.items())}
     if session.as_json:

@@ -183,7 +183,9 @@ def offline_plan(
     notes.append("sinks and effect ledgers were not asked what happened after the epoch")
     problem = rename_problem(renames, reader.agents(), here or {})
     if problem:
-        raise Failure(Exit.REFUSED, problem, "`cleancut epoch state N` lists the agents of an epoch", code="bad-map")
+        raise Failure(
+            Exit.REFUSED, problem, f"`cleancut epoch state {reader.manifest.epoch}` lists its agents", code="bad-map"
+        )
     manifest, saved = renamed_epoch(reader.manifest, saved_agents(reader, messages=not damage.agents), renames)
     plan = restore_plan(manifest, saved, codes, here=here, hosts=hosts, notes=notes).with_damage(damage)
     return replace(plan, unread=reader.unread())

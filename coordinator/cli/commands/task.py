@@ -15,6 +15,7 @@ from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.output import items, moment, plural, print_json, print_table, say, span
 from coordinator.cli.settings import looks_at_cluster
 from coordinator.cli.turn_words import details, headline, stopped_lookup, usage
+from coordinator.cli.typed import runnable
 from protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -59,8 +60,6 @@ def list_command(
     """Tasks with their states, the one that changed last first."""
     query = {name: str(value) for name, value in filters.items() if value}
     times = {name: _time_ms(name, text) for name, text in (("since", since), ("until", until)) if text is not None}
-    flags = [f"--{name}={value}" for name, value in (*query.items(), *(("label", each) for each in labels))]
-    flags += [f"--{name}={value:013}" for name, value in times.items()]
     query |= {f"{name}_ms": str(value) for name, value in times.items()} | ({"before": before} if before else {})
     for name, equals, value in (each.partition("=") for each in labels):
         if not equals or query.setdefault(f"label.{name.lower()}", value) != value:
@@ -83,7 +82,7 @@ def list_command(
         print_table(headings, list(map(_row, rows)), spare=("INPUT", "LABELS", "AGENT"))
     else:
         say("no task fits" if len(query) > 1 else "the history has no task")
-    tell_more(document, f"task list {shlex.join(flags)}")
+    tell_more(document, **{name: f"{value:013}" for name, value in times.items()})
     tell_unanswered(document)
 
 
@@ -148,7 +147,11 @@ def show(session: Session, *, token: str) -> None:
     for line in tree_lines(turns, began):
         say(line)
     if document["more"]:
-        say("later turns are left out; `cleancut agent history AGENT` has them")
+        say(
+            runnable(
+                f"later turns are left out; each agent has its own: `cleancut agent history {shlex.quote(turns[-1]['agent'])}`"
+            )
+        )
     tell_unanswered(document)
 
 

@@ -84,7 +84,7 @@ _HINT_OF: Final = {
     "not-parked": "`cleancut effects list --in-doubt` says what waits",
     "not-settled": "wait for its end",
     "settled-before": "`cleancut effects list` shows what it came to",
-    "no-turn-log": "`cleancut epoch state EPOCH AGENT` shows the agent at a cut",
+    "no-turn-log": "`cleancut epoch state latest` lists the agents of the newest epoch; add one to see its state",
     "no-effects": "give the participant a folder for local files (local=...), or effects=redis://...",
     "ledger-unreachable": "its effect ledger does not answer; a word on a step may be said again",
     "bad-value": "",

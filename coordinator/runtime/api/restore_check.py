@@ -108,7 +108,7 @@ class RestoreChecks:
             placed_shards(service.ledger.state),
         )
         if problem:
-            raise ApiError(409, "bad-map", problem, "`cleancut epoch state N` lists the agents of an epoch")
+            raise ApiError(409, "bad-map", problem, f"`cleancut epoch state {record.epoch}` lists its agents")
         if record.epoch < (horizon := service.ledger.state.horizon):
             gathered.notes.append(
                 f"steps and outputs between epochs {record.epoch} and {horizon} are forgotten by retention: "

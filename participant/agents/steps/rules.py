@@ -219,7 +219,7 @@ class Parking(SnapshotError):
     def saying(self, why: str, way_out: str = "", call: str = "") -> Self:
         """Give it its words. The page shows only `why`, since it has buttons for the way out."""
         way_out = way_out or (
-            f"Check, then run `cleancut effects settle {self.token} --did-not-happen`, or give --result with what it returned"
+            f"Check. If it has not happened, run `cleancut effects settle {self.token} --did-not-happen`; if it has, give --result with what it returned"
         )
         self.why, self.call, self.args = why, call, (f"agent {self.agent}: {why}. {way_out}",)
         return self

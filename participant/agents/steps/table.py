@@ -48,8 +48,7 @@ from participant.agents.steps.rules import (
     finished_of,
 )
 from participant.agents.trail import owner_in
-from participant.effects.entries import LEFT_OVER as LEFT_OVER  # noqa: PLC0414
-from participant.effects.entries import Entry, State, intent_digest, shown_call
+from participant.effects.entries import LEFT_OVER, Entry, State, intent_digest, shown_call
 from participant.effects.ledger import Known
 from participant.effects.reach import shown
 from protocol.control.gaps import Gap

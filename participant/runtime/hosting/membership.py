@@ -257,5 +257,10 @@ class Membership(Part):
         listed = "; ".join(
             f"{each.kind} of {each.agent} to {each.place}: {each.token}" for each in (*found.outputs, *found.effects)
         )
-        log.warning("%s: released beyond epoch %d, and not taken back: %s", self._core.id, epoch, listed)
+        log.warning(
+            "%s: the agents are back at epoch %d; this has reached the world since, and stays: %s",
+            self._core.id,
+            epoch,
+            listed,
+        )
         self._events.tell(ReleasedBeyond(epoch=epoch, outputs=found.outputs, effects=found.effects, notes=found.notes))

@@ -15,15 +15,14 @@ from typing import TYPE_CHECKING, Any, Final, assert_never
 import msgspec
 
 from participant.agents.steps.rules import DidNotHappen, encode_given
-from participant.agents.steps.table import LEFT_OVER
-from participant.effects.entries import Kind, State
+from participant.effects.entries import LEFT_OVER, Kind, State
 from participant.effects.shown import cursor, shown_asleep, shown_effect, shown_question, standing
 from participant.runtime.base.threads import in_thread
 from participant.runtime.operators.agent_now import agent_now
 from participant.runtime.operators.failure_answers import answer_failures
 from participant.runtime.steps.settlement import Happened, TakeRecorded, input_token_of, settle
 from participant.state.encoding.json_schema import json_schema
-from participant.state.encoding.schema import type_name
+from participant.state.encoding.misfits import misfit
 from protocol.control.messages import Consulted, WaitingAgent
 from protocol.control.operator_requests import (
     CLAIMED,
@@ -379,7 +378,8 @@ def _value(schema: Schema | None, text: bytes, what: str) -> object:
     """Decode a value that came as JSON, as the wanted type if that is known.
 
     Raises:
-        Unsavable: The value does not fit the type.
+        Unsavable: It is not JSON.
+        Refused: The value does not fit the type.
     """
     try:
         plain: object = msgspec.json.decode(text)
@@ -393,4 +393,4 @@ def _value(schema: Schema | None, text: bytes, what: str) -> object:
         # type has left.
         return plain if schema.is_encoding_of(msgspec.msgpack.encode(plain), value) else value
     except Exception as error:  # noqa: BLE001 - a class's own __post_init__ or validation may raise anything
-        raise Unsavable("", what, type_name(plain), f"{schema.shown} is wanted: {error}") from None
+        raise Refused("bad-value", misfit(error, what)) from None

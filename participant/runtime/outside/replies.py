@@ -169,14 +169,14 @@ class Replies(Part):
     def last_error(self, agent: str, request: bytes) -> str:
         """The error that keeps an agent here from answering a call; "": there is none."""
         host = self._core.roster.get(agent)
+        if host is not None and host.parked is not None:
+            return f"a turn is parked: {host.parked.reason.removeprefix(f'agent {agent}: ')}"
         if request in self._failing:
             return f"its last attempt has failed with {self._failing[request]}"
         if host is None:
             return ""
         if host.dead and host.stop_cause is not None:
             return f"the agent has stopped after {host.stop_cause.reason}"
-        if host.parked is not None:
-            return f"a turn is parked: {host.parked.reason}"
         ahead = (each for each in host.retrying() if host.wait_until or each.message.source == OUTSIDE)
         return next((f"an earlier {each.message.type} has failed with {each.reason}" for each in ahead), "")
 

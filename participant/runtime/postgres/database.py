@@ -309,7 +309,7 @@ class Database:
         for (gap,) in self.run(_GAP, gap=f"postgresql/{secrets.token_hex(6)}")[:1]:
             log.warning(
                 "%s has lost commits in a failover or a restore, so steps that it does not know are resolved or in doubt. "
-                "When you have checked the steps of that time, close the gap: cleancut effects close-gap %s",
+                "When you have checked the steps of that time, close the gap: `cleancut effects close-gap %s`",
                 self.where,
                 gap,
             )

@@ -17,9 +17,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from participant.agents.failures.failed_steps import round_of
 from participant.agents.steps.rules import DoubtfulStep, encode_given
-from participant.agents.steps.table import LEFT_OVER
 from participant.agents.trail import decode_page, rests
-from participant.effects.entries import Kind, State, effect_token, round_token, step_around
+from participant.effects.entries import LEFT_OVER, Kind, State, effect_token, round_token, step_around
 from participant.effects.undone import History
 from participant.runtime.base.part import Part
 from participant.runtime.replay.run import Run, is_busy, run_of

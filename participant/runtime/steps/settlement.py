@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, assert_never
 
 from participant.agents.host import WaitingQuestion
 from participant.agents.steps.rules import PLAIN, DidNotHappen
-from participant.agents.steps.table import LEFT_OVER
-from participant.effects.entries import State, plain_name
+from participant.effects.entries import LEFT_OVER, State, plain_name
 from participant.effects.ledger import Claimed, EffectLedger
 from protocol.epochs.course import PROGRAM, SETTLED
 from protocol.errors import Refused, SnapshotError

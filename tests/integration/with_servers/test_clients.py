@@ -99,7 +99,7 @@ async def everything(team, gate):
     questions = await until(asked)
     (only,) = await team.questions("talker/b")
     assert (only.token, only.question, only.expires_in) == (questions["b"].token, {"refund": "talker/b"}, None)
-    with pytest.raises(Unsavable, match="Line is wanted"):
+    with pytest.raises(Unsavable, match=r"must be|is missing"):
         await team.answer(only.token, "yes")
     results = [await team.answer(only.token, line) for line in (HELLO, HELLO, WORLD)]
     assert results == [AnswerResult.TAKEN, AnswerResult.DUPLICATE, AnswerResult.DUPLICATE]

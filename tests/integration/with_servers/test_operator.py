@@ -139,7 +139,7 @@ async def test_a_step_in_doubt_is_seen_settled_once_and_its_agent_goes_on(tmp_pa
         assert len(names) == len(set(names)), "Prometheus refuses an answer that has a metric twice"
         _, found = await world.call("GET", "/v1/doctor")
         (check,) = [each for each in found["checks"] if each["name"] == "decisions"]
-        assert (check["ok"], check["detail"]) == (False, "waiting for one: buyer/a (in-doubt)")
+        assert (check["ok"], check["detail"]) == (False, "buyer/a needs your decision.")
         _, found = await world.call("GET", "/v1/participants")
         assert [(each["id"], each["waiting"]) for each in found["participants"]] == [("p1", [named]), ("p2", [])]
         _, found = await world.call("GET", "/v1/agents")
@@ -255,7 +255,7 @@ async def test_questions_are_listed_and_their_first_answer_counts(tmp_path) -> N
         path = f"/v1/questions/{row['token']}/answer"
         status, code, message = await world.refused("POST", path, {"answer": "yes"})
         assert (status, code) == (400, "bad-value")
-        assert "bool is wanted" in message
+        assert message == "The answer must be true or false."
         status, done = await world.call("POST", path, {"answer": True})
         assert (status, done["duplicate"], done["question"]["answer"]) == (200, False, True)
         await until(lambda: buyer.answers == [True], "it has its answer")
