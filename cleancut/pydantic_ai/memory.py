@@ -7,8 +7,6 @@ from typing import Any
 
 from pydantic_ai import ModelMessage, ModelMessagesTypeAdapter
 
-from participant.runtime.base.python_gc import collector_off
-
 
 def _holders(message: ModelMessage) -> list[Any]:
     found: list[Any] = [vars(message)]
@@ -23,10 +21,9 @@ class Memory:
 
     def __init__(self, texts: list[str]) -> None:
         # pydantic-ai goes through all messages many times in a run. That is a tenth slower if the copies lie between them.
-        with collector_off():
-            self.texts, self.messages = [*texts], [ModelMessagesTypeAdapter.validate_json(each)[0] for each in texts]
-            self._now = [*map(_holders, self.messages)]
-            self._then = [[each.copy() for each in holders] for holders in self._now]
+        self.texts, self.messages = [*texts], [ModelMessagesTypeAdapter.validate_json(each)[0] for each in texts]
+        self._now = [*map(_holders, self.messages)]
+        self._then = [[each.copy() for each in holders] for holders in self._now]
         self.columns: tuple[list[Any], ...] = self.texts, self.messages, self._now, self._then
 
     def become(self, messages: list[ModelMessage]) -> int:
