@@ -444,3 +444,23 @@ LOG_SEGMENTS_MAX: Final = 100_000
 BOOT_ID_CHARS_MAX: Final = 64
 ADDRESS_CHARS_MAX: Final = 512
 """A participant's transport address."""
+
+# Workspaces
+WORKSPACE_BYTES_MAX: Final = 2048 * MIB
+"""Files of one workspace that are not ignored. An agent that comes to another host waits until all of them are there."""
+WORKSPACE_FILES_MAX: Final = 500_000
+"""Its files, links and folders. Each save looks at all of them, and each takes memory while the agent is awake."""
+WORKSPACE_DEPTH_MAX: Final = 100
+"""Folders within each other. Each level holds a descriptor while it is read."""
+IGNORE_FILE_BYTES_MAX: Final = MIB
+"""One ``.gitignore``. Each new path is compared with all of its lines."""
+PUT_BACK_PASSES_MAX: Final = 5
+"""Putting a tree back begins again if a program writes to a file that is to be replaced. One that never stops is an error."""
+DIFF_FILES_MAX: Final = 200
+"""Changed files that a preview or the page names. The others are counted."""
+DIFF_CHARS_MAX: Final = 100_000
+"""The lines of those files together."""
+DIFF_FILE_BYTES_MAX: Final = 4 * MIB
+"""A larger file is not compared line by line: both versions would be in memory."""
+DIFF_STEPS_MAX: Final = 3_000_000
+"""Comparisons of lines in the search for a short difference of one file, which take about a second."""

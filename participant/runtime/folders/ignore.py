@@ -1,0 +1,131 @@
+"""Which paths are no part of a workspace.
+
+The first of these that speaks of a path decides: the lines of ``ignore=``, the rule that ``.git`` is left alone, and the
+``.gitignore`` files from the nearest one upwards. Within each, the last line that matches counts. As in git, nobody looks into an
+ignored folder. Git's settings and files above the workspace do not count, because another host does not have them.
+"""
+
+from __future__ import annotations
+
+import codecs
+import os
+import re
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from pathspec import lookup_pattern
+
+from protocol.errors import ConfigError
+
+IGNORE_FILE: Final = ".gitignore"
+_END: Final = "/\0"
+"""Ends each pattern and each path. Without it pathspec lets ``!src`` match ``src/a.log`` too, which git does not."""
+_STAR: Final = "[^/]*"
+_CLASSES: Final = {
+    "alnum": "a-zA-Z0-9",
+    "alpha": "a-zA-Z",
+    "blank": " \t",
+    "digit": "0-9",
+    "lower": "a-z",
+    "space": " \t-\r",
+    "upper": "A-Z",
+    "xdigit": "0-9a-fA-F",
+}
+"""Git knows ``[[:digit:]]``, and pathspec does not."""
+
+
+class _Line(NamedTuple):
+    regex: re.Pattern[str]
+    ignores: bool
+    only_folders: bool
+    anchored: bool
+    """It is matched against the path from its file's folder on. Other lines are matched against the name."""
+
+
+def _line(text: str) -> _Line | None:
+    """None for a comment or an empty line. Raises `ValueError` or `re.error` for what is no pattern."""
+    bare = text.rstrip(" ")
+    if bare != text and (len(bare) - len(bare.rstrip("\\"))) % 2:
+        bare += " "
+    glob = bare.removeprefix("!").removesuffix("/")
+    if not glob or text.startswith("#"):
+        return None
+    anchored = "/" in glob
+    glob = re.sub(r"\[:(\w+):\]", lambda found: _CLASSES.get(found[1], found[0]), "/" + glob.removeprefix("/"))
+    regex = getattr(lookup_pattern("gitignore")(glob + ("/*" if glob.endswith("/**") else "") + _END), "regex", None)
+    if regex is None:
+        raise ValueError(text)
+    compiled = re.compile(_without_backtracking(regex.pattern), re.DOTALL)
+    return _Line(compiled, not text.startswith("!"), bare.endswith("/"), anchored)
+
+
+def _without_backtracking(regex: str) -> str:
+    """Between two stars of one name, the first fit is as good as any. To try all of them for ``*a*a*a*a*a*b`` takes hours."""
+    first, *rest = regex.split(_STAR)
+    return first + "".join(_STAR + part if "/" in part.replace("[^/]", "") else f"(?>{_STAR}?{part})" for part in rest)
+
+
+class _Lines:
+    """The lines of one file. Most paths match none, which two searches tell."""
+
+    def __init__(self, lines: Iterable[_Line | None]) -> None:
+        self._lines = [line for line in lines if line][::-1]
+        self._any_name, self._any_path = (
+            re.compile(
+                "|".join(each.regex.pattern for each in self._lines if each.anchored == anchored) or "(?!)", re.DOTALL
+            )
+            for anchored in (False, True)
+        )
+
+    def verdict(self, path: str, name: str, *, folder: bool) -> bool | None:
+        if self._any_name.match(name) or self._any_path.match(path):
+            for line in self._lines:
+                if (folder or not line.only_folders) and line.regex.match(path if line.anchored else name):
+                    return line.ignores
+        return None
+
+
+@lru_cache(1024)
+def _read(data: bytes) -> _Lines:
+    # PowerShell's `>` writes UTF-16. Whoever lists a secret in such a file means it.
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        data = data.decode("utf-16", "replace").encode()
+    lines = []
+    for text in os.fsdecode(data.removeprefix(codecs.BOM_UTF8)).split("\n" if b"\n" in data else "\r"):
+        with suppress(ValueError, re.error, FutureWarning):  # for git too, a broken line matches nothing
+            lines.append(_line(text.removesuffix("\r")))
+    return _Lines(lines)
+
+
+class Rules(NamedTuple):
+    """The rules that hold in one folder."""
+
+    sources: tuple[tuple[int, _Lines], ...]
+    """In the order of their rank, each with the length of its folder's path."""
+
+    @classmethod
+    def of(cls, ignore: Sequence[str]) -> Rules:
+        """The rules of ``ignore=``. Raises `ConfigError`."""
+        lines = [_line(".git")]
+        for text in ignore.splitlines() if isinstance(ignore, str) else ignore:
+            try:
+                lines.append(_line(re.sub(r"^(!?)\./", r"\1/", text)))
+            except (TypeError, ValueError, re.error):
+                raise ConfigError(
+                    "ignore", f"{text!r} is no line of a .gitignore, such as 'build/' or '!.env'"
+                ) from None
+        return cls(((0, _Lines(lines)),))
+
+    def with_file(self, prefix: str, data: bytes) -> Rules:
+        """The rules in the folder `prefix`, which is empty or ends with a slash, if its ``.gitignore`` has this content."""
+        return Rules((self.sources[0], (len(prefix), _read(data)), *self.sources[1:])) if data else self
+
+    def ignores(self, prefix: str, name: str, *, folder: bool) -> bool:
+        """Whether this name in the folder `prefix` is left out."""
+        name += _END
+        for start, lines in self.sources:
+            if (verdict := lines.verdict(prefix[start:] + name, name, folder=folder)) is not None:
+                return verdict
+        return False

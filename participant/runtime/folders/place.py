@@ -1,0 +1,185 @@
+"""Where an agent's workspace is, and which folders cannot be one.
+
+An agent holds an exclusive lock on its folder, and shared locks on the folders above it. So no two workspaces lie within each other,
+also across processes, and a process that dies leaves nothing behind.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import pwd
+import re
+import tempfile
+import threading
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+from protocol.epochs.digests import digest
+from protocol.errors import ConfigError
+from protocol.ids import agent_id
+from protocol.settings import read_path
+from protocol.system.descriptors import keep_from_children
+
+_SETTING: Final = "workspace"
+_ADVICE: Final = "give each agent a folder of its own, such as './projects/{kind}/{name}'"
+_PLACEHOLDER: Final = re.compile(r"\{(name|kind)\}")
+_NAME_BYTES_MAX: Final = 200
+"""File systems take 255, and the pattern may add some."""
+
+
+def check_pattern(pattern: str | os.PathLike[str]) -> None:
+    """Raises `ConfigError` unless this is a path, in which ``{name}`` and ``{kind}`` may stand."""
+    _split(pattern)
+
+
+def _split(pattern: str | os.PathLike[str]) -> tuple[Path, tuple[str, ...]]:
+    """The folder that is the same for all agents, and the rest of the pattern."""
+    parts = read_path(_SETTING, pattern).parts
+    if re.search("[{}]", _PLACEHOLDER.sub("", os.fspath(pattern))):
+        raise ConfigError(_SETTING, f"{os.fspath(pattern)!r} may have only {{name}} and {{kind}} in braces")
+    fixed = next((at for at, part in enumerate(parts) if _PLACEHOLDER.search(part)), len(parts))
+    if ".." in parts[fixed:]:
+        raise ConfigError(_SETTING, f"{os.fspath(pattern)!r} leaves the agent's folder again with '..': {_ADVICE}")
+    return Path(*parts[:fixed]), parts[fixed:]
+
+
+def folder_of(pattern: str | os.PathLike[str], agent: str) -> Path:
+    """The absolute path of an agent's workspace. Raises `ConfigError`, also if a link would lead it elsewhere."""
+    base, rest = _split(pattern)
+    kind, _, name = agent_id(agent).partition("/")
+    # Callers choose names, and must not get `.ssh` or `.git` by that.
+    name = re.sub(r"^\.", "%2E", name.replace("%", "%25"))
+    if len(whole := name.encode()) > _NAME_BYTES_MAX:
+        name = f"{whole[: _NAME_BYTES_MAX - 34].decode(errors='ignore')}%-{digest(whole)[-32:]}"
+    words = {"kind": kind, "name": name}
+    path = Path(os.path.realpath(base), *(_PLACEHOLDER.sub(lambda found: words[found[1]], part) for part in rest))
+    refuse_links(path)
+    return path
+
+
+def refuse_links(path: Path) -> None:
+    """Raises `ConfigError` if the way to a workspace has a link."""
+    if (real := os.path.realpath(path)) != str(path):
+        raise ConfigError(_SETTING, f"a link leads from {str(path)!r} to {real!r}: put a folder in the link's place")
+
+
+@cache
+def _homes() -> tuple[Path, ...]:
+    # Accounts of services have homes such as /app or /var/www/site, which are no person's.
+    people = (user for user in pwd.getpwall() if user.pw_uid == 0 or user.pw_uid >= 1000)
+    return tuple(Path(os.path.realpath(user.pw_dir)) for user in people if user.pw_dir)
+
+
+def _never(path: Path) -> str:
+    """Why no agent can have this folder; empty if one can."""
+    if path == path.parent:
+        return "is the root of the file system"
+    for home in (Path(os.path.realpath(os.path.expanduser("~"))), *_homes()):
+        if home.is_relative_to(path):
+            return "is a home folder" if home == path else f"contains the home folder {str(home)!r}"
+    if Path(tempfile.gettempdir()).resolve().is_relative_to(path):
+        return "has the temporary files of all programs"
+    return ""
+
+
+class _Lock:
+    def __init__(self, folder: Path, *, exclusive: bool) -> None:
+        """Raises `BlockingIOError` if another process is in the way."""
+        self.exclusive = exclusive
+        self.claims: dict[Claim, None] = {}
+        self._descriptor = None
+        try:
+            self._descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+            keep_from_children(self._descriptor)
+            fcntl.flock(self._descriptor, (fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH) | fcntl.LOCK_NB)
+        except BlockingIOError:
+            self.close()
+            raise
+        except OSError as error:
+            # A folder above may be closed to us, and NFS locks no folders. The table of this process still holds then.
+            if self._descriptor is None and (exclusive or not isinstance(error, PermissionError)):
+                raise
+
+    def close(self) -> None:
+        if self._descriptor is not None:
+            os.close(self._descriptor)
+
+
+_locks: Final[dict[Path, _Lock]] = {}
+_guard: Final = threading.RLock()
+os.register_at_fork(after_in_child=_locks.clear)
+
+
+class Claim:
+    """An agent's hold on its folder."""
+
+    def __init__(self, path: Path, owner: str) -> None:
+        self.path = path
+        self.owner = owner
+
+    def release(self) -> None:
+        """Let others have the folder. A second call does nothing."""
+        with _guard:
+            for folder in (self.path, *self.path.parents):
+                if (lock := _locks.get(folder)) is not None:
+                    lock.claims.pop(self, None)
+                    if not lock.claims:
+                        _locks.pop(folder).close()
+
+
+def claim(path: Path, owner: str, own: Iterable[Path] = ()) -> Claim:
+    """Make the folder if it is not there, and hold it for `owner`, who may hold it several times in one process.
+
+    Args:
+        path: The workspace.
+        owner: Names the agent.
+        own: The folders in which Cleancut keeps its data.
+
+    Raises:
+        ConfigError: It cannot be this agent's workspace.
+    """
+    made = Claim(Path(os.path.realpath(path)), owner)
+    with _guard:
+        if why := _never(made.path) or _overlap(made.path, own) or _take(made):
+            made.release()
+            raise ConfigError(_SETTING, f"{owner} cannot have {str(made.path)!r}, which {why}: {_ADVICE}")
+    return made
+
+
+def _overlap(path: Path, own: Iterable[Path]) -> str:
+    for folder in (Path(os.path.realpath(each)) for each in own):
+        if path.is_relative_to(folder) or folder.is_relative_to(path):
+            return f"{_relation(path, folder)} Cleancut's own folder {str(folder)!r}"
+    return ""
+
+
+def _relation(path: Path, other: Path) -> str:
+    return "is" if path == other else "lies in" if path.is_relative_to(other) else "contains"
+
+
+def _take(made: Claim) -> str:
+    """Lock from the top down, so that nothing is made in another agent's folder. Returns what is in the way."""
+    for folder in (*reversed(made.path.parents), made.path):
+        exclusive = folder == made.path
+        lock = _locks.get(folder)
+        if lock is not None and (exclusive or lock.exclusive):
+            other = next(iter(lock.claims))
+            if (other.path, other.owner) != (made.path, made.owner):
+                return f"{_relation(made.path, other.path)} the workspace of {other.owner}"
+        try:
+            if not folder.is_dir():
+                with suppress(FileExistsError):
+                    folder.mkdir()
+            if lock is None and not _never(folder):
+                lock = _locks[folder] = _Lock(folder, exclusive=exclusive)
+        except BlockingIOError:
+            return f"{'is or contains' if exclusive else 'lies in'} the workspace of an agent in another process"
+        except OSError as error:
+            return f"cannot be made or opened ({str(folder)!r}: {error.strerror})"
+        if lock is not None:
+            lock.claims[made] = None
+    return ""

@@ -1,0 +1,147 @@
+"""What differs between two trees, line by line. Folders that are equal are not read."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from difflib import Match, SequenceMatcher
+from itertools import islice
+from typing import Any, Final
+
+from protocol.ids import Digest
+from protocol.limits import DIFF_CHARS_MAX, DIFF_FILE_BYTES_MAX, DIFF_FILES_MAX, DIFF_STEPS_MAX, MIB
+from protocol.trees.nodes import EMPTY, Entry, Get, below, content, listing
+
+_HIDDEN: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff]")
+"""What a terminal would obey, and marks that hide or reorder text."""
+
+
+def as_text(data: bytes) -> str:
+    """A name or a line for people. Control characters, and bytes that are not UTF-8, are written as escapes."""
+    return _visible(data.decode(errors="backslashreplace"))
+
+
+def _visible(text: str) -> str:
+    return _HIDDEN.sub(lambda found: ascii(found[0])[1:-1], text)
+
+
+def changes(
+    get: Get, old: Digest, new: Digest, prefix: bytes = b""
+) -> Iterator[tuple[bytes, Entry | None, Entry | None]]:
+    """Each path that differs, with its entry before and after. A folder itself is named only if it comes or goes empty."""
+    if old == new:
+        return
+    before, after = (listing(get, tree, prefix.count(b"/")) for tree in (old, new))
+    for name in sorted(before.keys() | after.keys()):
+        pair = before.get(name), after.get(name)
+        if pair[0] == pair[1]:
+            continue
+        was, now = (entry if below(entry) == EMPTY else None for entry in pair)
+        if (was or now) and not all(entry and entry.kind == "folder" for entry in pair):
+            yield prefix + name, was, now
+        yield from changes(get, below(pair[0]), below(pair[1]), prefix + name + b"/")
+
+
+def differences(get: Get, old: Digest, new: Digest, *, under: bytes = b"", whole: bool = False) -> dict[str, Any]:
+    """The changed files as JSON: ``files``, and in ``more`` the number of those that are left out.
+
+    Args:
+        get: Reads the blobs of both trees.
+        old: The tree before.
+        new: The tree after.
+        under: Only this file or folder.
+        whole: Leave out no file and no line, however many there are.
+    """
+    found = (each for each in changes(get, old, new) if not under or (each[0] + b"/").startswith(under + b"/"))
+    files, room = [], float("inf") if whole else DIFF_CHARS_MAX
+    for path, was, now in islice(found, None if whole else DIFF_FILES_MAX):
+        lines, notes = [], []
+        if was and now and was.kind != now.kind:
+            notes.append(f"{was.kind} before, {now.kind} now")
+        if not (was and now and was.digest == now.digest):
+            compared, note = _compare(get, was, now) if room >= 0 else (iter(()), "")
+            for line in compared:
+                room -= len(line) + 1
+                if room < 0:
+                    break
+                lines.append(line)
+            notes.append("lines are left out: `cleancut files diff` shows all" if room < 0 else note)
+        files.append(
+            {
+                "path": as_text(path),
+                "change": "changed" if was and now else "added" if now else "removed",
+                "kind": next(entry.kind for entry in (now, was) if entry),
+                "old_bytes": was.size if was else None,
+                "new_bytes": now.size if now else None,
+                "lines": lines,
+                "note": "; ".join(filter(None, notes)),
+            }
+        )
+    return {"files": files, "more": sum(1 for _ in found)}
+
+
+def difference_lines(found: Mapping[str, Any]) -> Iterator[str]:
+    """What `differences` has returned, as lines that are safe for a terminal."""
+    for file in found["files"]:
+        note = f" ({file['note']})" if file["note"] else ""
+        yield _visible(f"{file['change']} {file['kind']} {file['path']}{note}")
+        yield from (_visible(f"  {line}") for line in file["lines"])
+    if found["more"]:
+        yield f"and {found['more']:,} more: `cleancut files diff` shows all"
+
+
+def _compare(get: Get, *pair: Entry | None) -> tuple[Iterator[str], str]:
+    """The lines of a unified diff, or why there are none."""
+    sizes = " -> ".join(f"{entry.size:,}" for entry in pair if entry) + " bytes"
+    if any(entry and entry.size > DIFF_FILE_BYTES_MAX for entry in pair):
+        return iter(()), f"{sizes}; lines are compared up to {DIFF_FILE_BYTES_MAX // MIB} MiB"
+    old, new = (b"".join(content(get, entry)) if entry and entry.kind != "folder" else b"" for entry in pair)
+    if b"\0" in old or b"\0" in new:
+        return iter(()), f"binary, {sizes}"
+    old_lines, new_lines = (
+        [data + b"\n"] if entry and entry.kind == "link" else re.findall(rb"[^\n]*\n|[^\n]+", data)
+        for entry, data in zip(pair, (old, new), strict=True)
+    )
+    return _unified(old_lines, new_lines), ""
+
+
+def _unified(old: list[bytes], new: list[bytes]) -> Iterator[str]:
+    for group in _Matcher(old, new).get_grouped_opcodes():
+        yield f"@@ -{_span(group[0][1], group[-1][2])} +{_span(group[0][3], group[-1][4])} @@"
+        for tag, old_start, old_end, new_start, new_end in group:
+            was, now = old[old_start:old_end], new[new_start:new_end]
+            for sign, lines in [(" ", was)] if tag == "equal" else [("-", was), ("+", now)]:
+                for line in lines:
+                    yield sign + as_text(line.removesuffix(b"\n"))
+                    if not line.endswith(b"\n"):
+                        yield "\\ No newline at end of file"
+
+
+def _span(start: int, end: int) -> str:
+    return f"{start + (end > start)},{end - start}"
+
+
+class _Matcher(SequenceMatcher[bytes]):
+    """Bounds difflib's search, which can take cubic time. What is left then shows as removed and added: longer, but right."""
+
+    def __init__(self, old: list[bytes], new: list[bytes]) -> None:
+        super().__init__(None, old, new)
+        self._old, self._new = old, new
+        # difflib does not search for a line that makes up more than a hundredth of the text.
+        self._costs = {line: count for line, count in Counter(new).items() if count <= len(new) // 100 + 1}
+        self._steps_left = DIFF_STEPS_MAX
+
+    def find_longest_match(self, alo: int = 0, ahi: int | None = None, blo: int = 0, bhi: int | None = None) -> Match:
+        old, new = self._old[alo:ahi], self._new[blo:bhi]
+        if size := _equal_lines(old, new):
+            return Match(alo, blo, size)
+        if size := _equal_lines(old[::-1], new[::-1]):
+            return Match(alo + len(old) - size, blo + len(new) - size, size)
+        self._steps_left -= len(new) + sum(self._costs.get(line, 1) for line in old)
+        return super().find_longest_match(alo, ahi, blo, bhi) if self._steps_left > 0 else Match(alo, blo, 0)
+
+
+def _equal_lines(old: list[bytes], new: list[bytes]) -> int:
+    shorter = min(len(old), len(new))
+    return next((at for at in range(shorter) if old[at] != new[at]), shorter)

@@ -1,0 +1,49 @@
+"""A folder as a plain dict from paths to what is there, and blobs in memory."""
+
+import os
+from pathlib import Path
+
+from protocol.trees.nodes import content, walk
+
+FOLDER = ("folder", b"")
+
+
+class Blobs(dict):
+    get = dict.__getitem__
+    put = dict.__setitem__
+
+
+def write(root: Path, files: dict) -> None:
+    """A value is a file's bytes, or a kind with its bytes."""
+    for name, what in files.items():
+        kind, data = what if isinstance(what, tuple) else ("file", what)
+        path = root / name
+        (path if kind == "folder" else path.parent).mkdir(parents=True, exist_ok=True)
+        if kind == "link":
+            path.symlink_to(os.fsdecode(data))
+        elif kind != "folder":
+            path.write_bytes(data)
+            path.chmod(0o755 if kind == "executable" else 0o644)
+
+
+def read(root: Path) -> dict:
+    """What `write` takes. A folder is named only if it is empty."""
+    found = {}
+    for path in root.iterdir():
+        if path.is_symlink():
+            found[path.name] = "link", os.readlink(bytes(path))
+        elif path.is_dir():
+            found |= {f"{path.name}/{name}": what for name, what in read(path).items()} or {path.name: FOLDER}
+        elif path.is_file():
+            found[path.name] = ("executable", path.read_bytes()) if path.stat().st_mode & 0o100 else path.read_bytes()
+    return found
+
+
+def stored(get, tree) -> dict:
+    """A tree, as `read` gives a folder."""
+    found = {}
+    for path, entry in walk(get, tree):
+        found.pop(os.fsdecode(os.path.dirname(path)), None)
+        data = b"" if entry.kind == "folder" else b"".join(content(get, entry))
+        found[os.fsdecode(path)] = data if entry.kind == "file" else (entry.kind, data)
+    return found

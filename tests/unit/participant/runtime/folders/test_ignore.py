@@ -1,0 +1,57 @@
+"""What is left out of a workspace, with git itself as the judge."""
+
+import itertools
+import os
+import random
+import subprocess
+
+import pytest
+
+from participant.runtime.folders.folder import Folder
+from participant.runtime.folders.ignore import Rules
+from protocol.errors import ConfigError
+from tests.folders import FOLDER, Blobs, stored, write
+from tests.prerequisites import program
+
+NAMES = ["a.log", "ab1", "#c", "!d", "e ", "x\ny", "A"]
+PATTERNS = r"""
+* */ ** **/ /* /*/ a a/ /a b/ a/b a/b/ a/* a/** a/**/ **/b **/b/** a/**/a.log */a.log *.log a*b* *a*g ? ??1 [ab] [!a]* *[[:digit:]]
+[a-c]*1 \#c #c \!d x?y x* [ a[ \ / ./a a//b **1 a*/*b*/*o* .gitignore
+""".split()  # noqa: SIM905
+PATTERNS += ["e\\ ", "e ", "a.log  ", " a.log", "a.log\t"]
+
+
+def test_drawn_nested_files_leave_out_what_git_leaves_out(tmp_path):
+    git = [program("git"), "-C", str(tmp_path)]
+    subprocess.run([*git, "init", "-q"], check=True)
+    places = ["".join(path) for depth in range(3) for path in itertools.product(["a/", "b/"], repeat=depth)]
+    write(tmp_path, {place + name: b"" for place in places for name in NAMES})
+    blobs, draw = Blobs(), random.Random(0)
+    folder = Folder(tmp_path, blobs)
+    for _ in range(150):
+        rules = {
+            f"{place}.gitignore": "\n".join(draw.choice(["", "!"]) + each for each in draw.sample(PATTERNS, 3)).encode()
+            for place in ("", "a/", "a/b/")
+        }
+        write(tmp_path, rules)
+        listed = subprocess.check_output([*git, "ls-files", "-zo", "--exclude-per-directory=.gitignore"])
+        kept = {path for path, what in stored(blobs.get, folder.save()).items() if what != FOLDER}
+        assert kept == set(os.fsdecode(listed).split("\0")[:-1]), rules
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_a_file_is_read_however_it_was_saved(encoding, end):
+    rules = Rules.of([]).with_file("", f".env{end}[z-a]{end}größe{end}".encode(encoding))
+    assert [rules.ignores("", name, folder=False) for name in (".env", "größe", "z")] == [True, True, False]
+
+
+def test_a_line_with_many_stars_ends():
+    rules = Rules.of(["*a" * 30 + "*b"])
+    assert [rules.ignores("", "a" * 250 + last, folder=False) for last in "ab"] == [False, True]
+
+
+@pytest.mark.parametrize("line", ["build\\", "[z-a]", 7])
+def test_a_wrong_line_of_the_program_is_refused(line):
+    with pytest.raises(ConfigError, match=r"ignore: .* is no line"):
+        Rules.of([line])
