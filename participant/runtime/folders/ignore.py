@@ -111,7 +111,8 @@ class Rules(NamedTuple):
         lines = [_line(".git")]
         for text in ignore.splitlines() if isinstance(ignore, str) else ignore:
             try:
-                lines.append(_line(re.sub(r"^(!?)\./", r"\1/", text)))
+                line = re.sub(r"^(!?)\./", r"\1/", text).encode(errors="surrogateescape")
+                lines.append(_line(os.fsdecode(line)))  # as names come from the disk, in any locale
             except (TypeError, ValueError, re.error):
                 raise ConfigError(
                     "ignore", f"{text!r} is no line of a .gitignore, such as 'build/' or '!.env'"

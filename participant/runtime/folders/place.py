@@ -55,7 +55,7 @@ def folder_of(pattern: str | os.PathLike[str], agent: str) -> Path:
     name = re.sub(r"^\.", "%2E", name.replace("%", "%25"))
     if len(whole := name.encode()) > _NAME_BYTES_MAX:
         name = f"{whole[: _NAME_BYTES_MAX - 34].decode(errors='ignore')}%-{digest(whole)[-32:]}"
-    words = {"kind": kind, "name": name}
+    words = {"kind": kind, "name": os.fsdecode(name.encode())}  # the same bytes in any locale
     path = Path(os.path.realpath(base), *(_PLACEHOLDER.sub(lambda found: words[found[1]], part) for part in rest))
     refuse_links(path)
     return path
