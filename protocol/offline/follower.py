@@ -206,7 +206,8 @@ class FollowedEpoch(EpochReader):
             return super().unrouted(participant)
         return decode_mailbox(self._join(held), f"unrouted messages of {participant}")
 
-    def _timers_age(self, agent: str) -> int:
+    def timers_age(self, agent: str) -> int:
+        """See `EpochReader`."""
         part = self._follower.parts[self.host_of(agent)]
         head = part.head if part.row.left else at_cut(part.head, self._manifest)
         return head.timers_age(self.agent_snapshot(agent))

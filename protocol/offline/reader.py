@@ -262,10 +262,11 @@ class EpochReader:
     def timers(self, agent: str) -> list[tuple[int, Envelope]]:
         """The agent's timers: nanoseconds after the cut, and the message that comes then."""
         found = decode_timers(self._join(self.agent_snapshot(agent).timers), f"timers of {agent}")
-        age = self._timers_age(agent)
+        age = self.timers_age(agent)
         return [(max(0, left - age), message) for left, message in found]
 
-    def _timers_age(self, agent: str) -> int:
+    def timers_age(self, agent: str) -> int:
+        """Nanoseconds from the instant that the times in an agent's record count from, to the cut."""
         return self._stored.without_sleepers(self.host_of(agent)).timers_age(self.agent_snapshot(agent))
 
     def outputs(self, agent: str) -> list[Output]:
@@ -280,7 +281,7 @@ class EpochReader:
     def questions(self, agent: str) -> list[OpenQuestion]:
         """Questions of the agent that nobody had answered at the cut."""
         found = decode_questions(self._join(self.agent_snapshot(agent).questions), f"questions of {agent}")
-        age = self._timers_age(agent)
+        age = self.timers_age(agent)
         return [
             each if each.left_ns < 0 else msgspec.structs.replace(each, left_ns=max(0, each.left_ns - age))
             for each in found
