@@ -6,6 +6,9 @@ from typing import TYPE_CHECKING
 
 import participant.runtime.turn_log.log as turn_log
 from participant.runtime.history import Recorder
+from participant.runtime.steps import attempts
+from protocol.epochs.course import RAN, Course
+from protocol.history import tasks
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -43,3 +46,50 @@ def awaited_for_ever(patcher: Patcher) -> None:
 def gap_untold(patcher: Patcher) -> None:
     """No alert says that the store lacks records."""
     patcher.method(Recorder, "alerts", lambda _: lambda _self: [])
+
+
+def _recorded_as_run(patcher: Patcher) -> None:
+    patcher.method(Course, "seen_in", lambda _: lambda self, incarnation: self)
+
+
+def _doubt_as_failure(patcher: Patcher) -> None:
+    patcher.method(attempts, "IN_DOUBT", lambda _: RAN)
+
+
+def _resolved_as_run(patcher: Patcher) -> None:
+    patcher.method(attempts, "RESOLVED", lambda _: RAN)
+
+
+def _earlier_claim_ignored(patcher: Patcher) -> None:
+    patcher.method(attempts, "meet", lambda _: lambda course, _entry: setattr(course, "exact", True))
+
+
+def _wait_not_noted(patcher: Patcher) -> None:
+    patcher.method(Recorder, "waits", lambda _: lambda *_, **__: None)
+
+
+def _waits_for_ever(patcher: Patcher) -> None:
+    patcher.method(tasks, "decode_done", lambda _: lambda *_: [])
+
+
+BUGS = {
+    "recorded-step-shown-as-run": (
+        "after a rollback the history lists one payment twice",
+        _recorded_as_run,
+        "same-way",
+    ),
+    "doubt-shown-as-failure": ("the history calls a step failed that may have happened", _doubt_as_failure, "same-way"),
+    "resolved-step-shown-as-run": (
+        "the history takes a resolver's answer for the function's",
+        _resolved_as_run,
+        "same-way",
+    ),
+    "calls-before-a-crash-uncounted": (
+        "a count of calls stays exact after a crash",
+        _earlier_claim_ignored,
+        "same-way",
+    ),
+    "waiting-task-unlisted": ("a turn that waits for a person leaves no note", _wait_not_noted, "waiters"),
+    "answered-task-still-listed": ("a task stays waiting if its end is in another block", _waits_for_ever, "waiters"),
+}
+"""Of what records say. Each has its words, its patch, and the workload that shows it."""

@@ -1453,6 +1453,10 @@ MUTANTS: Final[dict[str, Mutant]] = {
         collects=True,
     ),
     **{name: Mutant(what=what, patch=patch, **_OFFLINE) for name, (what, patch) in at_offline.BUGS.items()},
+    **{
+        name: Mutant(what=what, patch=patch, blind=False, recovery=True, workload=workload, world={"history": True})
+        for name, (what, patch, workload) in at_history.BUGS.items()
+    },
     "history-not-replayed": Mutant(
         what="a restart from the log loses the records of its turns",
         patch=at_history.log_not_read,

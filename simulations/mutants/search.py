@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from simulations.mutants.history import BUGS as HISTORY_BUGS
 from simulations.mutants.offline import BUGS as OFFLINE_BUGS
 from simulations.mutants.planted import MUTANTS
 from simulations.run import run
@@ -249,6 +250,7 @@ MEANT_FOR: Final = {
     "history-holds-epochs": "L2 L10",
     "history-gap-untold": "I55",
     "undone-unmarked": "I55",
+    **dict.fromkeys(HISTORY_BUGS, "I55"),
     "steps-expire-at-once": "I29",
     "call-asked-again": "I44",
     "call-not-restored": "I44",

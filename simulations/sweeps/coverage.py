@@ -121,6 +121,7 @@ WANTED_PROBES: Final = (
     "restore.older_epoch",
     "history.left_behind",
     "history.refused",
+    "history.recorded_step",
     "history.undone_turn",
     "restore.renamed",
     "restore.repeated",

@@ -118,7 +118,7 @@ def drawn(seed: int, mutant: str = "", *, workload: str = "") -> Run:
         what.options.mutant = mutant
         if workload == "fleet" and planted is not None and planted.faults is not None:
             what.faults = [each for each in planted.faults if not isinstance(each, str)]
-        what.options.history = not mutant and bool(stream(seed, "history").chance(1, 4))
+        what.options.history = bool(planted.world.get("history") if planted else stream(seed, "history").chance(1, 4))
         if not mutant and workload in {"fleet", "rules"}:
             draw_api(what.options)
         return what

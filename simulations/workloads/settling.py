@@ -82,7 +82,7 @@ class Settler:
                 )
             else:
                 how = DID_NOT_HAPPEN if result is None else HAPPENED
-                what = SettleEffect(token=token, how=how, result=msgspec.json.encode(result))
+                what = SettleEffect(token=token, how=how, result=msgspec.json.encode(result), by="operator")
                 counts = not (await life.consult(what)).code
         except (Refused, SnapshotError):
             return False

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from participant.effects.entries import Kind, State
-from protocol.epochs.course import ANSWERED, EXPIRED, IN_DOUBT, RECORDED, SETTLED, Course, course_in
+from protocol.epochs.course import ANSWERED, EXPIRED, IN_DOUBT, RAN, RECORDED, SETTLED, Course, course_in
 
 if TYPE_CHECKING:
     from participant.effects.entries import Entry
@@ -38,9 +38,9 @@ def at_end(seen: Course | None, entry: Entry, incarnation: int, *, own: bool) ->
         incarnation: The cluster's, now.
         own: The entry was made for this turn.
     """
-    if seen is not None and seen.claim == entry.claim_id and not entry.settled:
-        return seen.final()
     noted = None if entry.state is State.FAILED else course_in(entry.reason)
+    if seen is not None and seen.claim == entry.claim_id and not entry.settled:
+        return noted or replace(seen.final(), how=RAN)  # a failure has no room for notes
     if seen is not None and entry.settled:
         course = replace(seen, how=SETTLED, incarnation=incarnation if noted is None else noted.incarnation)
         meet(course, entry)

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from msgspec.structs import replace
 
+from participant.agents.steps.courses import at_end
 from participant.agents.steps.rules import Parking, finished_of
 from participant.effects.entries import WITHDRAWN, Kind
 from protocol.calls import CALL, CANCELLED
@@ -54,11 +55,11 @@ class Run(Protocol):
     def keep_soon(self, *, durable: bool) -> None: ...  # noqa: D102
 
 
-def course_so_far(run: Run, call: Call, token: str) -> Course:
-    """Of a step that is about to be claimed, as earlier runs have left it."""
+def course_so_far(run: Run, call: Call, token: str, *, begun: bool) -> Course:
+    """Of a step that is about to be claimed, as earlier runs have left it. `begun`: one of them came to it."""
     known = _known(run, call)
     if known is None or (known.course is not None and known.course.token != token):
-        return Course(token=token)
+        return Course(exact=not begun, token=token)
     return Course(exact=False, token=token) if known.course is None else replace(known.course)
 
 
@@ -91,8 +92,9 @@ def ended_late(run: Run, call: Call, task: asyncio.Task[Known]) -> None:
         return
     if error is not None:
         has_raised(run, call, error)
-    elif task.result().entry.ended:
-        end = step_of(finished_of(task.result().entry), {})
+    elif (entry := task.result().entry).ended:
+        end = step_of(finished_of(entry), {})
+        end.course = at_end(call.course, entry, entry.incarnation, own=entry.message_id == call.turn_id)
         result = end.result if len(end.result) <= _LATE_RESULT_BYTES_MAX else left_out(end.result)
         _note(run, call, end.state, end.ended, end.reason, result, end.course)
 
@@ -135,8 +137,8 @@ def _note(
     if run.keeps_history:
         of, step = _shown(run, what, state)
         step.ended, step.reason, step.result = at, reason, result
-        if course is not None and step.course is not None and not step.course.claim:
-            step.course = course  # the ledger had the end
+        if course is not None:
+            step.course = replace(course, token=step.course.token if step.course else "")
         if state == CANCELLED and not isinstance(what, Envelope):
             known = _known(run, what)
             so_far = step.course or (known.course if known else None) or Course()

@@ -331,7 +331,11 @@ class Dispatcher:
     ) -> tuple[RunningStep, asyncio.Future[None]]:
         running, agent = self._running, way.host.id
         if way.host.history is not None:
-            call.course = course_so_far(way.run, call, do.token) if found is None else found.call.course
+            # The agent may have come to another effect ledger, which has no claim of an earlier run.
+            begun = (
+                way.facts is not None and way.run.came_to(way.begun) and not round_of(way.facts.journal, call.position)
+            )
+            call.course = course_so_far(way.run, call, do.token, begun=begun) if found is None else found.call.course
         if found is not None and not (found.unwanted or (found.late and call.idempotent)):
             # The agent may have been renamed since the step began.
             found.agent, found.elsewhere, found.late = agent, False, False

@@ -18,11 +18,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 from protocol.control.alerts import INCOMPLETE_HISTORY
 from protocol.epochs.digests import HISTORY_PREFIX
-from protocol.history.reader import HistoryReader
-from protocol.history.records import COMMITTED
+from protocol.history.names import segments_in
+from protocol.history.reader import HistoryReader, hidden_by, is_hidden
+from protocol.history.records import COMMITTED, FORGOTTEN, WAITING, Line
+from protocol.history.segments import Segment
 from protocol.limits import UPLOAD_RETRY_NS
 from protocol.storage.listing import list_sizes
 from simulations.oracles.recovery.checkpoints import hides_damage
+from simulations.oracles.stored.history_ends import StepEnds
+from simulations.oracles.stored.task_list import check_task_list
 from simulations.storage.store_view import StoreView
 from simulations.world.event_queue import SECOND
 from simulations.world.violations import LivenessViolation, Violation
@@ -98,11 +102,16 @@ class TurnHistory:
         """Process -> the last record that its own replay has found. It counts if a twin has started the agents since."""
         self._puts: dict[ParticipantLife, _Puts] = {}
         self._order: list[_Happened] = []
+        self._ends = StepEnds(cluster)
+        self._waited: dict[tuple[ParticipantLife, int], list[tuple[str, bytes]]] = {}
+        """Process and epoch -> the agents and turns of tasks that waited for a person at its cut."""
         self.began_from: dict[int, int] = {}
         """Incarnation -> its epoch."""
 
     def watch(self, life: ParticipantLife, driver: Driver) -> None:
         """Learn of each commit in this process, and of each put of its records."""
+        if driver.steps is not None:
+            self._ends.watch(driver.steps)
         committed = driver.scheduler._committed  # noqa: SLF001 - observers are told only of turns that send
 
         def watched(runner: Any, turn: Turn, *more: Any, **how: Any) -> None:  # noqa: ANN401 - the method's own
@@ -167,6 +176,13 @@ class TurnHistory:
         if (line := self._of.get(life)) is not None:
             line.cuts[epoch], line.cut_by[epoch] = len(line.happened), life
             self._puts[life].cuts[epoch] = life.now, life.now + min(UPLOAD_RETRY_NS, (deadline - life.now) // 2)
+            hosts = () if life.driver is None else life.driver.core.roster.hosts
+            self._waited[life, epoch] = [
+                (host.id, host.mailbox[0][0].turn_id)
+                for host in hosts
+                if host.parked or (host.turn and any(each.answer is not None for each in host.questions.values()))
+                if host.history is not None and host.mailbox[0][0].origin
+            ]
 
     def reported(self, life: ParticipantLife, epoch: int) -> None:
         """A process calls its part of an epoch durable."""
@@ -232,6 +248,25 @@ class TurnHistory:
         # Each agent costs a pass over all segments, so a large world is judged by a sample.
         for agent in sorted(may)[:: 1 + len(may) // 16]:
             self._compare(agent, must[agent], may[agent])
+        if not any(key.startswith(HISTORY_PREFIX) for key in cluster.store.spoiled.meant):
+            self._judge_contents()
+
+    def _judge_contents(self) -> None:
+        """What the records say of steps and of tasks."""
+        store, leader = self._cluster.store.now, self._cluster.log.leader
+        links = {} if leader is None else leader.ledger.lineage.ancestry.links()
+        segments = [Segment(store, each) for each in segments_in(list_sizes(store, HISTORY_PREFIX))]
+        records = [turn for each in segments for block in range(len(each.spans)) for turn in each.turns(block)]
+        line = Line([links, *(each.links for each in segments)])
+        self._ends.judge(records, line)
+        hidden = hidden_by((each for each in records if each.outcome == FORGOTTEN), line)
+        check_task_list(store, links, [each for each in records if not (line.undone(each) or is_hidden(each, hidden))])
+        noted = {each.message.turn_id for each in records if each.outcome == WAITING}
+        forgotten = {each.agent for each in self._order if not each.turn}
+        for (life, epoch), waited in self._waited.items():
+            for agent, turn in waited if self._is_committed(epoch) and epoch not in self._puts[life].without else ():
+                if turn not in noted and agent not in forgotten:
+                    raise Violation("I55", f"{agent} waited for a person at epoch {epoch}, and no list of tasks had it")
 
     def _compare(self, agent: str, must: _Turns, may: _Turns) -> None:
         store = self._cluster.store

@@ -123,6 +123,29 @@ async def test_tasks_are_found_by_state_kind_token_and_label_while_the_program_r
         assert [*(await listed("--state", "done"))] == ["last", "behind", "asks", "plain"]
 
 
+class Sleepy(Claim, kind="sleepy", sleeps_while_waiting=True):
+    pass
+
+
+async def test_turns_that_sleep_are_listed_and_stay_asleep(folder, cleancut, listed):
+    async def asleep():
+        return len((await cleancut("agent", "list", "--asleep", "--json"))["agents"]) == 2
+
+    states = {"asks": "waiting", "behind": "running", "sleeps": "running"}
+    async with Participant(hosts=[Sleepy], folder=folder, idle_after=0.05) as desk:
+        for agent, way in zip("aab", states, strict=True):
+            await desk.ingest(f"sleepy/{agent}", Case(way), token=way)
+        await until(asleep)
+    assert await listed() == states
+    async with Participant(hosts=[Sleepy], folder=folder) as desk:
+        assert await listed() == states
+        assert await asleep()
+        await desk.cancel("sleepy/b", "sleeps")
+        await desk.answer(desk.questions()[0].token, True)
+        await desk.wait_quiet()
+        assert await listed() == {"asks": "done", "behind": "done", "sleeps": "cancelled"}
+
+
 async def die(path):
     async with Participant(hosts=[Claim, Post], folder=path) as desk:
         await fill(desk)

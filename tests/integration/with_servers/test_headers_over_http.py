@@ -40,3 +40,10 @@ async def test_headers_come_by_each_way(tmp_path):
                     assert await client.call("relay/a", message, headers=GIVEN) == GIVEN
         with BlockingClient(**settings) as blocking:
             assert await asyncio.to_thread(blocking.call, "relay/a", Note("x"), headers=GIVEN) == GIVEN
+            await asyncio.to_thread(blocking.call, "relay/a", Note("x"), token="client", labels={"city": "Köln & Bonn"})
+
+        await post({}, labels={"City": "Köln & Bonn"}, token="http")
+        assert await post({}, labels={"city": 7}) == (400, "bad-headers")
+        _, page = await world.call("GET", "/v1/tasks?label.city=K%C3%B6ln%20%26%20Bonn", at=at)
+        assert sorted(each["token"] for each in page["tasks"]) == ["client", "http"]
+        assert (await world.call("GET", "/v1/tasks?status=failed"))[0] == 400

@@ -8,11 +8,13 @@ import pytest
 
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import ObjectCorrupt
+from protocol.headers import LABEL
 from protocol.history import tidy as tidying
 from protocol.history.names import TOMBSTONES, TURNS
 from protocol.history.reader import HistoryReader
 from protocol.history.records import COMMITTED, FORGOTTEN, Line, Turn, encode_turn
-from protocol.history.segments import OpenBlock, encode_segment, put_segment
+from protocol.history.segments import OpenBlock, Segment, encode_segment, put_segment
+from protocol.history.tasks import TaskReader, Wanted
 from protocol.history.tidy import Tidy, tidy
 from protocol.offline.history import Lookup
 from protocol.restore.ancestry import Ancestry
@@ -88,6 +90,8 @@ def test_a_segment_of_format_1_is_read(store):
     task = Lookup(store, list_sizes, {}).task("order-4711")
     assert [(each.agent, each.depth) for each in task.turns] == [("shop/main", 0), ("stock/main", 1), ("post/main", 1)]
     assert ([each.result for each in task.turns[0].steps], task.usage.cost) == (["food", "shelf 7"], 0.0031)
+    assert {(each.how, each.runs) for each in task.turns[0].steps} == {(None, None)}
+    assert all_pages(store, state="failed", kind="stock") == [("order-4711", "failed")]
 
 
 def test_a_question_reads_a_small_part_of_a_large_history(store):
@@ -189,3 +193,65 @@ def test_a_large_segment_with_the_bytes_of_another_one_is_named_as_damaged(store
     reader = HistoryReader(store, list_sizes, {})
     reader.of_agent("order/1", before=0, limit=10)
     assert list(reader.damaged) == [newer]
+
+
+def all_pages(store, links=None, **wanted):
+    rows, more = [], True
+    while more:
+        page, more = TaskReader(store, list_sizes, links or {}).page(Wanted(**wanted))
+        rows += [(each.token, each.state) for each in page]
+        wanted["before"] = page[-1].place if more else None
+    return rows
+
+
+def of_case(number, case, outcome, kind="order", **where):
+    record = turn(case, f"{kind}/{case}", f"t{case}", outcome=outcome, **where)
+    message = msgspec.structs.replace(record.message, headers=((f"{LABEL}third", str(case % 3)),))
+    return msgspec.structs.replace(record, number=number, message=message)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_pages_of_tasks_are_what_the_records_say_however_blocks_overlap(store, seed):
+    draw, records, last = random.Random(seed), [], {}
+    states = {"dead-letter": "failed", "waiting": "waiting", "retried": "running", COMMITTED: "done"}
+    for number in range(1, 1500):
+        case, outcome = draw.randrange(1, 400), draw.choice(list(states))
+        if last.get(case) != COMMITTED:
+            records.append(of_case(number, case, outcome, "odd" if case % 2 else "even", after=number // 100))
+            last[case] = outcome
+    for part in range(9):
+        write(store, records[part::9])
+    forget(store, "odd/7", 2000, incarnation=2, after=20)
+    links = {2: (1, 12)}
+    standing = [each for each in records if each.after < 12 and each.message.token != "t7"]
+    now = {each.message.token: states[each.outcome] for each in standing}
+    for _ in range(2):
+        for state in ("", *states.values()):
+            since, until = draw.choice([(0, 9999), sorted(draw.sample(range(1500), 2))])
+            kind, prefix, third = draw.choice(["", "odd"]), draw.choice(["", "t1"]), draw.choice(["", "2"])
+            messages = [each.message for each in standing[::-1] if since <= each.number <= until]
+            expected = {
+                each.token: now[each.token]
+                for each in messages
+                if each.target.startswith(kind) and each.token.startswith(prefix)
+                if third in each.headers[0][1] and state in now[each.token]
+            }
+            wanted = {"since": since, "until": until, "kind": kind, "prefix": prefix, "state": state, "limit": 40}
+            assert all_pages(store, links, labels={"third": third} if third else {}, **wanted) == [*expected.items()]
+        list(a_pass(store, links=links))
+
+
+def test_a_page_of_tasks_reads_the_records_of_its_own_rows_only(store, monkeypatch):
+    write(store, [of_case(case, case, "waiting") for case in range(1, 3000)])
+    write(store, [of_case(3000 + case, case, COMMITTED) for case in range(2, 3000)])
+    read, turns = [], Segment.turns
+    monkeypatch.setattr(Segment, "turns", lambda self, block: read.append(block) or turns(self, block))
+    assert all_pages(store, state="waiting", kind="order") == [("t1", "waiting")]
+    assert len(read) == 1
+
+
+def test_a_token_that_is_used_again_waits_and_a_renamed_agent_ends_its_wait(store):
+    write(store, [of_case(1, 1, COMMITTED), of_case(2, 2, "waiting")])
+    renamed = msgspec.structs.replace(of_case(4, 2, COMMITTED, "sale"), first_name="order/2")
+    write(store, [of_case(3, 1, "waiting"), renamed])
+    assert all_pages(store) == [("t2", "done"), ("t1", "waiting")]
