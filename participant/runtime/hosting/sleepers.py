@@ -49,6 +49,10 @@ _ASK_NS: Final = 1_000_000_000
 _FILES_WAIT_NS: Final = 15_000_000_000
 """New sleeper files wait so long for an epoch that comes anyway. Until one has them, their records stay in memory."""
 _LOOKED_AT_ONCE: Final = 2_000
+_TURNS_AT_ONCE: Final = 128
+"""To put a turn away, or its agent to sleep, takes ten times as long as a look."""
+_PAUSE_NS_PER_TURN: Final = 200_000
+"""Thousands of open turns make the looks rarer. Otherwise these take the time of the epoch that they wait for."""
 _WOKEN_AT_ONCE: Final = 128
 _DAMAGED_SHOWN: Final = 10
 _LAST_EPOCHS: Final = 2
@@ -102,6 +106,8 @@ class Sleepers(Part):
         self._wish: Cancellable | None = None
         self._seen: dict[AgentHost, tuple[object, int]] = {}
         """Agent -> its `progress_of`, and since when that has been the same."""
+        self._open = 0
+        """How many of them have an open turn."""
         self._ask_at = 0
         self._turns = 0
         """Of all agents, at the last look."""
@@ -210,7 +216,7 @@ class Sleepers(Part):
     def watch(self) -> None:
         """There may be agents in memory that become idle."""
         if self._look is None and self._idle_ns and self._program.hosted:
-            at = self._core.clock.now() + max(_LOOK_NS_MIN, self._idle_ns // _LOOKS)
+            at = self._core.clock.now() + max(_LOOK_NS_MIN, self._idle_ns // _LOOKS, self._open * _PAUSE_NS_PER_TURN)
             self._look = self._core.clock.call_at(at, self._guarded(self._look_at_all))
 
     def cut(self, epoch: int) -> None:
@@ -280,21 +286,24 @@ class Sleepers(Part):
         return [host for host in here if host.on_demand and is_quiet(host) and host.id not in held]
 
     def _look_at_all(self) -> None:
-        before, self._seen, self._look = self._seen, {}, None
+        before, self._seen, self._look, self._open = self._seen, {}, None, 0
         self._look_at([host for host in self._core.roster.hosts if host.on_demand], before)
 
     def _look_at(self, hosts: list[AgentHost], before: dict[AgentHost, tuple[object, int]]) -> None:
         now, self._look = self._core.clock.now(), None
         if not hosts or not self._scheduler.running:
             return
-        idle = []
-        for host in hosts[-_LOOKED_AT_ONCE:]:
+        idle, some = [], hosts[-_LOOKED_AT_ONCE:]
+        if len(turns := [at for at, host in enumerate(some) if host.mailbox and host.may_have_slept]) > _TURNS_AT_ONCE:
+            some = some[turns[-_TURNS_AT_ONCE] :]
+        self._open += min(len(turns), _TURNS_AT_ONCE)
+        for host in some:
             if self._core.roster.get(host.id) is host and (is_quiet(host) or may_be_put_away(host)):
                 progress, (earlier, since) = progress_of(host), before.get(host, (None, now))
                 self._seen[host] = progress, (since := since if earlier == progress else now)
                 if now - since >= self._idle_ns and host.id not in self._scheduler.held:
                     idle.append(host)
-        del hosts[-_LOOKED_AT_ONCE:]
+        del hosts[-len(some) :]
         if hosts:
             self._look = self._core.clock.call_at(now, self._guarded(lambda: self._look_at(hosts, before)))
         # If all agents wait, for people perhaps, the looks go on with the next epoch or the next agent.
