@@ -38,7 +38,7 @@ class Case:
 class Intake(Agent, kind="intake"):
     @handler
     def on_case(self, ctx: Context, case: Case) -> None:
-        ctx.send(f"claim/{case.number}" if case.number % 4 == 0 else "claim/small", case)
+        ctx.send(f"claim/{case.number}" if case.number % 4 == 0 else f"claim/small-{case.number % BATCH}", case)
 
 
 class Claim(Agent, kind="claim", sleeps_while_waiting=True):
@@ -57,12 +57,16 @@ class Payout(Agent, kind="payout"):
             raise ValueError("no account")
 
 
+def cleancut(folder, *words):
+    command = [sys.executable, "-m", "cleancut", *words, "--json", "--dir", folder]
+    return json.loads(subprocess.run(command, check=False, stdout=subprocess.PIPE).stdout)
+
+
 def measure(folder, title):
     print(f"{title}: CPU seconds of the command and of the program, and seconds on the clock")
     for flags in FILTERS:
         before, own, began = resource.getrusage(resource.RUSAGE_CHILDREN), time.process_time(), time.monotonic()
-        command = [sys.executable, "-m", "cleancut", "task", "list", "--json", "--dir", folder, *flags.split()]
-        page = json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
+        page = cleancut(folder, "task", "list", *flags.split())
         child = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - sum(before[:2])
         times = f"{child:.2f}  {time.process_time() - own:.2f}  {time.monotonic() - began:.2f}"
         print(f"  {times}  {len(page['tasks']):2} rows  {flags}", *page["unanswered"], flush=True)
@@ -78,6 +82,8 @@ async def main(folder, cases=400_000):
 
         for first in range(0, int(cases) * new, BATCH):
             await asyncio.gather(*map(give, range(first, first + BATCH)))
+            if not (first + BATCH) % 20_000:  # cases leave memory after an epoch
+                await asyncio.to_thread(cleancut, folder, "epoch", "trigger")
         await asyncio.sleep(25 * new)  # until the last cases sleep
         await asyncio.to_thread(measure, folder, "running")
     measure(folder, "stopped")

@@ -78,10 +78,11 @@ FIRST_WAIT_NS = 15_000_000_000
 PUT_SECONDS = 10.0
 """A put without an answer is made again after so long. The time doubles, since each such put may hold a thread for ever."""
 _CLOSE_SECONDS: Final = 5.0
+_LIST_SECONDS: Final = 3.0
 _ALERT_NS: Final = 86_400 * 10**9
 _TOMBSTONES_TOLD_MAX: Final = 1_000
-_LISTED_AT_ONCE: Final = 500
-"""Agents or messages that a list of tasks looks at before it lets turns run."""
+_LISTED_AT_ONCE: Final = 20_000
+"""Agents that a list of tasks looks at before it lets turns run. A busy event loop takes long to come back."""
 _SECOND: Final = 1_000_000_000
 _threads: Final = DaemonThreads(THREADS_MAX, "participant-history")
 """Puts that hang must not use up the threads that epochs need."""
@@ -576,7 +577,7 @@ class Recorder(Part):
         room, missing = CONSULT_BYTES_MAX * 2 // 5, []
         if self._turns.bytes + self._tombstones.bytes > room // 4:
             self._write_soon()
-            await self._comes(self._due, _CLOSE_SECONDS)
+            await self._comes(self._due, _LIST_SECONDS)
         # In this order, a turn that ends meanwhile is in one of the two.
         running, whole = await self._running_blocks()
         if not whole:
@@ -593,27 +594,36 @@ class Recorder(Part):
         """Also says whether these are all."""
         hosts = [*self._core.roster.hosts] if self._running else []
         unrouted = (each for each, _ in self._core.machine.router.unrouted if each.version and each.origin)
-        found: list[tuple[AgentHost | None, Envelope]] = [(None, x) for x in islice(unrouted, RUNNING_LISTED_MAX + 1)]
-        failed: dict[bytes, str] = {}
-        for at, host in enumerate(hosts, 1):
-            if (host.mailbox or host.retries) and host.history is not None:
-                found += [(host, each) for each in islice(_running_at(host), RUNNING_LISTED_MAX + 1 - len(found))]
-                failed |= {each.message.id: each.reason for each in host.retrying()}
-            if not at % _LISTED_AT_ONCE:
+        found = [(each, "", "", 0) for each in islice(unrouted, RUNNING_LISTED_MAX + 1)]
+        for at in range(0, len(hosts), _LISTED_AT_ONCE):
+            if at:
                 await asyncio.sleep(0)
-        blocks, growing, listed = [], OpenBlock(), {}
-        for owner, message in found[:RUNNING_LISTED_MAX]:
-            now, turn = self._now(), None if owner is None else owner.turn
-            since = self._next(now) - ((now - turn.began) // 1000 if turn and turn.envelope.id == message.id else 0)
-            number = listed[message.turn_id] = self._listed.get(message.turn_id, since)
-            note = self._note(message, "open", number)
-            note.reason = failed.get(message.id, "")
-            if growing.add(*self._encoded(owner, note)):
-                blocks.append(growing.sealed())
-                growing = OpenBlock()
-                await asyncio.sleep(0)
-        self._listed = listed
-        return [*blocks, growing.sealed()] if growing.records else blocks, len(found) <= RUNNING_LISTED_MAX
+            for host in hosts[at : at + _LISTED_AT_ONCE]:
+                # Most have no message, or one whose turn has left a note.
+                if (len(host.mailbox) > bool(host.questions or host.away) or host.retries) and host.history:
+                    found += islice(self._running_with(host), RUNNING_LISTED_MAX + 1 - len(found))
+        now, before = self._next(self._now()), self._listed
+
+        def encoded() -> tuple[list[Block], dict[bytes, int]]:
+            blocks, listed = _Waiting(TURNS), {}
+            for message, first_name, reason, took in found[:RUNNING_LISTED_MAX]:
+                number = listed[message.turn_id] = before.get(message.turn_id, now - took // 1000)
+                note = replace(self._note(message, "open", number), reason=reason, first_name=first_name)
+                if blocks.open.add(note, encode_turn(note)):
+                    blocks.seal()
+            return blocks.all(), listed
+
+        blocks, self._listed = await in_thread(encoded)
+        return blocks, len(found) <= RUNNING_LISTED_MAX
+
+    def _running_with(self, host: AgentHost) -> Iterator[tuple[Envelope, str, str, int]]:
+        """Each running message with its agent's first name, its last error, and the time for which its turn has run."""
+        failed, turn = {each.message.id: each.reason for each in host.retrying()}, host.turn
+        for message in _running_at(host):
+            if reason := failed.get(message.id, ""):
+                reason = self._encoded(host, replace(self._note(message, "open", 0), reason=reason))[0].reason
+            took = self._now() - turn.began if turn is not None and turn.envelope.id == message.id else 0
+            yield message, host.lineage, reason, took
 
     def _unended(self, origin: str, asleep: Iterable[AgentHost]) -> Iterator[bytes]:
         """Records for the turns of a task that run, or wait for their agent, an attempt or a decision."""
