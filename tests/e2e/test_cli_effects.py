@@ -134,7 +134,9 @@ async def test_a_history_is_read_at_any_coordinator_and_from_the_store_when_none
     child = await asyncio.create_subprocess_exec(
         *command, cwd=ROOT, env=ENVIRONMENT | stopped, stdout=asyncio.subprocess.PIPE
     )
-    assert json.loads((await child.communicate())[0]) == answers[0][1]
+    stored = json.loads((await child.communicate())[0])
+    assert [each["participant"] for each in stored["unanswered"]] == ["p1"], "the store does not have its log"
+    assert stored | {"unanswered": []} == answers[0][1]
 
 
 @pytest.mark.thorough
