@@ -51,6 +51,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.capture")
 
 _T = TypeVar("_T")
+_HURRIED_SLICE_NS: Final = 100_000_000
+"""See `EpochWriter.hurries`."""
 
 _COUNTERS: Final = ("parts_begun", "parts_durable", "parts_dropped", "store_retries", "state_bytes", "new_bytes")
 
@@ -131,6 +133,9 @@ class EpochWriter(Part):
         self._cut_clock = cut_clock
         self._limits = EncodingLimits(salt=secrets.token_bytes(16) if getattr(store, "encrypted", False) else b"")
         self.capturer = Capturer(cut_clock, self._limits)
+        self.hurries = False
+        """Many turns wait for an epoch to leave memory. A slice is then as long as the work of others before it, since
+        steady input would otherwise leave an epoch no time at all."""
         self._cluster = cluster
         self._participant = participant
         self._store = store
@@ -272,31 +277,35 @@ class EpochWriter(Part):
 
         The caller holds `_encoding`.
         """
-        began = self._stopwatch()
+        began, length = self._stopwatch(), CAPTURE_SLICE_NS
         for pack in slices:
             if pack is not None:
                 part.uploads.append(self._upload(part, pack.key, pack.parts))
                 if await self._bound_uploads(part):
                     began = self._stopwatch()
             took = self._stopwatch() - began
-            if took >= CAPTURE_SLICE_NS:
+            if took >= length:
                 self._slice_ns_max = max(self._slice_ns_max, took)
-                await asyncio.sleep(0)
-                began = self._stopwatch()
+                began, length = await self.next_slice(began, took)
+
+    async def next_slice(self, began: int, took: int) -> tuple[int, int]:
+        """Let others work. Returns when the next slice begins, and how long it is."""
+        await asyncio.sleep(0)
+        now = self._stopwatch()
+        return now, max(CAPTURE_SLICE_NS, min(now - began - took, _HURRIED_SLICE_NS) if self.hurries else 0)
 
     async def in_slices(self, steps: Generator[None, None, _T]) -> _T:
         """Run small steps in slices of `CAPTURE_SLICE_NS` of real time, and return their result."""
-        began = self._stopwatch()
+        began, length = self._stopwatch(), CAPTURE_SLICE_NS
         while True:
             try:
                 next(steps)
             except StopIteration as end:
                 return cast("_T", end.value)
             took = self._stopwatch() - began
-            if took >= CAPTURE_SLICE_NS:
+            if took >= length:
                 self._slice_ns_max = max(self._slice_ns_max, took)
-                await asyncio.sleep(0)
-                began = self._stopwatch()
+                began, length = await self.next_slice(began, took)
 
     def _upload(self, part: _Part, key: str, data: list[bytes]) -> asyncio.Task[None]:
         # This is none of the driver's tasks, whose errors end the participant. The epoch awaits it and handles its error.

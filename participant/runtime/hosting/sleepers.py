@@ -286,6 +286,7 @@ class Sleepers(Part):
         return [host for host in here if host.on_demand and is_quiet(host) and host.id not in held]
 
     def _look_at_all(self) -> None:
+        self._epoch_writer.hurries &= self._open > _TURNS_AT_ONCE
         before, self._seen, self._look, self._open = self._seen, {}, None, 0
         self._look_at([host for host in self._core.roster.hosts if host.on_demand], before)
 
@@ -293,17 +294,18 @@ class Sleepers(Part):
         now, self._look = self._core.clock.now(), None
         if not hosts or not self._scheduler.running:
             return
-        idle, some = [], hosts[-_LOOKED_AT_ONCE:]
-        if len(turns := [at for at, host in enumerate(some) if host.mailbox and host.may_have_slept]) > _TURNS_AT_ONCE:
-            some = some[turns[-_TURNS_AT_ONCE] :]
-        self._open += min(len(turns), _TURNS_AT_ONCE)
-        for host in some:
+        idle, count, turns = [], 0, 0
+        while count < min(len(hosts), _LOOKED_AT_ONCE) and turns < _TURNS_AT_ONCE:
+            count += 1
+            turns += bool(hosts[-count].mailbox) and hosts[-count].may_have_slept
+        self._open += turns
+        for host in hosts[-count:]:
             if self._core.roster.get(host.id) is host and (is_quiet(host) or may_be_put_away(host)):
                 progress, (earlier, since) = progress_of(host), before.get(host, (None, now))
                 self._seen[host] = progress, (since := since if earlier == progress else now)
                 if now - since >= self._idle_ns and host.id not in self._scheduler.held:
                     idle.append(host)
-        del hosts[-len(some) :]
+        del hosts[-count:]
         if hosts:
             self._look = self._core.clock.call_at(now, self._guarded(lambda: self._look_at(hosts, before)))
         # If all agents wait, for people perhaps, the looks go on with the next epoch or the next agent.
@@ -318,6 +320,7 @@ class Sleepers(Part):
             self._scheduler.put_away(waiting)
             self._seen.update((host, (progress_of(host), self._seen[host][1])) for host in waiting)
             idle = [host for host in idle if host.turn is None]
+        self._epoch_writer.hurries |= self._open > _TURNS_AT_ONCE and any(host.away for host in idle)
         if self._rest(idle) < len(idle) and now >= self._ask_at and not self._core.machine.open_epochs:
             self._ask_at = now + max(_ASK_NS, self._idle_ns)
             self._core.feed(EpochWanted(reason="idle agents are to leave memory"))

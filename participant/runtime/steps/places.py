@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from participant.agents.failures.failed_steps import round_of
 from participant.agents.steps.owners import is_another
@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from participant.effects.undone import History
     from participant.runtime.steps.ledger_client import LedgerClient
     from protocol.shards import Shards
+
+_SAID_AT_ONCE: Final = 128
 
 
 @dataclass(eq=False)
@@ -107,9 +109,12 @@ class Places:
         """
         found: dict[str, list[Entry]] = {}
         entries, partial = await self._ledger.ask(lambda: self._perhaps_undone(history, undone))
+        lost = [(entry.token, places) for entry in entries if (places := history.lost(entry))]
+        while len(lost) > _SAID_AT_ONCE:  # they share a sync, since all turns wait for this
+            await asyncio.gather(*(self._say(*lost.pop()) for _ in range(_SAID_AT_ONCE)))
+        for token, places in lost:
+            await self._say(token, places)
         for entry in entries:
-            if lost := history.lost(entry):
-                await self._say(entry.token, lost)
             found.setdefault(history.agent_of(entry), []).append(entry)
         if partial and undone in self._expected:
             self._partial = history

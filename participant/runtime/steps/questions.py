@@ -166,9 +166,8 @@ class Questions:
             raise Refused("no-question", f"question {token} was withdrawn: {why}")
         self.ended(found.entry)
         # Its agent may have fallen asleep just now.
-        if elsewhere and isinstance(found, Claimed) and self._ledger.backend.shared:
-            await self.resting.reopen(found.entry)
-        elif (turn := self.sleeping.of(agent)) is not None and turn.question(token) is not None:
+        turn, unseen = self.sleeping.of(agent), elsewhere and self._ledger.backend.shared and not known.ended
+        if unseen or (turn is not None and turn.question(token) is not None):
             await self.resting.use(agent, token, ended_too=True)
         self.sleeping.answered(agent, token)
         for host in self._hosts:

@@ -235,16 +235,15 @@ class OwnCheckpoints(Part):
         """Returns early if an epoch or a rollback has made the checkpoint needless."""
         files, stopwatch = self._log.checkpoints, self._core.clock.stopwatch
         steps = chain(frozen.slices(), frozen.channel_slices(()), frozen.list_records(head.agents))
-        began = stopwatch()
+        began, length = stopwatch(), CAPTURE_SLICE_NS
         for pack in () if frozen.dropped else steps:
             if pack is not None:
                 data = await asyncio.to_thread(join, pack.parts) if pack.size >= MIB else pack.data
                 await asyncio.to_thread(files.put, f"{prefix}{len(head.packs)}", data)
                 head.packs.append(pack.digest)
                 fp("checkpoint.pack_written")
-            if stopwatch() - began >= CAPTURE_SLICE_NS:
-                await asyncio.sleep(0)
-                began = stopwatch()
+            if (took := stopwatch() - began) >= length:
+                began, length = await self._epoch_writer.next_slice(began, took)
             if frozen.dropped:
                 return
         # A checkpoint must have nothing that a crash can still take from the log.

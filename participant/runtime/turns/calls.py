@@ -571,7 +571,8 @@ class CallRunner:
             if caller.waits and not self.closed:
                 self._probe_after(caller, min(2 * pause_ns, self._probe_pause_max))
                 self._probe(caller)
-                caller.probed += 1
+                there = all(self.around.is_there(wait.target) for wait in caller.waits_for_turns)
+                caller.probed = caller.probed + 1 if there else 0
 
         caller.probe_timer = self._later(pause_ns, due)
 
@@ -594,12 +595,15 @@ class CallRunner:
                 self._fail(caller, wait, CallDeadlock, circle)
 
     def _probed_away(self, host: AgentHost, turn: SleepingTurn, probe: Probe) -> None:
-        """A turn that is put away passes a probe on without running. If the probe is its own, it has to break the circle."""
-        if probe.path[0].caller == host.id:
+        """A turn that is put away passes a probe on without running. It runs again if it cannot, or has to break the circle."""
+        waits = [Wait(since, request, host.id, target, name) for since, request, target, name in turn.calls]
+        passes = all(self.may_send(host) and self.around.is_there(wait.target) for wait in waits)
+        if probe.path[0].caller == host.id or not passes:
             host.away = None
         elif all(wait.caller != host.id for wait in probe.path):
-            waits = [Wait(since, request, host.id, target, name) for since, request, target, name in turn.calls]
-            probes = Prober(host).pass_on(probe, waits)
+            # Its own probes may have been lost at the agent that asks now, and it sends no more of them by itself.
+            newer = (wait for wait in oldest_by_target(waits) if wait.rank > probe.path[0].rank)
+            probes = [*Prober(host).pass_on(probe, waits), *(Probe(self.around.wall(), (wait,)) for wait in newer)]
             self._later(0, lambda: self._send_probes(host, probes) if self.may_send(host) else None)
 
     def _send_probes(self, host: AgentHost, probes: list[Probe]) -> None:
