@@ -58,6 +58,9 @@ class Work:
         shown: What people see in place of the step's arguments, if those are only ids.
     """
 
+    __cleancut_catches_up__ = True
+    """See `participant.runtime.replay.cancellation`."""
+
     def __init__(
         self,
         run: Callable[[], Any],

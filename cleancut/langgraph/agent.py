@@ -49,6 +49,7 @@ from cleancut.langgraph.memory import ANSWERED, MESSAGES, Part, Writes, closed, 
 from cleancut.langgraph.saver import Local
 from cleancut.langgraph.steps import RUNNING, Running, only_writes
 from cleancut.langgraph.threads import Find, Key, Rows, Saved, Thread, Write
+from cleancut.langgraph.tuples import with_lists
 from cleancut.langgraph.values import Recent, Values, ref_of
 from cleancut.langgraph.writes import can_keep, check_targets
 from participant import Context, Rejected, handler, keyed, message, value
@@ -110,6 +111,8 @@ def _warm(_identity: int, _name: str) -> tuple[dict[bytes, bytes], Recent]:
 class _Commits(Local):
     """The checkpointer of a run. Each checkpoint has the whole state, and nodes are steps, so no writes are kept."""
 
+    saves_tuples = True
+
     def __init__(self, agent: GraphAgent, ctx: Context) -> None:
         serde = getattr(agent.graph.checkpointer, "serde", None)
         super().__init__(serde, Thread(agent.checkpoints, agent.writes, agent.blobs))
@@ -119,6 +122,7 @@ class _Commits(Local):
         self.run = Running(agent.graph, self.serde, ToolRules(agent.cut_off), blobs=blobs, recent=self.recent)
         self.known = lambda _: blobs
         self._input: tuple[RunnableConfig, Any] | None = None
+        self._sizes: dict[str, int] = {}
         self.untracked = [name for name, each in agent.graph.channels.items() if isinstance(each, UntrackedValue)]
 
     async def _find(self, thread: str, find: Find) -> Rows:
@@ -131,11 +135,12 @@ class _Commits(Local):
         self.loop, self.run.channels, run_id = loop, loop.channels, loop.config[keys.CONF].get("run_id")
         if begun := self.agent.begun:  # LangGraph would count the supersteps anew after a crash
             begun.stop = loop.stop = begun.stop or loop.stop
-        match loop.input:  # it would give the same id, but only after a look at each message
-            case {"messages": [BaseMessage()] as said}:
-                taken = self.run.recent.by_id(list_in(loop.channels, "messages"))
-                if input_message_id(run_id, "messages", 0) not in taken:
-                    ensure_message_ids(loop.specs, [("messages", said)], input_run_id=run_id)
+        # LangGraph would give a new message the same id, but only after a look at each old one.
+        said = loop.input.get("messages") if isinstance(loop.input, dict) else None
+        if isinstance(said, list) and len(said) == 1:
+            taken = self.run.recent.by_id(list_in(loop.channels, "messages"))
+            if input_message_id(run_id, "messages", 0) not in taken:
+                ensure_message_ids(loop.specs, [("messages", said)], input_run_id=run_id)
 
     def tidy(self, *also: Key) -> None:
         """Delete all checkpoints but the newest and these."""
@@ -182,9 +187,15 @@ class _Commits(Local):
             self.run.recent.untouched = False
         if ANSWERED in self.run.part.notes and self.agent.begun:  # alone, the answer begins another invocation
             self.agent.begun.stop = self.loop.stop = metadata["step"] + self.loop.config["recursion_limit"] + 1
+        self.run.stored, self.run.by_lane = False, True
         self.begin_superstep()
         names = {*graph.stream_channels_list} - {"messages", *self.untracked}
         self.agent.shown = {name: _SHORT.repr(each) for name, each in state.items() if name in names}
+        sizes = {name: len(each) for name, each in state.items() if isinstance(each, list | dict | set)}
+        for name in sizes.keys() - new_versions.keys():
+            if sizes[name] != self._sizes.get(name, sizes[name]):
+                warn_once(f"a node has changed {name} in its graph's state in place. A crash loses that, so return it")
+        self._sizes = sizes
         self.agent.keep(self.ctx, self.written)
         if self.ctx.committed % _PRUNE_EVERY == _PRUNE_EVERY - 1:
             self.tidy()
@@ -295,9 +306,10 @@ class GraphAgent(Conversation):
         if self.open_calls and said and not goes_on:
             self.lines.update(dict(enumerate((Line("result", UNKNOWN, each) for each in self.open_calls.values()), len(self.lines))))  # fmt: skip
             await saver.close(self._config(saver), [], [])
-        stored_run = goes_on and self.unfinished is None
+        saver.run.stored = goes_on and self.unfinished is None
+        saver.run.by_lane, saver.loads_tuples = goes_on and not saver.run.stored, goes_on
         async with self.exchange(ctx, None if goes_on else said, remember) as saver.written:
-            if stored_run:
+            if saver.run.stored:
                 self._take_over(saver.written)
             more: dict[str, Any] = {keys.CONFIG_KEY_STREAM: StreamProtocol(id, set())}  # type: ignore[arg-type]
             more[keys.CONFIG_KEY_RUNTIME] = Runtime(
@@ -396,7 +408,8 @@ def kind(
             if input is not None and say.parts:
                 raise Rejected(f"the input= of {name} takes only a text: send files with Run(input)")
             made = {"messages": [message_of(say)]} if input is None else input(say.text)
-            return reply(await self.run(ctx, made, context=context_of(ctx), config=config, said=say))
+            answer = reply(await self.run(ctx, made, context=context_of(ctx), config=config, said=say))
+            return tuple(with_lists(answer)) if type(answer) is tuple else with_lists(answer)
 
         @handler
         async def on_run(self, ctx: Context, run: Run) -> Any:

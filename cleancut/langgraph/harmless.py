@@ -1,10 +1,12 @@
-"""Which of LangChain's tools are repeated after a crash, though nobody has given them a rule."""
+"""What is known of LangChain's tools without a word from the user: which are harmless, and which share their state."""
 
 # ruff: noqa: ANN401 - any tool
 
 from __future__ import annotations
 
 import inspect
+from collections.abc import Iterable
+from contextlib import suppress
 from types import FunctionType
 from typing import Any, Final
 
@@ -27,6 +29,16 @@ def _is_harmless(name: str, function: FunctionType) -> bool:
         backend = getattr(inspect.getclosurevars(function).nonlocals.get("self"), "backend", None)
         return type(backend).__name__ == "StateBackend"
     return False
+
+
+def shared_by(tool: Any, channels: Iterable[str]) -> set[str]:
+    """The values that a tool takes over from its sub-agent's state. That is known only of ``task`` in deepagents."""
+    if getattr(getattr(tool, "func", None), "__module__", "") == "deepagents.middleware.subagents":
+        with suppress(KeyError):  # another version
+            merge = inspect.getclosurevars(tool.func).nonlocals["_return_command_with_state_update"]
+            private = inspect.getclosurevars(merge).nonlocals["private_state_keys"]
+            return {*channels} - {*private, *merge.__globals__["_EXCLUDED_STATE_KEYS"]}
+    return set()
 
 
 def rule_of(tool: Any, rules: ToolRules, *, blocks: bool = False) -> CutOff:

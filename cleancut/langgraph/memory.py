@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import Iterable, Iterator, Mapping
+from collections import deque
+from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -19,6 +20,7 @@ from langgraph.types import Overwrite
 
 from cleancut.adapters import UNKNOWN, Attachment, Say, current_transcript
 from cleancut.adapters.transcript import Answer
+from cleancut.langgraph.tuples import with_lists
 from cleancut.langgraph.values import Recent
 
 Writes: TypeAlias = list[tuple[str, Any]]
@@ -28,10 +30,17 @@ ANSWERED: Final = ["answered", "", ""]
 """A note that is not for the transcript: a person has answered an ``interrupt()``."""
 
 
+def _plainer(value: Any) -> Any:
+    if hasattr(value, "model_dump"):
+        return value.model_dump()
+    # What `StrOutputParser` gives is of a subclass of `str`.
+    bases = ((str, str.__str__), (int, int), (float, float), (Mapping, dict), (deque, list))
+    return next((make for cls, make in bases if isinstance(value, cls)), repr)(value)
+
+
 def plain(value: Any) -> Any:
     """A value as plain data. What has no such form is shown as text."""
-    hook = lambda each: each.model_dump() if hasattr(each, "model_dump") else repr(each)  # noqa: E731
-    return msgspec.to_builtins(value, enc_hook=hook, builtin_types=(bytes,))
+    return with_lists(msgspec.to_builtins(value, enc_hook=_plainer, builtin_types=(bytes,)))
 
 
 def as_json(arguments: Any) -> str:
@@ -74,6 +83,8 @@ class Part:
     """Once it has ended."""
     sent: Writes | None = None
     """Only of a tool: what it has written to the graph's state so far."""
+    shares: Container[str] = ()
+    """Only of a tool: the values of the state that it is known to take over from a run inside it."""
     notes: Notes = dataclasses.field(default_factory=list)
     held: list[Any] = dataclasses.field(default_factory=list)
     """The messages, timers and outputs that it holds back."""
@@ -95,11 +106,11 @@ class Part:
             self.outer.notes += notes
 
     def done(self) -> Iterator[tuple[str, Any]]:
-        """What finished parts have written. Of a run inside a tool, only the tool knows what belongs to the state."""
+        """What finished parts have written."""
         for part in self.parts:
             # The messages of a subgraph may be its own, so they come from the transcript.
             yield from (each for each in part.writes if self.outer is None or each[0] not in MESSAGES)
-            yield from part.done() if part.sent is None else ()
+            yield from (each for each in part.done() if part.sent is None or each[0] in part.shares)
 
 
 def list_in(channels: Mapping[str, Any], name: str) -> list[Any]:
@@ -148,6 +159,8 @@ def add_notes(notes: Notes) -> Notes:
             answers[key].text = text
         elif what == "answer":  # a node that runs its model's calls by itself has noted them
             written.answered(text, [each for each in more[0] if each[0] not in answers], answer_id=key)
+        elif what == "made" and (call := written.find(key)) is not None:
+            call.begun = True
         elif what == "call" and (call := written.find(key)) is not None:  # a person has edited it
             call.arguments = text
         elif what == "call":

@@ -73,7 +73,7 @@ def _blocking(name: str) -> Any:
 class Checkpointer(base.BaseCheckpointSaver[int]):
     """A subclass says in `ask` where threads are."""
 
-    blocks = False
+    blocks = saves_tuples = loads_tuples = False
     recent: Recent | None = None
 
     def __init__(self, serde: SerializerProtocol | None) -> None:
@@ -128,7 +128,7 @@ class Checkpointer(base.BaseCheckpointSaver[int]):
             find = Find(find.ns, find.id, rows.checkpoints[-1].key, find.limit)
 
     def _tuple(self, thread: str, saved: Saved, rows: Rows) -> base.CheckpointTuple:
-        load = Values(self.serde, rows.blobs, self.recent).load
+        load = Values(self.serde, rows.blobs, self.recent, tuples=self.loads_tuples).load
         checkpoint, metadata = load(saved.head)
         checkpoint["channel_values"] = {channel: load(ref) for channel, ref in saved.values.items()}
         writes = sorted((w for w in rows.writes if w.key == saved.key), key=lambda w: (w.path, w.task, w.index))
@@ -145,7 +145,7 @@ class Checkpointer(base.BaseCheckpointSaver[int]):
     async def aput(self, config: RunnableConfig, checkpoint: Any, metadata: Any, new_versions: Any) -> RunnableConfig:
         thread, ns, parent = _where(config)
         known, about = self.known(thread), base.get_checkpoint_metadata(config, metadata)
-        values = Values(self.serde, known, self.recent)
+        values = Values(self.serde, known, self.recent, tuples=self.saves_tuples)
         before = next((each.values for each in self._last(thread) if each.key == (parent, ns)), {})
         refs = {
             channel: before[channel]
@@ -154,7 +154,7 @@ class Checkpointer(base.BaseCheckpointSaver[int]):
             for channel, value in checkpoint["channel_values"].items()
         }
         deltas = [channel for channel in about.get("counters_since_delta_snapshot") or () if channel not in refs]
-        head = values.dump([{**checkpoint, "channel_values": None}, about])
+        head = Values(self.serde, {}, tuples=False).dump([{**checkpoint, "channel_values": None}, about])
         saved = Saved((checkpoint["id"], ns), parent or "", str(about.get("run_id") or ""), head, refs, deltas)
         await self._add(thread, Rows([saved]), values.new, known)
         self._last(thread)[:] = [saved]
@@ -162,7 +162,7 @@ class Checkpointer(base.BaseCheckpointSaver[int]):
 
     async def aput_writes(self, config: RunnableConfig, writes: Any, task_id: str, task_path: str = "") -> None:
         thread, ns, identity = _where(config)
-        values, key = Values(self.serde, known := self.known(thread)), (identity or "", ns)
+        values, key = Values(self.serde, known := self.known(thread), tuples=False), (identity or "", ns)
         rows = [
             Write(key, task_path, task_id, base.WRITES_IDX_MAP.get(channel, index), channel, values.keep(value))
             for index, (channel, value) in enumerate(writes)

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from msgspec import msgpack
 
-from cleancut.langgraph.values import children
+from cleancut.langgraph.values import children, parts_of
 
 _AS_BEFORE: Final = "(as in the state)"
 _MESSAGES: Final = ("ai", "human", "system", "tool", "AIMessageChunk")
@@ -55,7 +55,7 @@ def _loaded(ref: bytes, blobs: Mapping[bytes, bytes]) -> Any:
     if (blob := blobs.get(ref) if ref[:1] == b"#" else ref) is None:
         return _AS_BEFORE
     if blob[:1] == b"v":
-        kind, _, data = blob[1:].partition(b"\0")
+        kind, _, data = parts_of(blob)
         return {b"msgpack": _decode, b"null": lambda _: None, b"bytes": bytes, b"bytearray": bytes}[kind](data)
     items = list(_items(blob, blobs))
     paired = blob[:1] == b"D" and len(items) % 2 == 0 and _AS_BEFORE not in items[::2]

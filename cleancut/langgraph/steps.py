@@ -13,21 +13,23 @@ import dataclasses
 import functools
 import inspect
 import itertools
+import json
 import logging
 import re
-from collections import ChainMap
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from importlib import import_module
 from typing import Any, Final
 
-import msgspec
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.language_models import BaseChatModel
-from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
+from langchain_core.messages import HumanMessage, ToolMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_core.runnables import ensure_config
+from langchain_core.runnables.config import ContextThreadPoolExecutor
 from langchain_core.tools.base import BaseTool, _format_output
 from langgraph._internal import _constants as keys
 from langgraph._internal._config import patch_configurable, recast_checkpoint_ns
@@ -42,16 +44,18 @@ from langgraph.types import Command
 
 from cleancut import adapters
 from cleancut.adapters import Approval, Line, ToolRules, calling, show_results, tool_step, tool_step_blocking
+from cleancut.adapters.models import in_client
 from cleancut.adapters.second_call import run_has_ended, run_has_ended_blocking
-from cleancut.adapters.turns import Work
+from cleancut.adapters.turns import Work, setting
 from cleancut.langgraph import shown
-from cleancut.langgraph.harmless import rule_of
+from cleancut.langgraph.harmless import rule_of, shared_by
 from cleancut.langgraph.memory import ANSWERED, Part, add_notes, as_json, notes_of, plain
 from cleancut.langgraph.saver import Local, at_once, running_loop
 from cleancut.langgraph.threads import Thread
 from cleancut.langgraph.values import Recent, Values, reach, ref_of
-from cleancut.langgraph.writes import check_targets, kept, loaded, recorded
+from cleancut.langgraph.writes import attach, check_targets, detached, kept, loaded, packed, unpacked
 from participant import Rejected, current, report_usage
+from participant.agents.lanes import LANE
 from participant.state.warn_once import warn_once
 
 log = logging.getLogger("cleancut.langgraph")
@@ -84,6 +88,18 @@ class Running:
     part: Part = dataclasses.field(default_factory=Part)
     """The superstep, node or tool that runs here."""
     input_is_noted: bool = True
+    stalled: bool = False
+    """The event loop waits for this thread, so no step could end."""
+    stored: bool = False
+    """An earlier release has begun this superstep, in which threads had no lanes."""
+    by_lane: bool = True
+    """Subgraphs are known by the lanes that start them. False: by their order, as in records of an earlier release."""
+    subgraph: str = ""
+    """The name that the one which runs here has got so."""
+
+    def is_on_the_loop(self) -> bool:
+        """Whether this thread is that of the agents."""
+        return self.loop is not None and running_loop() is self.loop
 
 
 RUNNING: ContextVar[Running | None] = ContextVar("cleancut graph")
@@ -138,6 +154,13 @@ class _Subgraphs(Local):
         return await super().aget_tuple(config)
 
 
+def _next_subgraph(numbers: Iterator[int]) -> int:
+    """LangGraph numbers a node's subgraphs as they begin. Side by side, one would get another's records after a crash."""
+    if (run := RUNNING.get(None)) is not None and run.by_lane and (ctx := adapters.in_turn()) is not None:
+        RUNNING.set(dataclasses.replace(run, subgraph=ctx.uuid().hex))
+    return next(numbers)
+
+
 async def _answering(
     way: _Way, config: Any, part: Part, attempt: Callable[[Any, int], Awaitable[Any]]
 ) -> tuple[str, Any]:
@@ -147,7 +170,8 @@ async def _answering(
     answers: list[Any] = []
     question, number, refused, saver = None, 0, [], _Subgraphs(way.run.serde, Thread())
     while True:
-        counters = {f"{name}_counter": itertools.count().__next__ for name in ("call", "interrupt", "subgraph")}
+        counters: Any = {f"{name}_counter": itertools.count().__next__ for name in ("call", "interrupt")}
+        counters["subgraph_counter"] = functools.partial(_next_subgraph, itertools.count())
         pad = dataclasses.replace(config[keys.CONF][_PAD], resume=[*answers], **counters)
         given = {_PAD: pad, keys.CONFIG_KEY_RESUMING: number > 0, keys.CONFIG_KEY_CHECKPOINTER: saver}
         how, what = await attempt(given, number)
@@ -187,8 +211,8 @@ async def _outcome(way: _Way, work: Callable[[], Any], given: dict[str, Any], pa
 
 
 async def _graph(way: _Way, inner: Callable[..., Any], *arguments: Any, **settings: Any) -> Any:
-    """LangGraph numbers the subgraphs of a node. Graphs in the tool of another framework are told apart here."""
-    with way.ctx.lane(str(way.ctx.uuid())) if way.run.part.outer is None else nullcontext():
+    """Graphs in the tool of another framework are told apart here."""
+    with way.ctx.lane(str(way.ctx.uuid())) if way.run.graph is None and way.run.part.outer is None else nullcontext():
         output = await way.wait(inner(*arguments, **settings))
     return await way.ended(output)
 
@@ -224,10 +248,9 @@ async def _node(way: _Way, inner: Callable[..., Any], task: Any, *more: Any, **s
         # A subgraph writes the whole conversation. The result need not repeat what the state has.
         long = any(isinstance(each, list | dict) and len(each) > _FEW for _, each in task.writes)
         values = Values(run.serde, reach(run.refs.values(), run.blobs)[0] if long else {})
-        writes = recorded(values, task.writes, channels)
         live.append(what)
         command = kept(values, what, channels, f"the command of node {task.name}") if how == "parent" else b""
-        return [command, writes, msgspec.msgpack.encode(values.new), part.held, *part.notes]
+        return [command, *packed(values, task.writes, channels), part.held, *part.notes]
 
     async def pause(when: str, nodes: Any) -> None:
         if task.name in nodes if nodes != "*" else task.name != START:
@@ -237,7 +260,8 @@ async def _node(way: _Way, inner: Callable[..., Any], task: Any, *more: Any, **s
                 raise Rejected(f"the graph was stopped {when} its node {task.name}{why}")
 
     place, command, notes = [str(task.path), conf[_PAD].step if keys.NS_SEP in ns else 0], b"", []
-    with way.ctx.lane(f"{re.sub(r':[0-9a-f-]{36}', '', ns)} {place}"):
+    where = f"{run.subgraph} {task.name}" if run.subgraph else re.sub(r":[0-9a-f-]{36}", "", ns)
+    with way.ctx.lane(f"{where} {place}"):
         if task.name == START and only_writes(task):
             await way.wait(inner(task, *more, **settings))
         else:
@@ -253,9 +277,8 @@ async def _node(way: _Way, inner: Callable[..., Any], task: Any, *more: Any, **s
             for ref in (ref for _, ref in writes if outermost and ref[:1] == b"!"):
                 loaded(way.whole, ref)  # it raises, as the checkpoint would, but with the value's name
             if not live:
-                values = Values(run.serde, ChainMap(msgspec.msgpack.decode(blobs), run.blobs))
-                task.writes.extend((name, loaded(values, ref)) for name, ref in writes)
-                live.append(loaded(values, command) if command else None)
+                task.writes.extend(unpacked(run.serde, run.blobs, writes, blobs))
+                live.append(loaded(way.whole, command) if command else None)
                 check_targets(task.writes, channels)
                 add_notes(notes)
         heard = task.name != START or (outermost and not run.input_is_noted)
@@ -280,6 +303,12 @@ async def _tool(way: _Way, inner: Callable[..., Any], tool: Any, tool_input: Any
     step = functools.partial(tool_step_blocking if way.blocks else tool_step, cut_off=rule, rules=run.rules)
     lane, part, text = call_id or str(way.ctx.uuid()), run.part.begin(tool.name), as_json(arguments)
     noted, show = call_id or f"~{lane}", current().stream if run.graph is not None else id
+    part.shares = shared_by(tool, run.channels)
+
+    def write_again(writes: list[Any] | None) -> None:
+        if writes:
+            part.sent = unpacked(run.serde, {}, *writes)
+            config[keys.CONF][keys.CONFIG_KEY_SEND](part.sent)
 
     async def attempt(given: dict[str, Any], number: int) -> Any:
         live: list[Any] = []
@@ -287,27 +316,36 @@ async def _tool(way: _Way, inner: Callable[..., Any], tool: Any, tool_input: Any
         async def work() -> Any:
             way.enter(part, run.channels)
             mine, part.sent = {**settings, "config": patch_configurable(config, given)}, []
-            outcome = await _outcome(way, lambda: inner(tool, tool_input, *more, **mine), given, part)
+            live[:] = [None]
+            try:
+                outcome = await _outcome(way, lambda: inner(tool, tool_input, *more, **mine), given, part)
+            except Exception as error:
+                if part.sent:
+                    attach(error, packed(Values(run.serde, {}), part.sent, run.channels))
+                raise
             if not (ended := outcome[0] in {"value", "parent"}) and part.sent:  # it will write all that again
                 writes = config[keys.CONF][keys.CONFIG_KEY_READ].args[3].writes
                 stay = [each for each in writes if not any(each is own for own in part.sent or ())]
                 writes.clear(), writes.extend(stay)
             result: dict[str, Any] = {"sends": part.held if ended else []}
-            result[_OUTCOME] = kept(way.whole, outcome, run.channels, f"the result of tool {tool.name}")
-            if ended and (written := recorded(values := Values(run.serde, {}), part.sent, run.channels)):
-                result["writes"] = [written, msgspec.msgpack.encode(values.new)]
+            result[_OUTCOME] = kept(way.whole, [*outcome], run.channels, f"the result of tool {tool.name}")
+            if ended and part.sent:
+                result["writes"] = packed(Values(run.serde, {}), part.sent, run.channels)
             live[:] = result[_OUTCOME], outcome
             return result
 
-        with calling(noted, tool.name, text) as call:
-            result = await way.wait(step(tool.name, f"{lane} {number}", arguments, way.function(work)))
+        try:
+            with calling(noted, tool.name, text) as call:
+                result = await way.wait(step(tool.name, f"{lane} {number}", arguments, way.function(work)))
+        except Exception as error:
+            written = detached(error)
+            write_again(None if live else written)
+            part.writes = part.sent or ()
+            raise
         if not (isinstance(result, dict) and _OUTCOME in result):  # it was cut off, or a person has settled it
             return "value", _format_output(result, None, call_id, tool.name, "success")
         way.release(result["sends"])
-        if not live and "writes" in result:
-            values = Values(run.serde, msgspec.msgpack.decode(result["writes"][1]))
-            part.sent = [(name, loaded(values, ref)) for name, ref in result["writes"][0]]
-            config[keys.CONF][keys.CONFIG_KEY_SEND](part.sent)
+        write_again(None if live else result.get("writes"))
         how, what = live[1] if live[:1] == [result[_OUTCOME]] else loaded(way.whole, result[_OUTCOME])
         call.begun = how in {"value", "parent"}
         return how, what
@@ -320,7 +358,8 @@ async def _tool(way: _Way, inner: Callable[..., Any], tool: Any, tool_input: Any
     update = [*what._update_as_tuples()] if isinstance(what, Command) else [("messages", what)] if call_id else []
     results = [each for each in notes_of(update, run.channels, run.state, run.recent) if each[:2] == ["result", noted]]
     add_notes(results := results or [["result", noted, "" if isinstance(what, Command) else str(what), tool.name]])
-    part.end([*(part.sent or ()), *update], (notes and notes + results) + [ANSWERED] * (ANSWERED in part.notes))
+    notes = [*(notes and notes + results), ["made", noted, ""], *[ANSWERED] * (ANSWERED in part.notes)]
+    part.end([*(part.sent or ()), *update], notes)
     if how == "parent":
         raise ParentCommand(what)
     if isinstance(what, ToolMessage):
@@ -341,17 +380,18 @@ class _Words(BaseCallbackHandler):
         self._show(str(token if chunk is None else chunk.text))
 
 
-async def _model(way: _Way, asked: list[Any], tags: Any, request: Callable[[Any], Awaitable[Any]]) -> Any:
+async def _model(way: _Way, model: Any, asked: list[Any], tags: Any, request: Callable[[Any], Awaitable[Any]]) -> Any:
     """`asked` has the messages, or whatever else the model is given. `request` gets a function that shows words."""
     speaker, live = way.run.part.begin("").path, []
 
     async def work() -> bytes:
         RUNNING.set(None)  # a model that uses another is one request
-        with adapters.showing(speaker) if way.run.graph is not None and TAG_NOSTREAM not in tags else nullcontext(id) as show:  # fmt: skip
+        heard = way.run.graph is not None and TAG_NOSTREAM not in tags
+        with adapters.showing(speaker) if heard else nullcontext(id) as show, in_client(model):
             live.append(await request(show))
         return way.whole.dump(live[-1])
 
-    # Threads share a lane, and come to their requests in any order.
+    # The program's own threads share a lane, and come to their requests in any order.
     about = ref_of(repr([getattr(each, "content", each) for each in asked]).encode()).hex() if way.blocks else None
     new = itertools.takewhile(lambda each: isinstance(each, HumanMessage | ToolMessage), reversed(asked))
     # Any other serializer may encrypt, and then no record is to have the words.
@@ -372,24 +412,34 @@ def _report(answers: list[Any]) -> None:
         )
 
 
+def _as_invoked(message: Any) -> None:
+    """Give Anthropic's streamed answer the content that `invoke` gives."""
+    for block in (each for each in message.content if isinstance(each, dict)):
+        block.pop("index", None)
+        with suppress(KeyError, ValueError):  # it is no call, or was cut short
+            block["input"] = json.loads(block["partial_json"] or "{}")
+            del block["partial_json"]
+    match message.content:
+        case [{"type": "text", "text": text, **rest}] if not rest:
+            message.content = text
+
+
 async def _generate(way: _Way, inner: Callable[..., Any], model: Any, messages: Any, **settings: Any) -> Any:
-    manager = copy.copy(settings.get("run_manager"))
+    manager: Any = copy.copy(settings.get("run_manager"))
+    # A stream would run several answers together.
+    single = all(settings.get(name, getattr(model, name, 1)) in (1, None) for name in ("n", "candidate_count"))
 
     async def request(show: Any) -> Any:
-        if manager is not None and way.run.graph is not None:
+        if listens := manager is not None and show is not id and single:
             manager.handlers = [*manager.handlers, _Words(show)]
         result = await way.wait(inner(model, messages, **settings | {"run_manager": manager}))
-        # The program has not asked for a stream, so it expects what Anthropic's `invoke` gives for a plain text.
-        match result.generations:
-            case [ChatGeneration(message=AIMessage(content=[{"type": "text", "text": text, "index": _, **rest}]) as one)] if (
-                not rest and "anthropic" in model._llm_type and model.output_version != "v1"
-                and not model._should_stream(async_api=not way.blocks, **settings)
-            ):  # fmt: skip
-                one.content = text
+        anthropic = listens and "anthropic" in model._llm_type and model.output_version != "v1"
+        if anthropic and not model._should_stream(async_api=not way.blocks, **settings):
+            _as_invoked(result.generations[0].message)
         _report([each.message for each in result.generations[:1]])  # each has the usage of the whole request
-        return [(each.message, each.generation_info) for each in result.generations], result.llm_output
+        return [[[each.message, each.generation_info] for each in result.generations], result.llm_output]
 
-    answers, output = await _model(way, messages, getattr(manager, "tags", ()), request)
+    answers, output = await _model(way, model, messages, getattr(manager, "tags", ()), request)
     generations = [ChatGeneration(message=message, generation_info=info) for message, info in answers]
     return await way.ended(ChatResult(generations=generations, llm_output=output))
 
@@ -404,15 +454,24 @@ async def _chunks(way: _Way, inner: Callable[..., Any], model: Any, input: Any, 
         return found
 
     tags = [*ensure_config(config)["tags"], *(model.tags or ())]
-    return await _model(way, model._convert_input(input).to_messages(), tags, request)
+    return await _model(way, model, model._convert_input(input).to_messages(), tags, request)
 
 
 async def _decision(way: _Way, inner: Callable[..., Any], model: Any, *more: Any, **settings: Any) -> Any:
     async def request(_: Any) -> Any:
         return (await way.wait(inner(model, *more, **settings))).model_dump()
 
-    answer = await _model(way, [model.model, *more[:1]], [TAG_NOSTREAM], request)
+    answer = await _model(way, model, [model.model, *more[:1]], [TAG_NOSTREAM], request)
     return import_module(_DECISIONS).ClassifierResponse.model_validate(answer)
+
+
+def _running() -> Running | None:
+    """None: nothing is a step here."""
+    try:
+        run = RUNNING.get()
+    except LookupError:
+        run = None if (rules := adapters.rules_around()) is None else Running(None, JsonPlusSerializer(), rules)
+    return run if run is not None and adapters.in_turn() is not None else None
 
 
 def _wrap(owner: Any, name: str, how: Callable[..., Any]) -> None:
@@ -420,18 +479,15 @@ def _wrap(owner: Any, name: str, how: Callable[..., Any]) -> None:
     blocks = not (inspect.iscoroutinefunction(inner) or inspect.isasyncgenfunction(inner))
 
     def begin(*arguments: Any, **keywords: Any) -> Any:
-        try:
-            run = RUNNING.get()
-        except LookupError:
-            run = None if (rules := adapters.rules_around()) is None else Running(None, JsonPlusSerializer(), rules)
-        if run is None or adapters.in_turn() is None:
+        if (run := _running()) is None:
             return inner(*arguments, **keywords)
-        if blocks and running_loop() is not None and running_loop() is run.loop:
+        if run.stalled or (blocks and run.is_on_the_loop()):
             warn_once(
-                "an async node calls invoke() or stream(), which blocks all agents and is no step, so a crash in that node "
-                "repeats the call. Await ainvoke(), or make the node a plain function"
+                "an async node calls invoke(), batch() or stream(), which blocks all agents and is no step, so a crash in "
+                "that node repeats the call. Await ainvoke(), or make the node a plain function"
             )
-            return inner(*arguments, **keywords)
+            with setting(RUNNING, None):
+                return inner(*arguments, **keywords)
         work = how(_Way(run, blocks=blocks), inner, *arguments, **keywords)
         if how is _chunks:
             return (each for each in at_once(work)) if blocks else _each(work)
@@ -448,6 +504,27 @@ async def _each(chunks: Awaitable[Any]) -> AsyncIterator[Any]:
         yield chunk
 
 
+def _give_threads_lanes(pool: Any) -> None:
+    """The threads of ``batch()`` and of parallel runnables come to their steps in any order. They are numbered like tasks."""
+    submit, each = pool.submit, pool.map
+
+    def in_lane(self: Any, function: Any, /, *arguments: Any, **keywords: Any) -> Any:
+        # LangGraph's own work brings its context along, and its nodes name their lanes.
+        if isinstance(getattr(function, "__self__", None), Context) or (run := _running()) is None:
+            return submit(self, function, *arguments, **keywords)
+        waits = sys._getframe(1).f_globals.get("__name__", "").startswith(("langchain", "concurrent."))
+        there = dataclasses.replace(
+            run, by_lane=not run.stored, stalled=run.stalled or (waits and run.is_on_the_loop())
+        )
+        with setting(RUNNING, there), nullcontext() if run.stored else setting(LANE, current().current_lane().task()):
+            return submit(self, function, *arguments, **keywords)
+
+    def each_in_lane(*arguments: Any, **keywords: Any) -> Any:
+        return (ThreadPoolExecutor.map if _running() else each)(*arguments, **keywords)
+
+    pool.submit, pool.map = in_lane, each_in_lane
+
+
 def install() -> None:
     """Wrap LangGraph's and LangChain's functions."""
     for owner, names, how in (
@@ -462,6 +539,7 @@ def install() -> None:
     with suppress(ImportError):  # LangGraph also works with a LangChain that has none
         for name in ("invoke", "ainvoke"):
             _wrap(import_module(_DECISIONS).BaseDecisionModel, name, _decision)
+    _give_threads_lanes(ContextThreadPoolExecutor)
     first = PregelLoop._first
 
     def begin(loop: Any, **settings: Any) -> Any:

@@ -2,7 +2,7 @@
 
 A blob's first byte says what it is. ``v``: a value as LangGraph serializes it. ``L``: the refs of a list's items. ``D``:
 those of a dict's keys and values, in turn. ``R``: a run of refs that stands in their place. A ref is ``#`` and a digest,
-or a short ``v`` blob itself.
+or a short ``v`` blob itself. A ``v`` blob names its encoding, and after a tab it may say where the value has tuples.
 """
 
 # ruff: noqa: ANN401, TC002 - the values of any graph, and names for help()
@@ -19,7 +19,9 @@ from typing import Any, Final
 from blake3 import blake3
 from langchain_core.messages import AIMessage, HumanMessage, SystemMessage, ToolMessage
 from langgraph.checkpoint.serde.base import SerializerProtocol
-from msgspec import msgpack
+from msgspec import json, msgpack
+
+from cleancut.langgraph.tuples import tuples_in, with_tuples
 
 _RUN: Final = 16
 """Refs in one blob. An append writes one blob anew on each level of the tree."""
@@ -128,6 +130,12 @@ def ref_of(data: bytes) -> bytes:
     return b"#" + blake3(data).digest(15)
 
 
+def parts_of(blob: bytes) -> tuple[bytes, bytes, bytes]:
+    """Of a ``v`` blob: its encoding, where it has tuples, and its data."""
+    head, _, data = blob[1:].partition(b"\0")
+    return *head.partition(b"\t")[::2], data
+
+
 def children(blob: bytes) -> list[bytes]:
     """The refs in a blob."""
     return [] if blob[:1] == b"v" else msgpack.decode(blob[1:])
@@ -154,16 +162,28 @@ def _visit(refs: Iterable[bytes], blobs: Mapping[bytes, bytes], found: dict[byte
 
 
 class Values:
-    """Turns values into refs and back. `new` gets the blobs that `known` lacks, each after its children."""
+    """Turns values into refs and back. `new` gets the blobs that `known` lacks, each after its children.
 
-    def __init__(self, serde: SerializerProtocol, known: Mapping[bytes, bytes], recent: Recent | None = None) -> None:
+    Without `tuples`, those come back as lists, as from any other checkpointer.
+    """
+
+    def __init__(
+        self,
+        serde: SerializerProtocol,
+        known: Mapping[bytes, bytes],
+        recent: Recent | None = None,
+        *,
+        tuples: bool = True,
+    ) -> None:
         self._serde, self._known, self._recent = serde, known, recent
+        self._tuples = tuples
         self.new: dict[bytes, bytes] = {}
 
     def dump(self, value: Any) -> bytes:
         """A value as one blob."""
         kind, data = self._serde.dumps_typed(value)
-        return b"v" + kind.encode() + b"\0" + data
+        found = self._tuples and kind.startswith("msgpack") and tuples_in(value)
+        return b"v" + kind.encode() + (b"\t" + json.encode(found) if found else b"") + b"\0" + data
 
     def keep(self, value: Any) -> bytes:
         """The ref of a value."""
@@ -214,11 +234,11 @@ class Values:
             return [*recent.messages]
         blob = self._known[ref] if ref[:1] == b"#" else ref
         if blob[:1] == b"v":
-            kind, _, data = blob[1:].partition(b"\0")
+            kind, tuples, data = parts_of(blob)
             value = self._serde.loads_typed((kind.decode(), data))
             if blob is not ref:
                 _MEMO.note(value, ref, len(blob))
-            return value
+            return with_tuples(value, json.decode(tuples)) if tuples and self._tuples else value
         items = [self.load(each) for each in self.items(ref)]
         return items if blob[:1] == b"L" else dict(zip(items[::2], items[1::2], strict=True))
 

@@ -5,18 +5,24 @@
 from __future__ import annotations
 
 import dataclasses
+from collections import ChainMap
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 from langgraph._internal import _constants as keys
 from langgraph.channels import UntrackedValue
 from langgraph.pregel._algo import sanitize_untracked_values_in_send
 from langgraph.types import Command, Send
+from msgspec import msgpack
 
 from cleancut.langgraph.values import Values
 from participant import Rejected
 from participant.state.warn_once import warn_once
+
+_WRITES: Final = "cleancut_writes_"
+_PIECE_BYTES: Final = 60_000
+"""An error is recorded with those of its attributes that have up to 64 KiB."""
 
 
 def can_keep(values: Values, name: str, value: Any, channels: Mapping[str, Any]) -> bool:
@@ -54,20 +60,39 @@ def kept(values: Values, value: Any, channels: Mapping[str, Any], what: str, *, 
         return b"!" + why.encode()
 
 
-def recorded(values: Values, writes: Iterable[tuple[str, Any]], channels: Mapping[str, Any]) -> list[list[Any]]:
-    """The channel and the ref of each write."""
-    return [
-        [name, kept(values, each, channels, f"the value {name} of a graph", whole=False)]
-        for name, each in writes
-        if name != keys.RESUME and can_keep(values, name, each, channels)
-    ]
-
-
 def loaded(values: Values, ref: bytes) -> Any:
     """The value that `kept` was given."""
     if ref[:1] == b"!":
         raise Rejected(ref[1:].decode())
     return values.load(ref)
+
+
+def packed(values: Values, writes: Iterable[tuple[str, Any]], channels: Mapping[str, Any]) -> list[Any]:
+    """The channel and the ref of each write, and then the new blobs."""
+    refs = [
+        [name, kept(values, each, channels, f"the value {name} of a graph", whole=False)]
+        for name, each in writes
+        if name != keys.RESUME and can_keep(values, name, each, channels)
+    ]
+    return [refs, msgpack.encode(values.new)]
+
+
+def unpacked(serde: Any, known: dict[bytes, bytes], refs: list[list[Any]], blobs: bytes) -> list[tuple[str, Any]]:
+    """The writes that `packed` was given."""
+    values = Values(serde, ChainMap(msgpack.decode(blobs), known))
+    return [(name, loaded(values, ref)) for name, ref in refs]
+
+
+def attach(error: BaseException, writes: list[Any]) -> None:
+    """Put packed writes on a tool's error, so that one record has both."""
+    data = msgpack.encode(writes)
+    vars(error).update({f"{_WRITES}{at}": data[at : at + _PIECE_BYTES] for at in range(0, len(data), _PIECE_BYTES)})
+
+
+def detached(error: BaseException) -> list[Any]:
+    """Take them off again, before the program sees the error."""
+    data = b"".join(vars(error).pop(name) for name in [*vars(error)] if name.startswith(_WRITES))
+    return msgpack.decode(data) if data else []
 
 
 def check_targets(writes: Iterable[tuple[str, Any]], channels: Mapping[str, Any]) -> None:

@@ -18,6 +18,7 @@ from langchain_anthropic import ChatAnthropic
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.decisions import BaseDecisionModel, ClassifierResponse
 from langchain_core.messages import AIMessage
+from langchain_core.output_parsers import StrOutputParser
 from langchain_core.tools import StructuredTool, tool
 from langchain_openai import ChatOpenAI
 from langgraph.checkpoint.memory import InMemorySaver
@@ -495,6 +496,26 @@ def recursion_limit():
 
 
 @program
-def anthropic_text_is_a_str():
+def anthropic_content_is_that_of_invoke():
     graph = create_agent(ChatAnthropic(model="claude-sonnet-4-5", max_retries=0), [buy])
-    return GraphTalk(graph, "DO buy(tea)", "thanks", reply=lambda output: output["messages"][-1].content)
+    return GraphTalk(graph, "DO buy(tea)", "thanks", reply=lambda output: [each.content for each in output["messages"]])
+
+
+@program
+def tuples_in_the_state_and_parsed_texts():
+    chain = model() | StrOutputParser()
+
+    @tool
+    def rows(table: str) -> list:
+        """Read a table."""
+        return [(table, {"range": (1, 2)})]
+
+    def plan(_):
+        return Command(update={"notes": [("tea", [(1,)])]}, goto=Send("write", {"pair": (3, 4)}))
+
+    def write(given):
+        return {"notes": [chain.invoke(f"{given} {rows.invoke('prices')}")]}
+
+    builder = StateGraph(Notes).add_node(plan).add_node(write).add_edge(START, "plan")
+    builder.add_node("read", lambda state: {"notes": [chain.invoke(str(state["notes"]))]}).add_edge("plan", "read")
+    return GraphTalk(builder.compile(), {"notes": []}, {"notes": ["again"]})

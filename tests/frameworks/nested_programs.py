@@ -1,6 +1,7 @@
 """An agent of each framework inside a tool of each. The tool pays before that run, or after it."""
 
 import asyncio
+import contextlib
 
 import agents
 import pydantic_ai
@@ -10,8 +11,9 @@ from langchain_openai import ChatOpenAI
 import cleancut.langgraph
 import cleancut.openai_agents
 import cleancut.pydantic_ai
-from cleancut import Participant
+from cleancut import CallCancelled, History, Participant, current
 from tests.frameworks.rig import act
+from tests.waiting import until
 
 
 def made(framework, tools):
@@ -56,6 +58,40 @@ def tools_with(inner):
         return receipt
 
     return [pays_first, pays_last]
+
+
+async def stopped(folder, outer, inner, how):
+    """The transcript after a stop at an approval of a sub-agent that has paid. Its turn is asleep, or has just been loaded."""
+
+    async def confirm() -> str:
+        """Ask a person."""
+        return str(await current().ask("sure?"))
+
+    clerk = made(inner, [buy, confirm])
+
+    async def langgraph() -> None:
+        """Delegate."""
+        await clerk.ainvoke({"messages": "DO buy(tea) | confirm()"})
+
+    async def openai_agents() -> None:
+        """Delegate."""
+        await agents.Runner.run(clerk, "DO buy(tea) | confirm()")
+
+    async def pydantic_ai() -> None:
+        """Delegate."""
+        await clerk.run("DO buy(tea) | confirm()")
+
+    kind = getattr(cleancut, outer).kind("desk", made(outer, [locals()[inner]]), cut_off={"confirm": "repeat"})
+    async with Participant(hosts=[kind], folder=folder, idle_after=0.05 if how == "asleep" else 60) as host:
+        reply = asyncio.create_task(host.call("desk/ann", f"DO {inner}()", token="1"))
+        await until(lambda: host.questions() and (how != "asleep" or [*host._driver.sleeping.all()]))
+        reply.cancel()
+    async with Participant(hosts=[kind], folder=folder) as host:
+        await until(host.questions)
+        await host.cancel("desk/ann")
+        with contextlib.suppress(CallCancelled):
+            await host.call("desk/ann", f"DO {inner}()", token="1")
+        return [each.text for each in await host.call("desk/ann", History())], len(host.questions())
 
 
 async def talk(folder, outer, inner, tool):

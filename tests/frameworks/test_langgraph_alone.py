@@ -10,7 +10,7 @@ import pytest
 from cleancut import Attachment, CallCancelled, History, Line, Participant, Rejected, Say, Words
 from cleancut.adapters import NOT_MADE, UNKNOWN, ToolRules
 from cleancut.testing import Cluster
-from tests.frameworks.rig import act, follow_plan
+from tests.frameworks.rig import act, act_blocking, follow_plan
 from tests.frameworks.test_langgraph import answer, lg, llm  # noqa: F401 - fixtures
 from tests.waiting import until
 
@@ -391,3 +391,123 @@ async def test_the_next_message_closes_a_call_that_a_finished_run_has_left_open(
             await cluster.call("desk/ann", text)
         assert (await cluster.call("desk/ann", History()))[2] == Line("result", UNKNOWN, "buy")
     assert results(rig) == [UNKNOWN]
+
+
+@pytest.mark.parametrize("error", [OSError, Rejected])
+async def test_what_a_tool_has_written_before_it_raised_outlasts_a_crash(lg, llm, tmp_path, error):
+    from langgraph.config import get_config
+
+    calls, seen, text = [], [], "".join(map(str, range(50_000)))
+
+    @lg.tool
+    async def save() -> str:
+        """Keep a note."""
+        calls.append(get_config()["configurable"]["__pregel_send"]([("messages", [("ai", text)])]))
+        raise error("full")
+
+    async def node(state):
+        with pytest.raises(error) as raised:
+            await save.ainvoke({})
+        seen.extend(vars(raised.value))
+        await lg.buy.ainvoke("tea")
+        await gate()
+
+    gate = Gate()
+    _, state = await crashing(lg.kind("desk", lg.chain(node)), "go", gate, tmp_path, lg.GetState())
+    assert ([each["content"] for each in state["messages"]], len(calls)) == (["go", text], 1)
+    assert not [name for name in seen if "writes" in name]
+
+
+@pytest.mark.parametrize("restart", [False, True])
+async def test_a_stopped_sub_agent_leaves_its_files_and_not_its_own_values(lg, llm, rig, tmp_path, restart):
+    from deepagents import create_deep_agent
+    from langchain.agents.middleware import TodoListMiddleware
+
+    work = [("write_file", {"file_path": "/a.txt", "content": "tea"}), ("write_todos", {"todos": [{"content": "pay", "status": "pending"}]})]  # fmt: skip
+    plans = {"go": [[("task", {"description": "work", "subagent_type": "clerk"})]], "work": [work, [("pay", {"what": "ann"})]]}  # fmt: skip
+    rig.model.script = lambda call: plans[call.said][call.round]
+    clerk = {"name": "clerk", "description": "Works.", "system_prompt": "Work.", "middleware": [TodoListMiddleware()]}
+    hosts = [lg.kind("desk", create_deep_agent(llm, [lg.pay], subagents=[clerk], middleware=[TodoListMiddleware()]))]
+    for stops in [False] * restart + [True]:
+        async with Participant(hosts=hosts, folder=tmp_path) as host:
+            turn = asyncio.create_task(host.call("desk/ann", "go", token="1"))
+            await until(host.questions)
+            if stops:
+                await host.cancel("desk/ann")
+                with pytest.raises(CallCancelled):
+                    await turn
+                state = await host.call("desk/ann", lg.GetState())
+            turn.cancel()
+    assert (state["files"]["/a.txt"]["content"], state.get("todos")) == ("tea", None)
+
+
+@pytest.mark.parametrize("what", ["model", "tool", "graph", "graph in a task"])
+async def test_work_side_by_side_finds_its_own_records_in_any_order(lg, llm, rig, tmp_path, what):
+    from langchain_core.runnables import RunnableLambda
+
+    @lg.tool
+    def order(name: str) -> str:
+        """Order something."""
+        return act_blocking(name)
+
+    helper, gate, runs = lg.create_agent(llm, []), Gate(), []
+    work = {
+        "model": lambda name: llm.invoke(f"{name} in run {len(runs)}").content,
+        "tool": order.invoke,
+        "graph": lambda name: helper.invoke({"messages": [name]})["messages"][-1].content,
+    }
+
+    async def node(state):
+        first, done = "milk" if runs else "tea", threading.Event()
+
+        def in_thread(name):
+            assert name == first or done.wait(30)
+            return (work[what](name), done.set())[0]
+
+        async def in_task(name):
+            assert name == first or await asyncio.to_thread(done.wait, 30)
+            return ((await helper.ainvoke({"messages": [name]}))["messages"][-1].content, done.set())[0]
+
+        both = RunnableLambda(in_thread, in_task)
+        runs.append(await (asyncio.to_thread(both.batch, ["tea", "milk"]) if what in work else both.abatch(["tea", "milk"])))  # fmt: skip
+        await gate()
+
+    await crashing(lg.kind("desk", lg.chain(node)), "go", gate, tmp_path)
+    assert (runs[1], (rig.model_calls() + rig.tool_calls()).total()) == (runs[0], 2)
+
+
+async def test_an_async_node_that_waits_for_threads_comes_to_its_end(lg, llm):
+    from langchain_core.runnables import RunnableParallel
+
+    def ask(state):
+        return {"messages": [llm.invoke("e")]}
+
+    both = lg.StateGraph(lg.MessagesState).add_node("a", ask).add_node("b", ask)
+    both = both.add_edge(lg.START, "a").add_edge(lg.START, "b").compile()
+
+    async def node(state):
+        answers = [*llm.batch(["a", "b"]), *RunnableParallel(c=llm, d=llm).invoke("c").values()]
+        return {"messages": [*answers, *both.invoke({"messages": []})["messages"]]}
+
+    async with Cluster([], hosts=[lg.kind("desk", lg.chain(node))]) as cluster:
+        assert len((await cluster.call("desk/ann", lg.Run({"messages": []})))["messages"]) == 6
+
+
+async def test_a_model_does_not_stream_several_answers_or_one_that_is_not_shown(lg, llm, rig):
+    async def node(state):
+        await llm.ainvoke("two", n=2), await llm.ainvoke("quiet", {"tags": ["nostream"]}), await llm.ainvoke("one")
+
+    async with Cluster([], hosts=[lg.kind("desk", lg.chain(node))]) as cluster:
+        await cluster.call("desk/ann", "go")
+    assert [each.said for each in rig.model.calls if each.body.get("stream")] == ["one"]
+
+
+async def test_a_value_that_grows_in_place_is_named_unless_it_is_returned(lg, caplog):
+    async def node(state):
+        state["lost"].append(1), state["kept"].append(1)
+        return {"kept": state["kept"]}
+
+    graph = lg.chain(node, state=lg.TypedDict("State", {"lost": list, "kept": list}))
+    async with Cluster([], hosts=[lg.kind("desk", graph)]) as cluster:
+        await cluster.call("desk/ann", lg.Run({"lost": [], "kept": []}))
+    assert ("has changed lost in" in caplog.text, "has changed kept in" in caplog.text) == (True, False)

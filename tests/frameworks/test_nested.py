@@ -24,3 +24,12 @@ def test_a_payment_before_the_run_is_not_made_again(rig, framework):
     rig.kill_at("DO buy(tea) #0", TALK, framework, framework, "pays_first")
     assert "may have acted by itself" in rig.run(TALK, framework, framework, "pays_first")
     assert rig.tool_calls() == {"pay": 1}
+
+
+@pytest.mark.thorough(but=[f"{each}-loaded" for each in FRAMEWORKS])
+@pytest.mark.parametrize("how", ["asleep", "loaded"])
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_a_stop_of_a_turn_that_does_not_run_keeps_a_sub_agent_s_payment(rig, framework, how):
+    lines, questions = rig.run(TALK.replace(":talk", ":stopped"), framework, framework, how)
+    assert "did buy tea" in lines[-1]
+    assert (questions, rig.tool_calls(), rig.model_calls().total()) == (0, {"buy tea": 1}, 3)

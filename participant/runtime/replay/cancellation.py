@@ -4,6 +4,9 @@ A turn may be cancelled while it does not run: it is parked, waits for its retry
 again as far as it had come, so that its handler can tidy up. Until the handler has seen the cancellation, all that has
 no recorded end is held back. After that, this holds for the strands that have not seen it
 (`participant.runtime.replay.strands`).
+
+A step without an end is held back with all that it has done inside. But an adapter's tidying must know of a sub-agent's
+payment. So a method of an object with ``__cleancut_catches_up__`` also runs as far as it had come, if it may be called again.
 """
 
 from __future__ import annotations

@@ -116,6 +116,8 @@ class Order:
         """Whether an earlier run has done steps to which this one has not come, with the same to go by."""
         self.may_commit: Callable[[], bool] = bool
         """Whether a cancelled turn had come past the commit that it waits for."""
+        self.steps_are_behind: Callable[[], bool] = bool
+        """Whether a cancellation is to wait for steps that are on their way to where they were."""
         self._ready: dict[Position, Wait] = {}
         self._ranked: dict[Position, Wait] = {}
         self._pauses: defaultdict[str, int] = defaultdict(int)
@@ -297,6 +299,8 @@ class Order:
         """Let some of the turn go on. Returns False if none of it can yet."""
         if self._unstall(condition=True):
             return True
+        if MARK in self._ready and self.steps_are_behind():
+            return self._when_stuck(trail, self._leave_steps_behind, expects=True)
         if self.at_rest and not (self.calls or self.unplaced) and (MARK not in self._ready or self.may_commit()):
             at_rest, self.at_rest = self.at_rest, None
             at_rest()
@@ -315,6 +319,10 @@ class Order:
         if self._ready:
             return self._give_cancelled(trail) if MARK in self._ready else self._give_next(trail)
         return bool(self.stalled) and self._when_stuck(trail, partial(self._unstall, condition=False))
+
+    def _leave_steps_behind(self) -> bool:
+        self.steps_are_behind = bool
+        return True
 
     def _end_holding(self) -> bool:
         """Let the held calls go on if the handler waits for their strands, as through ``asyncio.shield``."""

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections import defaultdict
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeGuard, cast
 from zlib import crc32
 
 from participant.agents.calls.errors import CallFailed
@@ -23,7 +23,7 @@ from participant.agents.steps.rules import (
     TurnSteps,
 )
 from participant.agents.trail import LIMIT, Made, Trail, Traits
-from participant.effects.entries import Kind, State, in_step, step_around
+from participant.effects.entries import Kind, State, in_step, plain_name, step_around
 from participant.runtime.replay import mishaps
 from participant.runtime.replay.attempt import Attempt
 from participant.runtime.replay.begun import Begun
@@ -270,6 +270,7 @@ class Run:
         if self.cancellation is None and caller is not None:
             self.cancellation = Cancellation(self.order, self._interrupt, seen=seen)
             self.order.may_commit, self.order.unseen = self._may_commit, self._unseen
+            self.order.steps_are_behind = self._steps_are_behind
             if not seen:
                 self.read()
 
@@ -317,14 +318,49 @@ class Run:
 
     def is_unaware(self, begun: Begun) -> bool:
         """Whether the turn is cancelled, and the code that makes this call does not know that."""
+        if self._catches_up(begun.call):
+            return False
         if self.cancellation is not None:
             return self.cancellation.is_unaware(begun)
         around = self._around()
-        return around is not None and around[0].is_unaware(around[1])
+        return around is not None and (not self._context.cancelled or around[0].is_unaware(around[1]))
+
+    def _stands_for_handler(self, call: Call | None) -> TypeGuard[StepCall]:
+        """Whether a cancellation is still to come, and the function of this step is to be treated like the handler."""
+        if (cancellation := self.top.cancellation) is None or cancellation.seen or not isinstance(call, StepCall):
+            return False
+        return hasattr(getattr(call.function, "__self__", None), "__cleancut_catches_up__")
+
+    def _catches_up(self, call: Call | None) -> bool:
+        """Whether such a step has taken steps before, and may be called again to see their results."""
+        if not self._stands_for_handler(call) or call.place not in self.top.have_run:
+            return False
+        if call.idempotent or call.has_steps:
+            return True
+        return call.with_steps is not None and call.with_steps.again(self.begun_inside(call.place)) is True
+
+    def begun_inside(self, token: str, claimed: Iterable[Entry] = ()) -> list[str]:
+        """The names of the steps that earlier calls of a step's function have begun. `claimed`: the ledger's open entries."""
+        journal = self._host.journals.get(self._context.turn_id, {})
+        known: list[FinishedStep | Entry] = [*journal.values(), *self.top.inside, *claimed]
+        steps = (each.name for each in known if each.kind == Kind.STEP)
+        return sorted({plain_name(name) for name in steps if step_around(name) == token})
+
+    def _steps_are_behind(self) -> bool:
+        """Whether a step that catches up has not yet come as far as it had."""
+        for outer, begun in self.at_work():
+            if self._catches_up(begun.call):
+                run = next((each for each in map(run_of, outer.inner) if each.step is begun.call), None)
+                if run is None or run.order.trail is None or not run.order.rests():
+                    return True
+                has_gone_on = run.order.begun > len(run.matcher.earlier)
+                if not has_gone_on and (run.matcher.left or run._unseen() - {_COMMIT}):  # noqa: SLF001 - a run, too
+                    return True
+        return False
 
     def _around(self) -> tuple[Run, Begun] | None:
         """In the run of a step's function, once the turn is cancelled: the wait for that step."""
-        if self.step is None or not self._context.cancelled:
+        if self.step is None or not (self._context.cancelled or self._stands_for_handler(self.step)):
             return None
         outer = run_of(cast("InnerContext", self._context).outer)
         return next(((outer, each) for run, each in outer.at_work() if each.call is self.step), None)
