@@ -16,13 +16,21 @@ if TYPE_CHECKING:
 def draw_waiters(seed: int) -> Run:
     """Hosts with their logs in a database or on their disks, which crash, vanish, are replaced and go back."""
     run, random = draw_mixed(seed, changes=False), stream(seed, "waiters")
+    if not run.options.database and random.chance(1, 2):
+        run.options.nodes = 1
+        for fault in run.faults:
+            fault.who = fault.who and "p1"
+    elif run.options.database and random.chance(1, 2):  # these cost twice as much
+        run = draw_waiters(random.below(1 << 62))
+        run.options.seed = seed
+        return run
     options = run.options
     options.workload, options.features, options.interval_ns = "waiters", [], 1000 * MS
     options.collects = bool(random.chance(1, 2))
     run.faults = [fault for fault in run.faults if random.chance(2, 3)]
     for fault in run.faults:
-        fault.at_ns += SECOND
-    options.faults_ns += SECOND
+        fault.at_ns += SECOND // 2
+    options.faults_ns += SECOND // 2
     if options.turns and random.chance(1, 4):
         faults = [*run.faults]
         add_checkpoints(run)

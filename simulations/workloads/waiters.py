@@ -46,7 +46,7 @@ CASES: Final = ("case/0", "case/1", "case/2", "case/3", "folder/0")
 WAYS: Final = ("ask", "ask", "expire", "race", "sleep", "call", "circle", "node", "tool", "limit", "commit")
 _AGAIN: Final = Retry(attempts=1000, backoff=Backoff(first=0.5, factor=1))
 _LOOK_NS: Final = 300 * MS
-_JOBS_MAX: Final = 7
+_JOBS_MAX: Final = 5
 
 
 class Job(msgspec.Struct, frozen=True):
@@ -74,7 +74,8 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
         if not ctx.committed:
             self._judged.require(job.name not in self.ends, f"{self.id} handles {job.name} twice")
             self.ends[job.name] = ""
-            await self._pay(ctx, f"before {job.name}")
+            if ctx.message_id[0] % 3:
+                await self._pay(ctx, f"before {job.name}")
             if job.way == "commit":
                 await ctx.commit()
         self.ends[job.name] = end = await self._wait(ctx, job)
@@ -156,7 +157,7 @@ class Waiters(Customers):
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
         self.judged = WaitingJudge(shared=self.shared)
-        self.idle_after = log_uniform(self._random, 150 * MS, 500 * MS) / SECOND
+        self.idle_after = log_uniform(self._random, 250 * MS, 600 * MS) / SECOND
         self._due: dict[str, int] = {}
         """When people get round to each question."""
         self._jobs = self._answers = 0
@@ -188,7 +189,7 @@ class Waiters(Customers):
         if now < self.options.faults_ns and life.machine.router.is_here(case := random.pick(CASES)):
             life.run(self._use(life, case), name="user")
         for asked in life.participant.questions():
-            due = self._due.setdefault(asked.question, now + random.below(4 * SECOND))
+            due = self._due.setdefault(asked.question, now + random.below(3 * SECOND))
             wanted = not asked.question.startswith("nobody") and not self.judged.has_answer(life, asked.token)
             if wanted and now >= due and asked.token not in answering:
                 others = [each for each in life.cluster.lives.values() if each.member and self.shared]

@@ -3,6 +3,7 @@
 import pytest
 
 from simulations.faults.swarm import draw_rota, draw_run
+from simulations.faults.waiters import draw_waiters
 from simulations.run import run
 
 pytestmark = pytest.mark.simulation
@@ -21,3 +22,11 @@ def test_agents_get_the_schedules_of_each_process_that_hosts_them():
     outcome = run(draw_rota(2))
     assert outcome.ok, outcome.text
     assert outcome.probes["sleep.filed_with_timer"]
+
+
+def test_turns_sleep_through_crashes_with_both_homes_of_the_log():
+    worlds = [draw_waiters(seed) for seed in range(4)]
+    outcomes = [run(each) for each in worlds]
+    assert [each.text for each in outcomes if not each.ok] == []
+    assert {each.options.database for each in worlds} == {False, True}
+    assert {"waiting.adopted", "waiting.filed"} <= {probe for each in outcomes for probe in each.probes}
