@@ -91,6 +91,11 @@ if TYPE_CHECKING:
         TakeRecorded as TakeRecorded,
     )
     from participant.state.fields import keyed as keyed, value as value
+    from participant.state.workspace import (
+        Workspace as Workspace,
+        current_workspace as current_workspace,
+        workspace as workspace,
+    )
 else:
     __getattr__, __dir__, __all__ = lazy_exports(
         __name__,
@@ -163,5 +168,6 @@ else:
             "participant.runtime.participant": ("Participant",),
             "participant.runtime.steps.settlement": ("AnswerResult", "Happened", "Question", "TakeRecorded"),
             "participant.state.fields": ("keyed", "value"),
+            "participant.state.workspace": ("Workspace", "current_workspace", "workspace"),
         },
     )

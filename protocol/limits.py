@@ -450,6 +450,10 @@ WORKSPACE_BYTES_MAX: Final = 2048 * MIB
 """Files of one workspace that are not ignored. An agent that comes to another host waits until all of them are there."""
 WORKSPACE_FILES_MAX: Final = 500_000
 """Its files, links and folders. Each save looks at all of them, and each takes memory while the agent is awake."""
+REPLACED_TREES_MAX: Final = 16
+"""Trees that an agent keeps because others were put in their place. Older epochs have older ones."""
+LEFT_PROGRAMS_SECONDS: Final = 30.0
+"""An agent waits so long for a program that a step has left in its workspace when it was cut off. It may be a server."""
 WORKSPACE_DEPTH_MAX: Final = 100
 """Folders within each other. Each level holds a descriptor while it is read."""
 IGNORE_FILE_BYTES_MAX: Final = MIB

@@ -71,6 +71,9 @@ def refusal(error: BaseException) -> Rejected | None:
 class _Request(Work):
     """A step tries again after any error. But one that is no outage, such as a bug, must not be paid for again."""
 
+    __cleancut_no_files__ = True
+    """No workspace is saved after it."""
+
     def __init__(self, run: Callable[[], Any], name: str, codec: Codec | None, retry: Retry | None, asked: str) -> None:
         super().__init__(run, shown=shown_request(asked))
         self._given, self._attempts = retry, 0

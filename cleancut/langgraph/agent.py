@@ -45,6 +45,7 @@ from cleancut.adapters import (
 from cleancut.adapters.transcript import Answer
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
+from cleancut.langgraph.folders import lead_back_ends
 from cleancut.langgraph.memory import ANSWERED, MESSAGES, Part, Writes, closed, list_in, message_of, messages_in, plain
 from cleancut.langgraph.saver import Local
 from cleancut.langgraph.steps import RUNNING, Running, only_writes
@@ -54,6 +55,7 @@ from cleancut.langgraph.values import Recent, Values, ref_of
 from cleancut.langgraph.writes import can_keep, check_targets
 from participant import Context, Rejected, handler, keyed, message, value
 from participant.state.warn_once import warn_once
+from participant.state.workspace import Folder, as_field
 
 log = logging.getLogger("cleancut.langgraph")
 _PRUNE_EVERY: Final = 64
@@ -247,6 +249,8 @@ class GraphAgent(Conversation):
 
     def __init_subclass__(cls, **settings: Any) -> None:
         super().__init_subclass__(**settings)
+        if hasattr(cls, "__cleancut_files__"):
+            lead_back_ends()
         if "graph" not in vars(cls):
             return
         given: object = cls.graph
@@ -375,6 +379,7 @@ def kind(
     context: Any = None,
     config: RunnableConfig | None = None,
     history: bool | Callable[[str], str] = True,
+    workspace: Folder | None = None,
 ) -> type[GraphAgent]:
     """Make a compiled graph a kind of agents, one for each thread, for ``Participant(hosts=[...])``.
 
@@ -389,6 +394,8 @@ def kind(
         context: The graph's runtime context, or a function that makes it of the turn's ``ctx``.
         config: For each run, as with ``{"recursion_limit": 100}``.
         history: As for `Agent`: False, or a function that takes the secrets out of a text.
+        workspace: A folder for each conversation, such as ``"./projects/{name}"``, whose content is its state. Tools
+            find it with `cleancut.current_workspace`. It may also be a `cleancut.workspace`.
 
     Raises:
         ValueError: The graph has something that is not supported. The text names it.
@@ -399,6 +406,8 @@ def kind(
         return context(ctx) if inspect.isroutine(context) else context
 
     class Graph(GraphAgent, kind=name, history=history):
+        if workspace is not None:
+            files = as_field(workspace)
         graph, cut_off = given, rules
 
         @handler

@@ -13,6 +13,7 @@ from typing import Any, Final
 from langchain_core.tools import BaseTool
 
 from cleancut.adapters import CutOff, ToolRules
+from cleancut.langgraph.folders import is_saved
 
 _KNOWN: Final = {
     "langchain.agents.middleware": {"write_todos", "glob_search", "grep_search", "tool_search"},
@@ -27,7 +28,7 @@ def _is_harmless(name: str, function: FunctionType) -> bool:
         return True
     if function.__module__ == "deepagents.middleware.filesystem":
         backend = getattr(inspect.getclosurevars(function).nonlocals.get("self"), "backend", None)
-        return type(backend).__name__ == "StateBackend"
+        return type(backend).__name__ == "StateBackend" if name == "execute" else is_saved(backend)
     return False
 
 

@@ -21,6 +21,7 @@ from cleancut.openai_agents.items import message_of, output_for, waits
 from cleancut.openai_agents.steps import RUN, Run, check, team
 from participant import Agent, Context, handler, keyed, value
 from participant.state.warn_once import warn_once
+from participant.state.workspace import Folder, as_field
 from protocol import LocalProtocolError
 
 _OPTIONS: Final = ("max_turns", "hooks", "run_config", "error_handlers")
@@ -100,6 +101,7 @@ def kind(
     context: Callable[[Context], Any] | None = None,
     stream: bool = True,
     history: bool | Callable[[str], str] = True,
+    workspace: Folder | None = None,
     **options: Any,
 ) -> type[Agent]:
     """An agent class for ``Participant(hosts=[...])``. Each of its agents is one conversation, and takes `Say` and `History`.
@@ -111,6 +113,8 @@ def kind(
         context: Makes the SDK's context for each message, from the turn's. What the run changes in it is kept.
         stream: As for `run`.
         history: As for `Agent`: False, or a function that takes the secrets out of a text.
+        workspace: A folder for each conversation, such as ``"./projects/{name}"``, whose content is its state. Tools
+            find it with `cleancut.current_workspace`. It may also be a `cleancut.workspace`.
         options: ``max_turns``, ``hooks``, ``run_config`` and ``error_handlers`` of `Runner.run`.
 
     Raises:
@@ -131,6 +135,8 @@ def kind(
         raise agents.UserError(f"two agents are called {twice[0]!r}, so the next message could go to the wrong one")
 
     class Kind(Conversation, kind=name, history=history):
+        if workspace is not None:
+            files = as_field(workspace)
         items = value(list[dict[str, Any]], default=[])
         """What the model gets. A handoff's filter may leave out what `lines` has."""
         speaker = value(str, default="")

@@ -21,6 +21,7 @@ from cleancut.pydantic_ai.capability import Cleancut, outputs_of
 from cleancut.pydantic_ai.memory import Memory
 from cleancut.pydantic_ai.steps import SHARED
 from participant import Agent, Context, handler, keyed, value
+from participant.state.workspace import Folder, as_field
 
 _OURS: Final = {"user_prompt", "message_history", "conversation", "deferred_tool_results", "run_id"}
 _LASTING: Final = (ai.UnexpectedModelBehavior, ai.UsageLimitExceeded, ai.exceptions.RunCancelled, ai.UserError)
@@ -73,6 +74,7 @@ def kind(
     cut_off: CutOff | Mapping[str, CutOff] | None = None,
     stream: bool | None = None,
     history: bool | Callable[[str], str] = True,
+    workspace: Folder | None = None,
     **run: Any,
 ) -> type[Agent]:
     """Make a class for ``Participant(hosts=[...])``, with one agent for each conversation. It takes `Say` and `History`.
@@ -85,6 +87,8 @@ def kind(
         cut_off: As for `Cleancut`.
         stream: As for `Cleancut`.
         history: As for `Agent`: False, or a function that takes the secrets out of a text.
+        workspace: A folder for each conversation, such as ``"./projects/{name}"``, whose content is its state. Tools
+            find it with `cleancut.current_workspace`. It may also be a `cleancut.workspace`.
         run: More arguments of ``agent.run``, such as ``usage_limits``.
 
     Raises:
@@ -105,6 +109,8 @@ def kind(
     shared = (deps, set[str]())
 
     class Talk(Conversation, kind=name, history=history):
+        if workspace is not None:
+            files = as_field(workspace)
         messages = value(list[str], default=[])
         """What the model gets, as pydantic-ai writes it. A history processor may have shortened it."""
         changed = keyed(str, bytes)

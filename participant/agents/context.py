@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from collections.abc import Container
 
     from participant.agents.agent import Agent
+    from participant.agents.files import AgentFiles
     from participant.agents.messages import MessageRegistry
     from participant.agents.steps.objects import Fixtures
     from participant.agents.steps.rules import Steps
@@ -256,6 +257,7 @@ class ContextHost(Protocol):
     caller: Caller | None
     steps: Steps | None
     """None: the participant has no effect ledger."""
+    files: AgentFiles | None
     fixtures: Fixtures | None
     sinks: Container[str]
     """Names of the sinks that the participant has."""

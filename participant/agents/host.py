@@ -81,6 +81,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Coroutine, Iterable, Iterator, Mapping, Sequence
 
     from participant.agents.context import Caller
+    from participant.agents.files import AgentFiles
     from participant.agents.history import Historian
     from participant.agents.message_types import MessageType
     from participant.agents.messages import MessageRegistry
@@ -94,7 +95,7 @@ if TYPE_CHECKING:
     from protocol.calls import Answer
     from protocol.epochs.dead_letters import Letter
     from protocol.epochs.journal import Position
-    from protocol.epochs.manifest import AgentSnapshot, StopCause
+    from protocol.epochs.manifest import AgentSnapshot, Files, StopCause
     from protocol.epochs.sleeping_turns import SleepingTurn
     from protocol.ids import ClusterIdentity
     from protocol.outputs.output import Output
@@ -434,6 +435,7 @@ class AgentHost:
         "dead",
         "emits_refused",
         "failure",
+        "files",
         "fixtures",
         "forgotten",
         "hasher",
@@ -560,6 +562,12 @@ class AgentHost:
         """Only then `past` is kept."""
         self.fixtures: Fixtures | None = None
         """Noted before its first message, if it may take steps."""
+        self.files: AgentFiles | None = None
+        """None: it has no workspace."""
+        if hasattr(agent, "__cleancut_files__"):
+            from participant.agents import files
+
+            self.files = files.AgentFiles(self)
         self._timer_ordinal = 0
         self._dispatch: dict[tuple[str, int], tuple[Callable[[bytes], Any], Handler]] = dict(
             _hooks(type(agent).on_start, type(agent).on_restored)
@@ -629,7 +637,7 @@ class AgentHost:
         if self.stored is not None:
             return
         self.tell_of_schedules()
-        if self._wants_restored or class_schedules.is_behind(self):
+        if self._wants_restored or class_schedules.is_behind(self) or (self.files is not None and not self.mailbox):
             # It needs the agent's state, so a migration or an `on_start` that has not succeeded yet comes before it.
             before = sum(envelope.type in {MIGRATION_TYPE, START_TYPE} for envelope, _ in islice(self.mailbox, 2))
             self.mailbox.insert(before, restored_message(self.id, cluster, what, number))
@@ -790,6 +798,8 @@ class AgentHost:
         context = Context(self, envelope.id, envelope.source, envelope.attempts + 1, envelope.taken_in, envelope)
         if envelope.commits:
             context.turn_id, context.committed = envelope.turn_id, envelope.commits
+        if self.files is not None:
+            handler = self.files.desk.around(handler, context)
         self.turn = turn = Turn(self, handler, message, envelope, data, context, 0, None, now)
         return turn
 
@@ -807,6 +817,7 @@ class AgentHost:
         stop_cause: StopCause | None = None,
         letters: Iterable[Letter] = (),
         replies: Sequence[Answer] = (),
+        files: Files | None = None,
         past: int = 0,
         now: int = 0,
         allowed: PickleAllowed | None = None,
@@ -828,6 +839,7 @@ class AgentHost:
             stop_cause: Why.
             letters: Its dead letters, oldest first.
             replies: Its answers to calls from outside, oldest first.
+            files: Its workspaces.
             past: See `past`.
             now: Driver time from which timers run on.
             allowed: The right to unpickle, where a field was saved with cloudpickle.
@@ -851,6 +863,8 @@ class AgentHost:
         self.outputs = dict(enumerate(outputs))
         self.parked = None
         self.past = past
+        if self.files is not None:
+            self.files.load(files)
         self._load_journal(journal, questions, now)
         self.dead = dead
         self.stop_cause = stop_cause

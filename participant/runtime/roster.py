@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from participant.agents.shard_notes import ShardNotes
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from participant.agents.host import AgentHost
     from participant.runtime.base.part import Part
@@ -30,6 +30,8 @@ class Roster:
         """What the shards that are here remember of their agents."""
         self._places = {host: place for place, host in enumerate(self.declared)}
         self._parts: Sequence[Part] = ()
+        self.on_files: Callable[[], None] | None = None
+        """Called before the parts learn of an agent with a workspace."""
 
     def get(self, agent: str) -> AgentHost | None:
         """The host of an agent; None: it is elsewhere, asleep or forgotten."""
@@ -71,5 +73,7 @@ class Roster:
     def _announce(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:
             self.by_id[host.id] = host
+            if host.files is not None and self.on_files is not None:
+                self.on_files()
         for part in self._parts:
             part.added(hosts)

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Sequence
 
     from participant.agents.calls.replies import Block
+    from participant.agents.files import FilesAtCut
     from participant.agents.host import AgentHost
     from participant.snapshots.packing import Chunk, ChunkWriter
     from participant.snapshots.segments import SavedCell
@@ -57,6 +58,7 @@ class FrozenAgent(NamedTuple):
     """See `AgentHost.stored`."""
     past: int = 0
     waits: SleepingTurn | None = None
+    files: FilesAtCut | None = None
 
     @property
     def unsettled(self) -> bool:
@@ -72,7 +74,7 @@ IDLE: Final = FrozenAgent()
 def freeze_agent(host: AgentHost, origin: int) -> FrozenAgent:
     """Copies no message, since they are immutable. That of a running turn is still in the mailbox."""
     waiting = host.mailbox or host.retries or host.timers or host.outputs or host.journals
-    if not (waiting or host.dead or host.letters or host.replies or host.unheard or host.stored):
+    if not (waiting or host.dead or host.letters or host.replies or host.unheard or host.stored or host.files):
         return FrozenAgent(past=host.past) if host.past else IDLE
     return FrozenAgent(
         tuple(host.unhandled()),
@@ -89,6 +91,7 @@ def freeze_agent(host: AgentHost, origin: int) -> FrozenAgent:
         host.stored,
         host.past,
         host.away and turn_at_cut(host, origin),
+        None if host.files is None or host.stored else host.files.freeze(),
     )
 
 
@@ -213,6 +216,7 @@ def describe(written: WrittenAgent) -> Generator[None, None, AgentSnapshot]:
         ledgers=agent.ledgers,
         past=agent.past,
         waits=agent.waits,
+        files=None if agent.files is None else agent.files.record,
         timers_at=agent.origin,
         next_timer=max(0, agent.timers[0][0] - (agent.origin or 0)) if agent.timers else 0,
         schedules=_schedules(agent) if agent.timers else (),

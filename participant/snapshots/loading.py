@@ -118,6 +118,7 @@ def load_agent(
         stop_cause=snapshot.stop_cause,
         letters=saved.letters,
         replies=saved.replies,
+        files=snapshot.files,
         past=snapshot.past,
         now=now,
         allowed=allowed,

@@ -123,6 +123,7 @@ def load_stored(host: AgentHost, saved: SavedAgent, allowed: PickleAllowed | Non
         stop_cause=host.stop_cause,
         letters=host.letters.all(),
         replies=saved.replies,
+        files=record.files,
         past=record.past,
         now=record.timers_at or 0,
         allowed=allowed,

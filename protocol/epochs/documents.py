@@ -130,6 +130,13 @@ def chunk_refs(snapshot: LocalSnapshot) -> Iterator[ChunkRef]:
 
 def agent_refs(agent: AgentSnapshot) -> Iterator[ChunkRef]:
     """Every chunk of one agent."""
+    yield from loaded_refs(agent)
+    for shelf in agent.files.shelves if agent.files is not None else ():
+        yield from shelf.refs
+
+
+def loaded_refs(agent: AgentSnapshot) -> Iterator[ChunkRef]:
+    """Those that are read when it is loaded. Its files are fetched later."""
     for field in agent.fields:
         for segment in field.segments:
             yield from segment

@@ -82,6 +82,64 @@ class StopCause(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """No code failed: the agent has too many dead letters."""
 
 
+class Shelf(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """Some blobs of workspaces (`protocol.epochs.shelves`)."""
+
+    index: ChunkRef
+    chunks: tuple[ChunkRef, ...]
+
+    @property
+    def refs(self) -> tuple[ChunkRef, ...]:
+        """All its chunks."""
+        return self.index, *self.chunks
+
+
+class Replaced(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """What a workspace held before another tree was put there."""
+
+    field: Text
+    tree: DigestText
+    at: Count
+    """Nanoseconds since 1970."""
+    why: Text
+
+
+class FileChange(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """What a step has made of a workspace, or people have, while a message was handled."""
+
+    field: Text
+    message: bytes
+    before: DigestText
+    after: DigestText
+    place: bytes
+    """Digest of the turn's id and the position of the step, or of the wait during which people wrote. Empty: before the turn."""
+    since: Count = 0
+    """The highest `number` when the step was called."""
+    token: Text = ""
+    beside: tuple[bytes, ...] = ()
+    """The places of other steps that ran when this one got its result."""
+    turn: bytes = b""
+    """Only for people's changes: the id of the turn that has taken them in."""
+    number: Count = 0
+    """Counts the changes of an agent."""
+
+
+class Files(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
+    """The workspaces of an agent."""
+
+    trees: dict[Text, DigestText] = {}
+    """By field, as its value says."""
+    kept: tuple[DigestText, ...] = ()
+    """All trees that are whole on the shelves, sorted."""
+    shelves: tuple[Shelf, ...] = ()
+    changes: tuple[FileChange, ...] = ()
+    """For the messages that are not handled yet."""
+    replaced: tuple[Replaced, ...] = ()
+    """The oldest first."""
+    behind: bool = False
+    """Only in an own checkpoint: this is as the last epoch has it, and the rest is beside the log."""
+
+
 class AgentSnapshot(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
     """One agent at the cut."""
 
@@ -132,6 +190,7 @@ class AgentSnapshot(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_de
     """Digest of the messages that have led to its state (`participant.agents.trail.past_after`); 0: its handlers make no steps."""
     waits: SleepingTurn | None = None
     """Its turn was put away, and need not run before its wait ends. The first chunk of `mailbox` is then the array's header."""
+    files: Files | None = None
 
 
 class SleeperFileRef(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

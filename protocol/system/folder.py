@@ -26,6 +26,8 @@ COORDINATOR_NAME: Final = "coordinator"
 LOCK_NAME: Final = "cleancut.lock"
 FORKS_FOLDER: Final = ".forks"
 """In ``local``: the files of forks. No participant can have this name."""
+WORKSPACES_NAME: Final = "workspaces"
+"""Beside a participant's log: what its workspaces have saved."""
 LOG_NAME: Final = "log"
 """In a participant's folder: its log of input, turns and steps."""
 OLD_LOG_NAMES: Final = ("input", "turns", "effects")

@@ -60,6 +60,11 @@ EMPTY: Final = digest(_NODE + msgspec.msgpack.encode([]))
 """The tree of an empty folder. It needs no blob."""
 
 
+def is_node(blob: bytes) -> bool:
+    """Whether a blob names others."""
+    return blob.startswith(_NODE)
+
+
 def write_bytes(put: Put, data: bytes | memoryview) -> Digest:
     """Store a small file, a piece of a large one, or the target of a link."""
     assert len(data) <= PIECE_BYTES_MAX

@@ -11,6 +11,7 @@ import msgspec
 from participant.agents.agent import handler_never_awaits
 from participant.runtime.turns.scheduler import TurnScheduler
 from participant.state.cells import KeyedState
+from participant.state.workspace import WorkspaceField
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -97,9 +98,9 @@ class AwaitingForms(StateForms):
         if agent.__cleancut_captures__ or agent.serializer != "msgpack":
             return b""
         found: dict[str, Any] = {}
-        for name in sorted(agent.__cleancut_fields__):
+        for name, field in sorted(agent.__cleancut_fields__.items()):
             try:
-                value = getattr(agent, name)
+                value = agent._cc_cells[name].current if isinstance(field, WorkspaceField) else getattr(agent, name)  # noqa: SLF001 - its tree
             except AttributeError:
                 continue  # never set
             found[name] = dict(value.items()) if isinstance(value, KeyedState) else value
@@ -117,7 +118,7 @@ def _may_hold(agent: type[Agent]) -> bool:
     if not handler_never_awaits(agent.on_start):
         functions.append(agent.on_start)
     # A plain function may also return an awaitable. That is not known before it has run.
-    return bool(functions)
+    return bool(functions) or hasattr(agent, "__cleancut_files__")
 
 
 def _canonical(value: Any) -> Any:  # noqa: ANN401 - plain Python

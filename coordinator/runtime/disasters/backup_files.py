@@ -27,7 +27,7 @@ import msgspec
 
 from protocol.errors import ConfigError, StoreError
 from protocol.system.files import write_durably
-from protocol.system.folder import LOCAL_NAME
+from protocol.system.folder import LOCAL_NAME, WORKSPACES_NAME
 from protocol.system.fsync import sync
 
 if TYPE_CHECKING:
@@ -119,7 +119,8 @@ class FileBackup:
                 (target / gone).unlink()
                 self._files.pop(str(relative / gone), None)
             whole = [self._copy_file(relative / name) for name in sorted(files, key=lambda name: _rank(source / name))]
-            if not is_logs or (all(whole) and self._list(source) == files):
+            # The log was copied before the pages of workspaces, and names none that are added now.
+            if not is_logs or (all(whole) and (source.name == WORKSPACES_NAME or self._list(source) == files)):
                 break
         else:
             raise StoreError("backup", str(source), "its files change faster than they can be copied")

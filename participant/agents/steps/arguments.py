@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import os
 from collections.abc import Collection
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -67,6 +68,8 @@ def _with_sorted_sets(plain: Any, value: Any) -> Any:  # noqa: ANN401 - a model 
 def _hook_of_intents(value: Any) -> Any:  # noqa: ANN401 - as above
     if is_protobuf(type(value)):
         return protobuf_out(value)
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
     return arrays.written(value) if arrays.library_of(type(value)) else _hook_out(value)
 
 
@@ -187,7 +190,11 @@ def values_bound_to(function: Callable[..., Any]) -> list[object]:
 
 def spelled_with_repr(encoded: bytes, message_id: bytes) -> bytes:
     """An encoded key or intent, as it was when ``f"{ctx.message_id}"`` gave the ``repr`` of the id."""
-    now, then = message_id.hex(), repr(bytes(message_id))
+    return respelled(encoded, message_id.hex(), repr(bytes(message_id)))
+
+
+def respelled(encoded: bytes, now: str, then: str) -> bytes:
+    """An encoded key or intent with one text in the place of another."""
 
     def spelled(value: object) -> object:
         if isinstance(value, str):

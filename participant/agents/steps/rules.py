@@ -408,6 +408,10 @@ class StepCall(Call, kw_only=True):
     """The token with which the names of its own steps end (`participant.agents.inner`)."""
     has_steps: bool = False
     """Its function has taken a step, called or asked."""
+    files: str = ""
+    """Once its function has been called by an agent with workspaces: the note that says which of them have changed."""
+    marks: dict[str, tuple[str, int]] | None = None
+    """How its first attempt has found them, if it may have several."""
 
 
 class AskCall(Call, kw_only=True):

@@ -45,6 +45,8 @@ class Retention(Part):
         self._steps = steps
         self._turn_log = turn_log
         self._expire_keys = expire_keys
+        self.horizon = 0
+        """No older epoch is kept."""
         self._began = 0
         self._committed = 0
         self._open: dict[int, int] = {}
@@ -93,6 +95,7 @@ class Retention(Part):
         ancestry, now = self._core.machine.ancestry, self._core.clock.now()
         if message.epoch != self._committed or ancestry is None:
             return
+        self.horizon = horizon or self.horizon
         self._output_delivery.expiry.advance(horizon, ancestry)
         if horizon and horizon > self._expired_before and now >= self._expires_at:
             self._expired_before, self._expires_at = horizon, now + EXPIRY_PAUSE_NS

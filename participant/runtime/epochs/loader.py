@@ -44,7 +44,7 @@ from protocol.calls import renamed_calls
 from protocol.control.messages import Restore
 from protocol.epochs.contents import decode_envelope, decode_tokens
 from protocol.epochs.digests import manifest_key
-from protocol.epochs.documents import agent_refs, decode_manifest
+from protocol.epochs.documents import agent_refs, decode_manifest, loaded_refs
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import is_tombstone
 from protocol.epochs.stored import StoredEpoch, read_snapshot, with_members
@@ -494,6 +494,7 @@ class EpochLoader:
                     questions=[_aged(question, age) for question in part.questions],
                     letters=part.letters,
                     replies=part.replies,
+                    files=snapshot.files,
                     past=snapshot.past,
                     stop_cause=snapshot.stop_cause,
                     dead=snapshot.dead,
@@ -558,6 +559,7 @@ class EpochLoader:
             questions=[_aged(question, elapsed_ns) for question in saved.questions],
             letters=letters,
             replies=saved.replies,
+            files=snapshot.files,
             past=snapshot.past,
             stop_cause=snapshot.stop_cause,
             dead=snapshot.dead,
@@ -751,7 +753,11 @@ class EpochLoader:
 
 
 def _in_store(records: dict[str, AgentSnapshot], packs: dict[str, bytes]) -> dict[str, AgentSnapshot]:
-    """The agents that need none of these packs. Only they may sleep, since the next epoch takes their records as they are."""
+    """The agents that need none of these packs, and no files from beside the log.
+
+    Only they may sleep, since the next epoch takes their records as they are.
+    """
+    records = {agent: each for agent, each in records.items() if each.files is None or not each.files.behind}
     if not packs:
         return records
     return {agent: each for agent, each in records.items() if all(ref.pack not in packs for ref in agent_refs(each))}
@@ -867,7 +873,7 @@ def _read_batch(batches: Sequence[Batch], number: int, reader: ChunkReader) -> l
     """Read one batch of agents. Runs in a thread."""
 
     def refs(start: int, end: int) -> Iterator[ChunkRef]:
-        return (ref for each in range(start, end) for _, snapshot in batches[each] for ref in agent_refs(snapshot))
+        return (ref for each in range(start, end) for _, snapshot in batches[each] for ref in loaded_refs(snapshot))
 
     reader.expect(refs(number, number + 1), refs(number + 1, len(batches)))
     return [read_agent(snapshot, partial(_join, reader)) for _, snapshot in batches[number]]

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
+from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar, cast
 
 import msgspec
@@ -38,6 +39,7 @@ from protocol.version import __version__
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
 
+    from participant.agents.files import FilesAtCut
     from participant.agents.host import AgentHost
     from participant.machine.events import ChannelsRecorded, RecordedChannel, RecordLocal
     from participant.runtime.base.clock import Clock
@@ -130,6 +132,8 @@ class EpochWriter(Part):
         self._before_report = before_report
         self._history = history
         """Waits for the history up to an epoch's cut, which is stored beside the epoch's own objects."""
+        self.write_files: Callable[[int, list[FilesAtCut], Callable[[Pack], None]], Awaitable[None]] | None = None
+        """Set if agents have workspaces."""
         self._cut_clock = cut_clock
         self._limits = EncodingLimits(salt=secrets.token_bytes(16) if getattr(store, "encrypted", False) else b"")
         self.capturer = Capturer(cut_clock, self._limits)
@@ -235,6 +239,8 @@ class EpochWriter(Part):
         phase = "encode"
         try:
             async with self._encoding:
+                if self.write_files is not None:
+                    await self.write_files(epoch, part.frozen.workspaces(), partial(self._put_files, part))
                 await self._encode(part, part.frozen.slices())
                 self._note(part, "encode")
                 fp("local.encoded")
@@ -376,6 +382,16 @@ class EpochWriter(Part):
             fp_store("snapshot.before_put", key)
             put_content(self._store, key, data)
             fp_store("snapshot.after_put", key)
+
+    def _put_files(self, part: _Part, pack: Pack) -> None:
+        """Write a pack with blobs of workspaces. Runs in a thread, which only an error can end."""
+        if part.over:
+            raise StoreError("put", pack.key, "the epoch has ended")
+        try:
+            self._put_once(pack.key, pack.data)
+        except StoreError:
+            self._put_once(pack.key, pack.data)  # one lost request must not waste all uploads before it
+        part.frozen.new_bytes += pack.size
 
     async def _put(self, part: _Part, key: str, data: list[bytes]) -> None:
         """Make an object durable. After an error, this tries again for a while.

@@ -13,7 +13,7 @@ from participant.runtime.base.part import Part
 from protocol.shards import Shards
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from participant.agents.host import AgentHost
     from participant.machine.events import Delivery
@@ -52,6 +52,7 @@ class Forgetting(Part):
         self._turn_log = turn_log
         self._history = history
         self._observer = observer
+        self.files_forgotten: Callable[[str], None] = lambda _: None
         self._holders: dict[str, AgentHost] = {}
         """Hosts that keep the outputs of forgotten agents."""
 
@@ -92,6 +93,7 @@ class Forgetting(Part):
         if self._turn_log is not None:
             self._turn_log.forgotten(agent, dropped)
         self._history.forgotten(agent)
+        self.files_forgotten(agent)
         if not core.roster.notes.renewed(agent):
             core.roster.notes.add(RENEWED, Shards.around((agent,)))
         self._sleepers.remove(agent)

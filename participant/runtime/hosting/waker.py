@@ -18,7 +18,7 @@ from participant.snapshots.loading import read_agent
 from participant.snapshots.sleepers import load_stored, waking
 from participant.state.encoding.serializers import allow_own_pickle
 from protocol.control.alerts import CANNOT_WAKE, Alert, one_line
-from protocol.epochs.documents import agent_refs
+from protocol.epochs.documents import loaded_refs
 from protocol.epochs.packs import ChunkReader
 from protocol.errors import SnapshotError, describe
 from protocol.limits import CONTENT_BYTES_MAX, WAKE_PAUSE_NS_MAX, WAKE_READERS_MAX
@@ -132,7 +132,7 @@ class Waker(Part):
     def copy_of(self, record: AgentSnapshot) -> AgentHost:
         """A sleeping agent to look at. It sleeps on. Blocks."""
         host = waking(self._program.make(record.id), record)
-        load_stored(host, _read(record, ChunkReader(self._store).expect(agent_refs(record))), self._allowed)
+        load_stored(host, _read(record, ChunkReader(self._store).expect(loaded_refs(record))), self._allowed)
         return host
 
     def _enqueue(self, host: AgentHost) -> None:
@@ -218,7 +218,7 @@ def _read(record: AgentSnapshot, reader: ChunkReader) -> SavedAgent:
 
 def _read_all(records: list[AgentSnapshot], reader: ChunkReader) -> list[SavedAgent | SnapshotError]:
     found: list[SavedAgent | SnapshotError] = []
-    reader.expect(ref for record in records for ref in agent_refs(record))
+    reader.expect(ref for record in records for ref in loaded_refs(record))
     for record in records:
         try:
             found.append(_read(record, reader))

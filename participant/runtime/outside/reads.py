@@ -40,7 +40,7 @@ from participant.state.fields import CutClock
 from protocol.calls import ANSWER_TYPE, FAILED, READ_TYPE, Answer
 from protocol.control.alerts import one_line
 from protocol.envelope import OUTSIDE, Envelope
-from protocol.epochs.documents import agent_refs
+from protocol.epochs.documents import loaded_refs
 from protocol.epochs.packs import ChunkReader
 from protocol.errors import LimitExceeded, LocalProtocolError, Overloaded, Refused, SnapshotError, describe
 from protocol.ids import MESSAGE_ID_BYTES, agent_id
@@ -199,7 +199,7 @@ class Reads(Part):
                 try:
                     if (found := await self._agent(agent)) is not None:
                         self._count += 1
-                        return Answer(request.id, to, *await self._run(found, request), read=True)
+                        return Answer(request.id, to, *await self._run_with_files(found, request), read=True)
                 except (Exception, SystemExit) as error:
                     if (rejected := rejection_in(error)) is not None:
                         return rejection(request, rejected, read=True)
@@ -210,6 +210,23 @@ class Reads(Part):
                     return Answer(request.id, to, reason=one_line(describe(error), REASON_CHARS_MAX), read=True)
             await asyncio.sleep(_PAUSE_SECONDS)
         return None
+
+    async def _run_with_files(self, agent: Agent, request: Envelope) -> tuple[str, bytes]:
+        """A workspace is fetched only for a read that asks for its folder."""
+        until = self._core.clock.now() + READ_SECONDS * 1e9
+        while True:
+            try:
+                return await self._run(agent, request)
+            except LocalProtocolError as error:
+                if not hasattr(error, "needs_files") or not self._scheduler.running or self._core.clock.now() > until:
+                    raise
+                host = self._core.roster.get(agent.id) or self._sleepers.wake(agent.id)
+                if host is None or host.files is None:
+                    raise
+            if host.stored is None and not host.migrating:
+                agent = host.agent
+                await host.files.desk.fetch()
+            await asyncio.sleep(_PAUSE_SECONDS)
 
     async def _run(self, agent: Agent, request: Envelope) -> tuple[str, bytes]:
         registry, name, version = self._program.registry, request.type, abs(request.version)
@@ -248,7 +265,7 @@ class Reads(Part):
             return made
         try:
             async with self._loading:
-                read = partial(ChunkReader(self._store).expect(agent_refs(record)).join, size_max=CONTENT_BYTES_MAX)
+                read = partial(ChunkReader(self._store).expect(loaded_refs(record)).join, size_max=CONTENT_BYTES_MAX)
                 saved = await in_thread(read_agent, record, read)
         except SnapshotError:
             if self._record(agent) == record:

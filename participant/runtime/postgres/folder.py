@@ -42,6 +42,7 @@ MOVED_NAME: Final = "moved"
 _INSERT: Final = """
 INSERT INTO cleancut_files (log, name, data) SELECT log, %(name)s, %(data)b FROM allowed ON CONFLICT (log, name) DO """
 _DELETE: Final = "DELETE FROM cleancut_files WHERE log IN (SELECT log FROM allowed) AND name = ANY(%(names)s)"
+_HEAD: Final = "SELECT substr(data, 1, %(size)s) FROM cleancut_files WHERE log = %(log)s AND name = %(name)s"
 _NAMES: Final = "SELECT name FROM cleancut_files WHERE log = %(log)s AND starts_with(name, %(prefix)s)"
 
 
@@ -214,6 +215,10 @@ class _Rows(FolderFiles):
         if data is None:
             raise FileNotFoundError(errno.ENOENT, "there is no such row", name)
         return data
+
+    def read_head(self, name: str, size: int) -> bytes:
+        rows = self._rows.database.run(_HEAD, name=self._prefix + name, size=size)
+        return bytes(rows[0][0]) if rows else self.read(name)
 
     def create(self, name: str, data: bytes) -> None:
         self._rows.create(self._prefix + name, data)

@@ -92,6 +92,8 @@ class Order:
         self.busy = False
         """Something will be handed out without any news from outside."""
         self.closed = False
+        self.paused = False
+        """Nothing is handed out, because the handler has not begun yet or has ended. Its workspace is being seen to."""
         self.tasks: dict[asyncio.Task[Any], None] = {}
         """The turn's tasks, but for those that are in a call."""
         self.calls: dict[Position, Wait] = {}
@@ -266,7 +268,7 @@ class Order:
 
     def _look(self) -> None:
         self._looks = False
-        if self.closed:
+        if self.closed or self.paused:
             return
         if self._spins < _SPINS_MAX and not self.rests():
             self._calm, self._spins = 0, self._spins + 1

@@ -126,6 +126,8 @@ class StepCaller:
         entry = ledger.new_entry(step.agent, context, call, token)
         entry.reason = do.doubt if do.for_a_person else ""
         self._claiming[entry.claim_id] = None
+        if context.host.files is not None:
+            context.host.files.desk.claims(call)
         lease = None if call.idempotent else self._lease
         try:
             if lease is not None and not lease.use() and await ledger.ask(lambda: ledger.backend.entry(token)) is None:
@@ -186,7 +188,23 @@ class StepCaller:
         """Run the function of a step that has its end. It finds its inner steps, and its own end is not recorded."""
         with InnerSteps(context, call, token, self.inner) as inner, StepSource():
             function = self._own(call.function, call, context, token)
-            return await self._limited(call, function, call.arguments, self._keywords(call, token), None, inner)
+            return await self._with_files(context, call, token, function, self._keywords(call, token), None, inner)
+
+    def _with_files(
+        self,
+        context: Context,
+        call: StepCall,
+        token: str,
+        function: Callable[..., Any],
+        *rest: Any,  # noqa: ANN401 - as for `_limited`
+    ) -> Awaitable[Any]:
+        """As `_limited`. The agent's workspaces are saved afterwards."""
+
+        def make(function: Callable[..., Any]) -> Awaitable[Any]:
+            return self._limited(call, function, call.arguments, *rest)
+
+        files = context.host.files
+        return make(function) if files is None else files.desk.call(context, call, token, function, make)
 
     async def call_again(self, context: Context, call: StepCall, token: str) -> None:
         """Run the function of a step that has its result, for the calls that it makes. The recorded result stands."""
@@ -225,7 +243,10 @@ class StepCaller:
                 with self._hooked(context, call, token, attempt, source.usage), around as inner, source:
                     function, keywords = self._own(call.function, call, context, token), self._keywords(call, token)
                     try:
-                        value = await self._limited(call, function, call.arguments, keywords, check, inner)
+                        if context.host.files is None:
+                            value = await self._limited(call, function, call.arguments, keywords, check, inner)
+                        else:
+                            value = await self._with_files(context, call, token, function, keywords, check, inner)
                     finally:
                         self.times[plain_name(call.name)].add(self._ledger.now() - began)
                 fp("effect.called")
@@ -245,6 +266,8 @@ class StepCaller:
                 failure = error
             else:
                 notes = noted("", source.usage, "", ()) if inner is None else inner.notes(source.usage)
+                if call.files:
+                    notes = f"{notes}\n{call.files}" if notes else call.files
                 return await self._record(step, claim_id, value, self._came_about(call, RAN, claim_id, notes))
             finally:
                 step.calling = False

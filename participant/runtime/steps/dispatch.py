@@ -144,6 +144,8 @@ class Dispatcher:
                     now = self._ledger.fence().incarnation
                     course = msgspec.structs.replace(course, how=RAN, incarnation=now, runs=course.runs + 1)
                     end = msgspec.structs.replace(end, course=course)
+            if host.files is not None:
+                await self._put_files_back(way, end)
             return self._outcome(way, end)
         except asyncio.CancelledError:
             self._given_up(way)
@@ -265,6 +267,7 @@ class Dispatcher:
             case Need(what):
                 await self._read(way, facts, what)
             case Raised(error):
+                await self._put_files_back(way, None)
                 way.begun.error = error
                 raise decode_error(error)
             case Park(why):
@@ -433,6 +436,13 @@ class Dispatcher:
             return None
         call.inside = self._inside(way, way.token)
         return (self._caller.run_again if call.again else self._caller.call_again)(way.context, call, way.token)
+
+    async def _put_files_back(self, way: _Way, end: FinishedStep | None) -> None:
+        """See `participant.runtime.workspaces.desk.Desk.recorded`."""
+        files, context, call = way.host.files, way.context, way.call
+        if files and isinstance(call, StepCall) and not await files.desk.recorded(context, call, way.token, end):
+            call.inside = self._inside(way, way.token)
+            await asyncio.get_running_loop().create_task(self._caller.run_again(context, call, way.token))
 
     def _outcome(self, way: _Way, end: FinishedStep) -> Any:  # noqa: ANN401 - the call's own type
         host, calls, call, facts = way.host, way.calls, way.call, way.facts

@@ -150,7 +150,9 @@ class StepRunner(Part):
 
     def step(self, context: Context, calls: TurnSteps, call: Call) -> Awaitable[Any]:
         """Do a step or ask a question, or return its recorded end."""
-        run = run_of(context)
+        run, files = run_of(context), context.host.files
+        if files is not None:
+            files.desk.respell(call)
         begun = run.begin(call)
         return run.through(begun, functools.partial(self.dispatcher.lead, context, calls, run, begun, call))
 

@@ -27,6 +27,8 @@ from protocol.errors import LocalProtocolError
 from protocol.limits import COMMIT_WAIT_TOLD_SECONDS
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable
+
     from participant.agents.context import Context
     from participant.agents.host import AgentHost
     from participant.agents.trail import Made
@@ -47,6 +49,13 @@ class Scheduler(Protocol):
     def holds_back(self, host: AgentHost) -> bool:
         """Whether the agent may begin no turn now."""
         ...
+
+
+class _Unsaved(Exception):
+    """The agent's workspaces are saved first. Then the turn must come to rest again."""
+
+    def __init__(self, saving: Awaitable[None]) -> None:
+        self.saving = saving
 
 
 class _Wanted:
@@ -79,7 +88,7 @@ class Commits:
         run = run_of(context)
         if context.sends:
             await run.record_beginning()
-        while (left := await self._at_rest(context, run, passed)) and self._steps is not None:
+        while (left := await self._with_files(context, run, passed)) and self._steps is not None:
             try:
                 await self._steps.check_commit(host, context, left)
             except Parking as parking:
@@ -101,6 +110,13 @@ class Commits:
         for future, host in self.resting.items():
             if not future.done() and (host.turn is None or not self._scheduler.holds_back(host)):
                 future.set_result(None)
+
+    async def _with_files(self, context: Context, run: Run, passed: set[Position]) -> list[Made]:
+        while True:
+            try:
+                return await self._at_rest(context, run, passed)
+            except _Unsaved as unsaved:
+                await asyncio.shield(unsaved.saving)
 
     async def _at_rest(self, context: Context, run: Run, passed: set[Position]) -> list[Made]:
         run.cancel_if_over()
@@ -160,7 +176,11 @@ class Commits:
         left = [made for made in run.left_over(after_failures=from_top) if made.position not in wanted.passed]
         if not left or self._steps is None:
             _warn_if_half_way(context, run, wanted.lanes)
-            self._scheduler.commit_so_far(host, progress=not (behind or idle))
+            commit = partial(self._scheduler.commit_so_far, host, progress=not (behind or idle))
+            if host.files is None:
+                commit()
+            elif (saving := host.files.desk.commit_if_saved(context, commit)) is not None:
+                raise _Unsaved(saving)
             return []
         return left
 

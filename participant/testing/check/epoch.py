@@ -21,6 +21,8 @@ from participant.agents.unmade import NO_STATE
 from participant.effects.entries import Kind, plain_name
 from participant.effects.reach import NONE, is_shared
 from participant.runtime.trial.states import try_state
+from participant.runtime.workspaces.desk import Desk
+from participant.runtime.workspaces.site import Site
 from participant.snapshots.loading import read_agent
 from participant.snapshots.sleepers import form_of, is_forgotten
 from participant.state.fields import CutClock
@@ -70,6 +72,7 @@ class EpochTrial:
         report: Report,
     ) -> None:
         self._program, self._allowed, self._report = program, allowed, report
+        self._site = Site(store)
         self._stored = StoredEpoch(store, manifest, sleepers=False)
         self._reader = EpochReader(store, manifest, samples=True)
         self._manifest = manifest
@@ -181,6 +184,7 @@ class EpochTrial:
             agent = Agent.__new__(cls)
             Agent.__init__(agent, message.target)
             self._readers[cls] = AgentHost(agent, self._program.registry, CutClock())
+            self._readers[cls].files = None  # it only decodes messages
         host = self._readers[cls]
         host.id, host.mailbox = message.target, deque([(msgspec.structs.replace(message, timer=None), b"")])
         self._report.tried[counter] += 1
@@ -222,8 +226,11 @@ class EpochTrial:
             journal=saved.journal,
             questions=saved.questions,
             past=record.past,
+            files=record.files,
             allowed=self._allowed,
         )
+        if host.files is not None:
+            Desk(self._site, host.files)
         told = partial(Restoration, epoch=self._manifest.epoch, incarnation=self._ancestry.incarnation)
         what = told(host=participant, running=record.running, waiting=record.mailbox_count, timers=record.timers_count)
         host.come_back(identity_of(self._ancestry, self._manifest.cluster), what, ())
@@ -234,4 +241,6 @@ class EpochTrial:
         """Afterwards the list is empty."""
         entries = [entry for host in hosts for entry in self._entries.get(host.id, ())]
         await Rehearsal(list(hosts), entries, self._unread, self._manifest, self._ancestry, self._report).run(seconds)
+        for files in filter(None, (host.files for host in hosts)):
+            files.desk.release()
         hosts.clear()

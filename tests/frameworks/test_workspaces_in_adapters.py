@@ -1,0 +1,51 @@
+"""Real processes are killed while their tools write files."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.folders import read
+from tests.waiting import block_until
+
+CHAT = "tests.frameworks.workspace_programs:chat"
+
+
+def call(tool, **arguments):
+    return f"{tool}({json.dumps(arguments)})"
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("framework", ["deepagents", "pydantic_ai", "openai_agents"])
+def test_a_killed_command_takes_effect_once_in_the_folder_of_its_conversation(rig, framework):
+    texts = {"ann": "DO shell(a) | shell(b)", "bob": "DO shell(c)"}
+    rig.kill_at("note b", CHAT, framework, texts)
+    rig.run(CHAT, framework, texts)
+    assert read(rig.folder / "projects") == {"ann/notes": b"a\nb\n", "bob/notes": b"c\n"}
+    assert rig.tool_calls() == {"note a": 1, "note b": 1, "note c": 1}
+
+
+def test_the_file_tools_of_deepagents_go_on_after_a_kill(rig):
+    edit = call("edit_file", file_path="/a", old_string="tea", new_string="tea and milk")
+    texts = {"ann": f"DO {call('write_file', file_path='/a', content='tea')} | {edit}"}
+    for label in ("write", "edit"):
+        rig.kill_at(label, CHAT, "deepagents", texts)
+    assert "Error" not in rig.run(CHAT, "deepagents", texts)[0]
+    assert read(rig.folder / "projects") == {"ann/a": b"tea and milk"}
+
+
+@pytest.mark.skipif(not Path("/proc/self").exists(), reason="needs /proc")
+def test_a_shell_that_outlives_its_killed_parent_is_ended_before_the_files_are_put_back(rig):
+    mark, script = rig.folder / "mark", rig.folder / "script"
+    script.write_text(f"""echo one >> notes
+        test -e {mark} || for i in $(seq 1000); do echo late >> notes; echo $$ >> {mark}; sleep 0.03; done
+        echo two >> notes""")
+    texts = {"ann": f"DO {call('execute', command=f'sh {script}')}"}
+    first = rig.start(CHAT, "deepagents", texts)
+    block_until(mark.exists, "the command runs")
+    first.kill()
+    second = rig.start(CHAT, "deepagents", texts)
+    second.result()
+    assert f"process {mark.read_text().split()[0]} ('sh') works on" in second.output
+    assert "it is ended" in second.output
+    assert read(rig.folder / "projects") == {"ann/notes": b"one\ntwo\n"}
