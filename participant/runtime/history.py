@@ -283,7 +283,9 @@ class Recorder(Part):
     def sleeps(self, host: AgentHost) -> None:
         """See `Historian`."""
         for message in _running_at(host):
-            self._add(host, self._note(message, RUNNING, self._next(self._now())))
+            # A timer that has fired can still be cancelled, and no record would end its note then.
+            if message.timer is None or message.id == host.mailbox[0][0].id:
+                self._add(host, self._note(message, RUNNING, self._next(self._now())))
 
     def _note(self, message: Envelope, outcome: str, number: int) -> Turn:
         return note_of(Turn(number, 0, self._incarnation, self._after, message, outcome, "", 1), outcome, number, [])

@@ -10,10 +10,14 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from participant.agents.steps.rules import finished_of
+from participant.agents.trail import mishaps_in
 from participant.effects.entries import Kind, State
 from protocol.epochs.course import ANSWERED, EXPIRED, IN_DOUBT, RAN, RECORDED, SETTLED, Course, course_in
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from participant.effects.entries import Entry
 
 
@@ -50,3 +54,11 @@ def at_end(seen: Course | None, entry: Entry, incarnation: int, *, own: bool) ->
     if noted is None:
         return Course(RECORDED, exact=False)
     return noted if own else noted.recorded()
+
+
+def errors_of_doubts(entries: Collection[Entry]) -> dict[bytes, str]:
+    """Claim -> what its last call has raised, as far as the trails among these entries tell."""
+    turns = {each.message_id for each in entries if each.kind is Kind.STEP and each.state is State.CLAIMED}
+    pages = (finished_of(each) for each in entries if each.kind is Kind.TRAIL and each.message_id in turns)
+    steps = (step for page in pages for step in mishaps_in([page]).values())
+    return {each.course.claim: each.reason for each in steps if each.course and each.state == "failed"}

@@ -10,7 +10,8 @@ import os
 from contextlib import closing, contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from participant.effects.entries import Kind, State
+from participant.agents.steps.courses import errors_of_doubts
+from participant.effects.entries import Kind, State, plain_name
 from participant.effects.ledger import EffectLedger, decode_changes
 from participant.effects.shown import cursor, shown_effect, shown_question, standing
 from participant.logs import inputs
@@ -103,13 +104,17 @@ def effects_page(
     for each in participants:
         with whole_effects(each) as view:
             entries = list(view.recent.values()) if in_doubt else view.newest_steps(oldest, agent, limit)
+            errors = errors_of_doubts(view.recent.values())
         for entry in entries:
             if entry.kind is not Kind.STEP or (agent and entry.agent != agent):
                 continue
             stands = standing(entry, entry.participant, (), {})
             if (in_doubt and not stands) or (oldest is not None and cursor(entry) >= oldest):
                 continue
-            rows.append((cursor(entry), shown_effect(entry, stands)))
+            row = shown_effect(entry, stands)
+            if stands and (error := errors.get(entry.claim_id)):
+                row["why"] = f"`{plain_name(entry.name)}` raised {error}, so it may or may not have happened."
+            rows.append((cursor(entry), row))
     rows.sort(key=lambda row: row[0], reverse=True)
     page = page_of((row for _, row in rows), limit)
     return {"effects": page.rows, "more": page.more, "participants": [each.name for each in participants]}

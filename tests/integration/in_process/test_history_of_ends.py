@@ -173,6 +173,8 @@ async def test_a_crash_loses_neither_a_count_nor_the_error_of_a_step_in_doubt(fo
     program = f"from {__name__} import *; asyncio.run(die_in_doubt({str(folder)!r}))"
     child = await asyncio.create_subprocess_exec(sys.executable, "-c", program, cwd=ROOT, env=ENVIRONMENT)
     assert await child.wait() == 9
+    assert "the bank hung up" in (await cleancut("effects", "list", "--in-doubt", "--json"))["effects"][0]["why"]
+    assert await ends("doubt") == [("open", ("in-doubt", 1, None))]
     CALLS["doubt"] = 1
     async with Participant(hosts=[Payout], folder=folder) as desk:
         (parked,) = await until(lambda: desk.parked)

@@ -34,7 +34,11 @@ class Claim(Agent, kind="claim", history=lambda text: text.replace("measles", "*
     async def on_case(self, ctx: Context, case: Case) -> None:
         match case.way:
             case "asks":
+                if isinstance(self, Sleepy) and not ctx.committed:
+                    ctx.after(0.001, Case("plain"), key="reminder")
+                    await ctx.commit()
                 await ctx.ask("Is it measles?")
+                ctx.cancel_timer("reminder")
             case "asks-and-sleeps":
                 await ctx.ask("Go on?")
                 await ctx.sleep(3600)
