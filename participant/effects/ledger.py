@@ -400,7 +400,8 @@ class EffectLedger:
                 if places is not None:
                     # Its turn is yet to commit.
                     self._replace(token, places=places, closed_after=-1)
-                    self._spared.discard(token)
+                    if self.entries[token].kind is Kind.QUESTION:  # it may have been spared while its turn slept
+                        self._spared.discard(token)
             case Closed(after=after, tokens=tokens):
                 for token in tokens:
                     if token in self.entries:

@@ -830,7 +830,7 @@ class Run:
             run_of(inner).write()
         trail, message = self.order.trail, self._context.turn_id
         if trail is not None and (
-            trail.calls or (trail.sights and (self.order.begun or self.earlier.sights)) or trail.due
+            trail.calls or (trail.sights and (self.order.begun or self.earlier.sights)) or trail.due or trail.pages
         ):
             trail.write(self._host.journals.setdefault(message, {}), message)
 

@@ -168,7 +168,7 @@ if op == 'place' then
   redis.call('HSET', key, 'places', ARGV[6], 'closed_after', '-1')
   redis.call('ZREM', closed, token)
   redis.call('SADD', unclosed, token)
-  redis.call('SREM', spared, token)
+  if redis.call('HGET', key, 'kind') == 'question' then redis.call('SREM', spared, token) end
   redis.call('SADD', moved, token)
   return answer('known')
 end

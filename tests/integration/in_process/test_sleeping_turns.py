@@ -88,7 +88,8 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
     async def on_do(self, ctx: Context, do: Do) -> str:
         RUNS[self.id] += 1
         self.did.append(do.what)
-        await ctx.step(pay, f"{self.id} {do.what}")
+        if do.what != "sleep":  # the end of its sleep is then all that this turn has recorded
+            await ctx.step(pay, f"{self.id} {do.what}")
         try:
             for word in do.what.split():
                 result = str(await (WAITS | STAYS)[word](ctx))
