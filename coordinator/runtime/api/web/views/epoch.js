@@ -84,8 +84,8 @@ function InFlight({ record, channels, query }) {
 
 function AtWork({ epoch }) {
   const found = useApi(v1(["epochs", epoch, "agents"], { busy: 1 }), { every: 0 }), [all, setAll] = useState(false);
-  return html`<${Card} title="Unfinished work in this epoch"><${Loaded} from=${found}>${({ agents }) => html`
-    <${Table} rows=${agents.slice(0, all ? undefined : LINES)} empty=${html`<${Empty} title="All mailboxes were empty" />`} columns=${[
+  return html`<${Card} title="Unfinished work in this epoch" tools=${html`<span class="dim small">Turns that sleep may be missing.</span>`}><${Loaded} from=${found}>${({ agents }) => html`
+    <${Table} rows=${agents.slice(0, all ? undefined : LINES)} empty=${html`<${Empty} title="No agent that was awake had any" />`} columns=${[
       ["Agent", (row) => html`<${Agent} id=${row.agent} query=${{ tab: "mailbox", at: epoch }} />`],
       ["State", (row) => html`<${Badge} word=${row.dead ? "stopped" : row.running ? "running" : "waiting"} />`],
       ["Participant", (row) => row.participant, "wide dim"], ["In its mailbox", (row) => number(row.mailbox_count), "number"],
