@@ -54,6 +54,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
         "Look at epochs; start, abort, name and verify them; go back to one.",
     ),
     "events": ("coordinator.cli.commands.events:events", "What happens in the cluster, as it happens."),
+    "files": ("coordinator.cli.commands.files:files", "An agent's files, at any kept epoch or input."),
     "keys": ("coordinator.cli.commands.keys:keys", "Make a cluster's secret, certificates and tokens; revoke tokens."),
     "log": ("coordinator.cli.commands.log:log", "Move participants' logs into PostgreSQL."),
     "mqtt": ("coordinator.cli.commands.mqtt:mqtt", "Print the access rules for an MQTT broker."),
@@ -76,7 +77,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
 
 GROUPS: Final = {
     "Begin": ("quickstart", "new", "demo"),
-    "See what agents do": ("ui", "status", "doctor", "task", "agent", "timers", "events"),
+    "See what agents do": ("ui", "status", "doctor", "task", "agent", "files", "timers", "events"),
     "Decide what waits for you": ("questions", "effects", "dead-letters"),
     "Test your code": ("check", "rules", "simulate", "bench"),
     "Keep data, and go back": ("epoch", "policy", "backup", "recover", "verify", "store"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -9,11 +10,12 @@ import msgspec
 
 from protocol.epochs.contents import decode_value
 from protocol.errors import UnknownAgent
+from protocol.offline.files import files_between, files_of
 from protocol.offline.reader import shown
 from protocol.offline.rows import entries_of, facts_of, lists_of, under_way, value_of
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Callable, Collection, Iterator
 
     from protocol.epochs.manifest import FieldRef
     from protocol.offline.reader import EpochReader
@@ -34,6 +36,8 @@ class Change(NamedTuple):
     """For state: the field, then keys and positions."""
     before: Any
     after: Any
+    workspace: Callable[[], dict[str, Any]] | None = None
+    """If the field is a workspace: reads how its files differ."""
 
 
 def changes_between(old: EpochReader, new: EpochReader, only: Collection[str] = ()) -> Iterator[Change]:
@@ -62,16 +66,19 @@ def changes_of(old: EpochReader, new: EpochReader, agent: str) -> Iterator[Chang
 
 
 def shown_change(change: Change) -> dict[str, Any]:
-    """A difference as a JSON document: ``change`` (added, removed or changed), ``agent``, ``kind``, ``path``, ``before`` and ``after``."""
+    """A difference as a JSON document: ``change`` (added, removed or changed), and those parts of `Change` that it has."""
     how = "added" if change.before is ABSENT else "removed" if change.after is ABSENT else "changed"
-    return {"change": how, **{name: shown(value) for name, value in change._asdict().items() if value is not ABSENT}}
+    parts = change._asdict() | {"workspace": change.workspace() if change.workspace else ABSENT}
+    return {"change": how, **{name: shown(value) for name, value in parts.items() if value is not ABSENT}}
 
 
 def _of_agent(agent: str, old: _Side, new: _Side) -> Iterator[Change]:
     before, after = old.fields(agent), new.fields(agent)
+    workspaces = {name for side in (old, new) if agent in side.agents for name in files_of(agent, side.reader).trees}
     for name in sorted({*before, *after}):
+        workspace = partial(files_between, agent, name, old.reader, new.reader) if name in workspaces else None
         for found in _of_field(agent, name, (old.reader, before.get(name)), (new.reader, after.get(name))):
-            yield Change(agent, "state", *found)
+            yield Change(agent, "state", *found, workspace)
     had, has = old.listed(agent), new.listed(agent)
     yield from (Change(agent, key[0], (), each, ABSENT) for key, each in had.items() if key not in has)
     yield from (Change(agent, key[0], (), ABSENT, each) for key, each in has.items() if key not in had)

@@ -128,6 +128,11 @@ class EpochReader:
         return self._stored.manifest
 
     @property
+    def chunks(self) -> ChunkReader:
+        """Reads any chunk of the store."""
+        return self._chunks
+
+    @property
     def members(self) -> tuple[str, ...]:
         """The participants that have a part in the epoch."""
         return tuple(self._digests)

@@ -72,14 +72,20 @@ def diff(
 
 def print_changes(changes: list[dict[str, Any]]) -> None:
     """Print documents of `shown_change`, agent by agent."""
+    from protocol.trees.diff import difference_lines
+
     for agent, own in groupby(changes, key=lambda each: each["agent"]):
         say(agent)
         for each in own:
             say(f"  {_line(each)}")
+            for line in difference_lines(each["workspace"]) if "workspace" in each else ():
+                click.echo(f"    {line}")
 
 
 def _line(change: dict[str, Any]) -> str:
     head, *keys = change["path"] if change["kind"] == "state" else [f"({change['kind']})", *change["path"]]
+    if found := change.get("workspace"):
+        return f"{_SIGNS[change['change']]} {head}: {plural(len(found['files']) + found['more'], 'file')}"
     values = [change[side] for side in ("before", "after") if side in change]
     if change["kind"] not in {"state", "agent"}:
         # Ids would fill the line before it says what the message is.

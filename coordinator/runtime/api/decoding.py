@@ -91,7 +91,7 @@ def changes_page(job: Job, since: tuple[Epoch, str], store: ObjectStore) -> dict
         "from": since[0],  # number of the one epoch
         "to": job.epoch,  # and of the other
         "count": len(changes),  # on all pages
-        # each with change (added, removed or changed), agent, kind (state, mailbox, timer, ...), path, before and after
+        # each with change (added, removed or changed), agent, kind (state, mailbox, timer, ...), path, before and after; workspace has changed files
         "changes": list(map(shown_change, Pager(job.page).part(changes))),
     }
 

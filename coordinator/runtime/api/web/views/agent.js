@@ -1,5 +1,6 @@
 // One agent: its state, now or at an epoch, what has changed, what waits for it, what it did, and what it streams.
 import { ask, isAlone, known, ofAgent, useApi, v1 } from "../api.js";
+import { fileDifferences } from "../files.js";
 import { Badge, Card, changed, Empty, Epoch, go, Heading, html, Loaded, Note, Pages, Problem, Table, Task, to, Undone } from "../parts.js";
 import { Branch, brief, entriesOf, Message, Tree } from "../tree.js";
 import { TurnList } from "../turns.js";
@@ -71,6 +72,20 @@ function* differences(before, after, place = []) {
   }
 }
 
+const isTree = (row) => row.kind === "state" && row.path.length === 1 && /^b3:[0-9a-f]{64}$/.test(row.after);
+
+const Files = ({ row, note }) => html`<${Card} title=${`Workspace ${row.path[0]}`} count=${row.workspace.files.length + row.workspace.more}>
+  ${note && html`<${Note}>${note}<//>`}${fileDifferences(row.workspace)}<//>`;
+
+/** Files are read from the store, so the newest epoch stands for the present. */
+function FilesUntilNow({ agent, row, since, newest }) {
+  const found = useApi(v1(["epochs", newest, "changes", since], { agent, field: row.path[0] }), { every: 0 });
+  if (found.error && found.error.code !== "no-agent") return html`<${Problem} error=${found.error} />`;
+  const stored = found.data?.changes[0] ?? { path: row.path, workspace: { files: [], more: 0 } };
+  const note = stored.after !== row.after && `Files have changed after epoch ${newest}. They are shown when the next epoch has them.`;
+  return (found.data || found.error) && stored.workspace && html`<${Files} row=${stored} note=${note} />`;
+}
+
 function Changes({ agent, query: { at, since: given, offset } }) {
   const { epoch: newest } = known.status.recovery;
   const earlier = useApi(!given && at && v1("epochs", { before: at, limit: 50 }), { every: 0 });
@@ -83,7 +98,8 @@ function Changes({ agent, query: { at, since: given, offset } }) {
     old.counts[name] > COMPARED || live.counts[name] > COMPARED || live.fields[name]?.left_out_bytes) : [];
   const changes = live && old && [...differences(old.fields, live.fields)].filter((each) => !large.includes(each.path[0]));
   const found = until ? between : changes ? { data: { count: changes.length, changes: changes.slice(+(offset ?? 0)).slice(0, PAGE) } } : { error: now.error ?? then.error };
-  const side = (name) => (row) => row[name] === undefined ? "" : row.kind === "state" ? html`<div class=${name}><${Tree} value=${row[name]} /></div>`
+  const side = (name) => (row) => row[name] === undefined ? "" : isTree(row) && row[name] ? html`<span class="mono dim" title=${row[name]}>${String(row[name]).slice(0, 15)}</span>`
+    : row.kind === "state" ? html`<div class=${name}><${Tree} value=${row[name]} /></div>`
     : html`<span class="mono ${name}">${row[name].type} ${brief(row[name].body ?? row[name].question ?? row[name].payload ?? row[name])}</span>`;
   const tools = html`<${EpochChoice} label="From" name="since" value=${since && String(since)} now=${false} /><${EpochChoice} label="To" name="at" value=${at} />`;
   return html`<${Card} title="Changes" count=${found.data?.count} tools=${tools}>
@@ -93,7 +109,9 @@ function Changes({ agent, query: { at, since: given, offset } }) {
         ["Where", (row) => html`<span class="mono">${row.kind === "state" ? row.path.map((each, index) => index ? `[${brief(each)}]` : each).join("") : row.kind.replace("_", " ")}</span>`],
         ["Change", (row) => html`<${Badge} word=${row.change} />`, "wide"], ["Before", side("before")], ["After", side("after")],
       ]} /><${Next} offset=${offset} count=${count} />`}<//>`}
-  <//>`;
+  <//>
+  ${found.data?.changes.map((row) => row.workspace ? html`<${Files} row=${row} />`
+    : live && isTree(row) && html`<${FilesUntilNow} agent=${agent} row=${row} since=${since} newest=${newest} />`)}`;
 }
 
 function History({ agent, query: { before } }) {

@@ -1,0 +1,35 @@
+"""The workspaces of an agent in stored epochs."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from protocol.epochs.manifest import Files
+from protocol.epochs.shelves import Shelves
+from protocol.errors import UnknownAgent
+from protocol.ids import Digest
+from protocol.trees.diff import differences
+from protocol.trees.nodes import EMPTY, Get
+
+if TYPE_CHECKING:
+    from protocol.offline.reader import EpochReader
+
+
+def files_of(agent: str, reader: EpochReader) -> Files:
+    """Its workspaces. An agent that the epoch lacks has none."""
+    with suppress(UnknownAgent):
+        return reader.agent_snapshot(agent).files or Files()
+    return Files()
+
+
+def blobs_of(agent: str, *readers: EpochReader) -> Get:
+    """Reads the blobs that any of these epochs of one store has."""
+    shelves = dict.fromkeys(shelf for reader in readers for shelf in files_of(agent, reader).shelves)
+    return Shelves(readers[0].chunks, tuple(shelves)).get
+
+
+def files_between(agent: str, field: str, old: EpochReader, new: EpochReader) -> dict[str, Any]:
+    """The `differences` of one workspace."""
+    before, after = (Digest(files_of(agent, reader).trees.get(field, EMPTY)) for reader in (old, new))
+    return differences(blobs_of(agent, old, new), before, after)

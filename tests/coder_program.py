@@ -1,0 +1,129 @@
+"""A program with one folder, whose agents change their files as they are told. `Program` runs it, and can have it die anywhere."""
+
+import asyncio
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+
+from cleancut import Agent, Context, Participant, Rejected, handler, workspace
+
+fuse = [0]
+"""The process kills itself when it has passed so many more points."""
+
+
+def point():
+    fuse[0] -= 1
+    if fuse[0] == 0:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def watch(event, arguments):
+    """Cleancut's own writes to a workspace are points too. Only they name a folder by its descriptor."""
+    if event == "os.setxattr" or (event in {"os.rename", "os.remove", "os.mkdir", "os.rmdir"} and arguments[-1] >= 0):
+        point()
+
+
+def remove(path):
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
+
+
+def change(root, how, name, text):
+    """To append or to flip the executable bit twice is not the same as once."""
+    path = Path(root, name)
+    for folder in (Path(root, each) for each in reversed(Path(name).parents)):
+        if folder.is_symlink() or not folder.is_dir():
+            remove(folder)
+            folder.mkdir()
+    if how not in {"append", "flip"} or path.is_symlink() or not path.is_file():
+        remove(path)
+    if how == "link":
+        path.symlink_to(text)
+    elif how == "folder":
+        path.mkdir()
+    elif how != "remove":
+        with path.open("ab") as file:
+            file.write(text.encode() * (100_000 if how == "large" else 1))
+        path.chmod(path.stat().st_mode ^ (0o111 if how == "flip" else 0))
+    point()
+
+
+class Task(msgspec.Struct):
+    changes: list[tuple[bool, str, str, str]]
+    """Whether a step makes it or the handler itself, and the arguments of `change`."""
+    fails: bool = False
+
+
+class Coder(Agent, kind="coder"):
+    files = workspace("./projects/{name}")
+
+    @handler
+    async def on_task(self, ctx: Context, task: Task) -> None:
+        for in_step, *what in task.changes:
+            if in_step:
+                await ctx.step(change, self.files.path, *what, repeatable=True)
+                point()
+            else:
+                change(self.files.path, *what)
+        if task.fails:
+            raise Rejected("as told")
+
+
+async def serve(durability):
+    async with Participant(hosts=[Coder], folder="data", durability=durability) as team:
+        while line := await asyncio.to_thread(sys.stdin.readline):
+            points, order, *given = json.loads(line)
+            fuse[0], answer = points or fuse[0], "done"
+            try:
+                if order == "task":
+                    await team.call("coder/ann", msgspec.convert(given[1], Task), token=given[0])
+                elif order != "rest":
+                    await getattr(team, order)("coder/ann", *given)
+            except Rejected:
+                answer = "rejected"
+            await team.wait_idle()
+            fuse[0] = 0
+            print(answer, flush=True)
+
+
+class Program:
+    def __init__(self, root, durability="turn"):
+        self.root, self.durability, self.work = root, durability, root / "projects/ann"
+        self.child, self.deaths = None, 0
+
+    def order(self, *order, fuses=()):
+        """Give an order until it is answered. The process dies after each of these numbers of points, if it gets so far."""
+        for points in (*fuses, 0):
+            starts = self.child is None
+            if starts:
+                command = [sys.executable, "-P", __file__, self.durability, str(points)]
+                self.child = subprocess.Popen(
+                    command, cwd=self.root, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+                )
+            print(json.dumps([0 if starts else points, *order]), file=self.child.stdin, flush=True)
+            if answer := self.child.stdout.readline().strip():
+                break
+            assert self.child.wait() == -signal.SIGKILL
+            self.kill()
+            self.deaths += 1
+        return answer
+
+    def kill(self):
+        if self.child is not None:
+            with self.child:
+                self.child.kill()
+            self.child = None
+
+
+if __name__ == "__main__":
+    fuse[0] = int(sys.argv[2])
+    sys.addaudithook(watch)
+    asyncio.run(serve(sys.argv[1]))
