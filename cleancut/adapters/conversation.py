@@ -31,7 +31,7 @@ class _Unfinished(Struct):
     rejection: bytes = b""
 
 
-class Conversation(Agent):
+class Conversation(Agent, sleeps_while_waiting=True):
     """Derive a kind from this, and run the framework inside `exchange`. It takes `History`."""
 
     lines = value(list[Line], default=[])

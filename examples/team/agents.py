@@ -56,7 +56,7 @@ class Writer(Agent, kind="writer"):
         ctx.send(reviewer if order.cents >= settings.REVIEW_FROM_CENTS else "cashier/main", Card(order, text))
 
 
-class Reviewer(Agent, kind="reviewer"):
+class Reviewer(Agent, kind="reviewer", sleeps_while_waiting=True):
     """An agent handles one message at a time. So each order has a reviewer of its own, and holds up no other."""
 
     @handler
