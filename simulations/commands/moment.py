@@ -191,7 +191,6 @@ def _app(app: str, **options: str | None) -> tuple[dict[str, str], dict[str, Any
 
 def _plan(moment: Moment, given: dict[str, Any], leaps: int) -> MomentPlan:
     from participant.rules.cut import EpochView
-    from simulations.users.leaps import ANSWER
     from simulations.users.moments import MomentPlan
     from simulations.users.simulate import PATIENCE
     from simulations.users.workload import first_broken
@@ -215,7 +214,7 @@ def _plan(moment: Moment, given: dict[str, Any], leaps: int) -> MomentPlan:
     )
     if not plan.invariants:
         note("there is no rule, so only agents that hang are found: give --rules MODULE:NAME")
-    if plan.answer is None and any(each.startswith(ANSWER) for each in plan.awaited):
+    if plan.answer is None and plan.asks:
         note(f"a question is open, and nobody will answer it: {_ADD_ANSWER}")
     itself = EpochView(moment.store, moment.reader().manifest, plan.registry)
     if broken := first_broken(plan.invariants, itself, unnamed="the rule"):

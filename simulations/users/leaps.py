@@ -45,6 +45,9 @@ def awaited_in(reader: EpochReader) -> dict[str, list[int]]:
     for agent in reader.agents():
         for left, message in reader.timers(agent):
             found[timer_of(message)].append(left)
+        record = reader.agent_snapshot(agent)
+        if (turn := record.waits) is not None and turn.sleeps and turn.until is not None:
+            found[of_kind(SLEEP, agent)].append(turn.until - reader.timers_age(agent))
         for question in reader.questions(agent):
             found.setdefault(of_kind(ANSWER, agent), [])
             if question.left_ns >= 0:

@@ -17,7 +17,7 @@ from simulations.mutants.planted import Patcher
 from simulations.oracles.cuts.membership import StartedWith
 from simulations.storage.object_store import minted
 from simulations.storage.store_view import OpenMemory
-from simulations.users.leaps import SLEEP, Leaps, awaited_in, of_kind
+from simulations.users.leaps import ANSWER, SLEEP, Leaps, awaited_in, of_kind
 from simulations.users.on_demand import HostingPlan, HostingWorkload
 from simulations.users.story import Story
 from simulations.world.prng import stream
@@ -69,6 +69,8 @@ class MomentPlan(HostingPlan):
         self.leaps_max = leaps
         self.awaited = set(awaited_in(moment.reader()))
         """What agents have waited for in any run."""
+        self.asks = any(each.startswith(ANSWER) for each in self.awaited)
+        """The moment has an open question."""
         self.came: set[str] = set()
         """What has come in any run."""
         self.begin_at(moment)
@@ -132,6 +134,7 @@ class MomentPlan(HostingPlan):
         self.stand_ins.demand_all()
         story, sleeps = self.story, self.leaps.sleeps
         self.awaited |= {*story.set, *self.leaps.awaited, *sleeps}
+        self.came |= {sort for sort in self.leaps.made if sort.startswith(SLEEP)}
         self.came |= story.came | {sort for sort, ends in sleeps.items() if min(ends) <= story.cluster.world.now}
 
     def workload(self, options: Options, targets: dict[str, tuple[str, ...]]) -> UserWorkload:
@@ -145,7 +148,7 @@ class MomentPlan(HostingPlan):
 class MomentWorkload(HostingWorkload):
     """One future of a moment."""
 
-    _plan: MomentPlan
+    _plan: MomentPlan  # type: ignore[mutable-override]  # only that plan makes this
 
     def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
         """See `UserWorkload`."""
@@ -164,11 +167,16 @@ class MomentWorkload(HostingWorkload):
         try:
             super().demand(cluster)
         except LivenessViolation:
-            asked = (each for life in cluster.lives.values() for each in life.participant.questions())
-            self._plan.unanswered = [
-                f"{each.agent} asks {each.question!r:.200}" for each in asked if each.expires_in is None
-            ]
+            self._note_unanswered(cluster)
             raise
+        if self._plan.asks:  # a turn that sleeps while it waits does not count as hanging
+            self._note_unanswered(cluster)
+
+    def _note_unanswered(self, cluster: SimulatedCluster) -> None:
+        asked = (each for life in cluster.lives.values() for each in life.participant.questions())
+        self._plan.unanswered = [
+            f"{each.agent} asks {each.question!r:.200}" for each in asked if each.expires_in is None
+        ]
 
 
 def _interleaved(messages: Iterable[Delivery], random: Prng) -> list[Delivery]:

@@ -25,7 +25,7 @@ class Archive:
     pass
 
 
-class Budget(Agent, kind="budget"):
+class Budget(Agent, kind="budget", sleeps_while_waiting=True):
     seen = value(list[str], default=[])
 
     @handler
@@ -48,7 +48,7 @@ class Budget(Agent, kind="budget"):
         self.seen.append(await ctx.step(file_away))
 
 
-class Reviewer(Agent, kind="reviewer"):
+class Reviewer(Agent, kind="reviewer", sleeps_while_waiting=True):
     gave_up = value(bool, default=False)
 
     @handler

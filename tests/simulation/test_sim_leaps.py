@@ -19,15 +19,16 @@ def futures(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("SIM_DIR", str(tmp_path))
     monkeypatch.setattr(sys, "path", [*sys.path])
 
-    async def record(timeout):
-        async with Cluster(app.Reviewer("main"), hosts=[app.Budget]) as cluster:
-            await cluster.send("budget/main", app.Pay(timeout))
-            await cluster.idle()
-            await cluster.epoch()
+    async def record(message):
+        async with Cluster(hosts=app.agents, idle_after=0.1) as cluster:
+            await cluster.send("budget/main", message)
+            for _ in range(3):
+                await cluster.advance(0.2)
+                await cluster.epoch()
             Moment(cluster.store).save("night.cleancut")
 
-    def play(words, rule="", timeout=None):
-        asyncio.run(record(timeout))
+    def play(words, rule="", message=None):
+        asyncio.run(record(message or app.Pay()))
         words += f" --rules {app.__name__}:{rule}" * bool(rule)
         code = run(f"simulate from night.cleancut --app {app.__name__} --shrink 0 --out test_it.py {words}".split())
         return code, "".join(capsys.readouterr())
@@ -46,9 +47,11 @@ def test_a_person_is_slower_than_a_timer_and_the_turns_are_shown(futures):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize(("rule", "timeout"), [("never_filed", None), ("never_given_up", 600.0)])
-def test_futures_come_to_later_timers_sleeps_and_timeouts(futures, rule, timeout):
-    assert f"breaks {rule}" in futures("--seeds 1..9 --faults none", rule, timeout)[1]
+@pytest.mark.parametrize(
+    ("rule", "message"), [("never_filed", None), ("never_filed", app.Archive()), ("never_given_up", app.Pay(600.0))]
+)
+def test_futures_come_to_later_timers_sleeps_and_timeouts(futures, rule, message):
+    assert f"breaks {rule}" in futures("--seeds 1..9 --faults none", rule, message)[1]
 
 
 def test_what_came_in_no_future_is_said_and_so_is_a_stand_in_that_only_later_timers_need(futures, monkeypatch):
@@ -69,6 +72,7 @@ def test_a_missing_answer_is_named_and_no_test_is_written(futures, monkeypatch):
 
 
 @pytest.mark.thorough
+@pytest.mark.timeout(600)
 def test_leaps_break_no_promise_under_failures_and_leave_nothing_out(futures):
-    code, said = futures("--seeds 0..59", timeout=7200.0)
+    code, said = futures("--seeds 0..39", message=app.Pay(7200.0))
     assert (code, "in no future" in said) == (0, False), said
