@@ -433,7 +433,7 @@ async def _generate(way: _Way, inner: Callable[..., Any], model: Any, messages: 
         if listens := manager is not None and show is not id and single:
             manager.handlers = [*manager.handlers, _Words(show)]
         result = await way.wait(inner(model, messages, **settings | {"run_manager": manager}))
-        anthropic = listens and "anthropic" in model._llm_type and model.output_version != "v1"
+        anthropic = listens and "anthropic" in str(model._llm_type) and model.output_version != "v1"
         if anthropic and not model._should_stream(async_api=not way.blocks, **settings):
             _as_invoked(result.generations[0].message)
         _report([each.message for each in result.generations[:1]])  # each has the usage of the whole request

@@ -120,7 +120,7 @@ class Dispatcher:
         host: AgentHost = context.host  # type: ignore[assignment]  # `cast` is a call, and each step comes here
         way, position = _Way(host, context, calls, run, begun, call), call.position
         call.turn_id, call.begun_by = context.turn_id, self._ledger.fence()
-        may_be_held = run.cancellation or (context.within and context.cancelled)
+        may_be_held = run.cancellation or (context.within and run.top.cancellation)
         if run.has_past or call.key or host.undone or host.unheard or may_be_held or host.beginning or self.gaps.open:
             self._enter(way)
         else:
