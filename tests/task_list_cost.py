@@ -1,22 +1,28 @@
-"""What a page of ``cleancut task list`` costs: ``python -m tests.task_list_cost FOLDER [CASES]``.
+"""What a page of ``cleancut task list`` costs: ``python -m tests.task_list_cost [CASES]``.
 
-A new folder first gets so many cases of three turns each, 400,000 by default. Each fourth of them waits for a person in its
-second turn. That makes a million ended turns, and 100,000 open cases.
+A new folder gets the records of so many cases, 400,000 by default; no agent runs for them. Each has three turns, but each
+fourth still waits for a person in its second. That makes a million ended turns, and 100,000 open cases.
 """
 
 import asyncio
 import json
-import logging
+import os
 import resource
 import subprocess
 import sys
+import tempfile
 import time
-from dataclasses import dataclass
 from pathlib import Path
 
-from cleancut import Agent, Context, DeadLetter, Participant, handler
+from cleancut import Agent, Participant
+from protocol.envelope import OUTSIDE, Envelope
+from protocol.headers import checked_headers
+from protocol.history.names import TURNS
+from protocol.history.records import COMMITTED, WAITING, Turn, encode_turn
+from protocol.history.segments import OpenBlock, encode_segment
+from protocol.storage import open_store
 
-BATCH = 500
+SEGMENT_BLOCKS = 400
 FILTERS = (
     "",
     "--state waiting",
@@ -27,68 +33,69 @@ FILTERS = (
     "--prefix case-00047",
     "--label customer=c7",
     "--state failed --kind claim --label region=r1",
+    "--state waiting --kind claim --label region=r1",
 )
 
 
-@dataclass
-class Case:
-    number: int
-
-
 class Intake(Agent, kind="intake"):
-    @handler
-    def on_case(self, ctx: Context, case: Case) -> None:
-        ctx.send(f"claim/{case.number}" if case.number % 4 == 0 else f"claim/small-{case.number % BATCH}", case)
+    pass
 
 
-class Claim(Agent, kind="claim", sleeps_while_waiting=True):
-    @handler
-    async def on_case(self, ctx: Context, case: Case) -> None:
-        if case.number % 4 or await ctx.ask(f"Pay case {case.number}?", answer=bool):
-            ctx.send("payout/main", case)
+def records(cases):
+    now = time.time_ns() // 1000 - 3 * cases
+    for case in range(cases):
+        labels = checked_headers({}, {"customer": f"c{case // 5}", "region": f"r{case % 7}"})
+        turns = {"intake/main": COMMITTED, f"claim/{case}": COMMITTED if case % 4 else WAITING}
+        if case % 4:
+            turns["payout/main"] = "dead-letter" if case % 10_000 == 1 else COMMITTED
+        source = OUTSIDE
+        for agent, outcome in turns.items():
+            message = Envelope(
+                os.urandom(16), source, agent, "Case", 1, encode_turn(case), token=f"case-{case:07}", headers=labels
+            )
+            source, now = agent, now + 1
+            yield Turn(now, 1000, 1, 0, message, outcome, "", 1)
 
 
-class Payout(Agent, kind="payout"):
-    failure = DeadLetter()
-
-    @handler
-    def on_case(self, ctx: Context, case: Case) -> None:
-        if case.number % 10_000 == 1:
-            raise ValueError("no account")
-
-
-def cleancut(folder, *words):
-    command = [sys.executable, "-m", "cleancut", *words, "--json", "--dir", folder]
-    return json.loads(subprocess.run(command, check=False, stdout=subprocess.PIPE).stdout)
+def fill(folder, cases):
+    store = open_store(str(folder / "store"), folder.name, secret_file=folder / "cluster.secret")
+    blocks, growing = [], OpenBlock()
+    for turn in records(cases):
+        if growing.add(turn, encode_turn(turn)):
+            blocks.append(growing.sealed())
+            growing = OpenBlock()
+    blocks += [growing.sealed()] if growing.records else []
+    for at in range(0, len(blocks), SEGMENT_BLOCKS):
+        store.put(*encode_segment(TURNS, blocks[at : at + SEGMENT_BLOCKS], {}))
+    print(
+        sum(len(each.data) for each in blocks),
+        "bytes of records,",
+        sum(len(each.summary) for each in blocks),
+        "of summaries",
+    )
 
 
 def measure(folder, title):
-    print(f"{title}: CPU seconds of the command and of the program, and seconds on the clock")
+    print(f"{title}: CPU seconds of the command and of the program")
     for flags in FILTERS:
-        before, own, began = resource.getrusage(resource.RUSAGE_CHILDREN), time.process_time(), time.monotonic()
-        page = cleancut(folder, "task", "list", *flags.split())
+        before, own = resource.getrusage(resource.RUSAGE_CHILDREN), time.process_time()
+        command = [sys.executable, "-m", "cleancut", "task", "list", "--json", "--dir", folder, *flags.split()]
+        page = json.loads(subprocess.run(command, check=True, capture_output=True).stdout)
         child = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - sum(before[:2])
-        times = f"{child:.2f}  {time.process_time() - own:.2f}  {time.monotonic() - began:.2f}"
-        print(f"  {times}  {len(page['tasks']):2} rows  {flags}", *page["unanswered"], flush=True)
+        print(
+            f"  {child:.2f}  {time.process_time() - own:.2f}  {len(page['tasks']):2} rows  {flags}", *page["unanswered"]
+        )
 
 
 async def main(folder, cases=400_000):
-    new = not await asyncio.to_thread(Path(folder).exists)
-    async with Participant(hosts=[Intake, Claim, Payout], folder=folder, idle_after=1) as desk:
-
-        def give(number):
-            labels = {"customer": f"c{number // 5}", "region": f"r{number % 7}"}
-            return desk.ingest("intake/main", Case(number), token=f"case-{number:07}", labels=labels)
-
-        for first in range(0, int(cases) * new, BATCH):
-            await asyncio.gather(*map(give, range(first, first + BATCH)))
-            if not (first + BATCH) % 20_000:  # cases leave memory after an epoch
-                await asyncio.to_thread(cleancut, folder, "epoch", "trigger")
-        await asyncio.sleep(25 * new)  # until the last cases sleep
+    async with Participant(Intake("main"), folder=folder):
+        pass
+    fill(folder, int(cases))
+    async with Participant(Intake("main"), folder=folder):
         await asyncio.to_thread(measure, folder, "running")
     measure(folder, "stopped")
 
 
 if __name__ == "__main__":
-    logging.disable(logging.WARNING)
-    asyncio.run(main(*sys.argv[1:]))
+    with tempfile.TemporaryDirectory() as scratch:
+        asyncio.run(main(Path(scratch) / "desk", *sys.argv[1:]))

@@ -35,6 +35,10 @@ class Course(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
     claim: bytes = b""
     """The newest claim of which `runs` has all calls."""
 
+    def __hash__(self) -> int:
+        """Dead letters can be hashed, with their steps. The course of a finished step changes no more."""
+        return hash(msgspec.structs.astuple(self))
+
     def final(self) -> "Course":
         """Without what is needed only to go on counting."""
         return Course(self.how, self.incarnation, self.runs, self.exact, self.by, self.decision)

@@ -7,9 +7,9 @@ for a forgotten agent, and at the end of the time that is asked for.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import cached_property, partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 import msgspec
@@ -34,6 +34,8 @@ from protocol.history.summaries import (
 )
 
 NO_END: Final = 1 << 63
+_LOOKED_UP_MAX: Final = 1_000
+"""For more tasks, the whole index would be read, and would lead to most blocks."""
 
 
 class Wanted(msgspec.Struct, frozen=True, kw_only=True):
@@ -104,11 +106,15 @@ class TaskReader(HistoryReader):
     def _page(self, wanted: Wanted, present: _Block) -> tuple[list[Found], bool]:
         stored, unstored = self._blocks()
         everything = [unstored, *(block for blocks in stored.values() for block in blocks)]
-        facets = filter(None, (wanted.kind, *(f"{name}={value}" for name, value in wanted.labels.items())))
+
+        def blocks_of(tasks: Collection[str] | None) -> list[_Block]:
+            """At least those that have any of these."""
+            if tasks is None or len(tasks) > _LOOKED_UP_MAX:
+                return everything
+            hashes = set(map(hash_of, tasks))
+            return [unstored, *self._each(lambda each: [stored[each][at] for at in each.blocks_with(hashes)], stored)]
+
         only: set[str] | None = None
-        for facet in facets:
-            having = {task for block in (present, *everything) for task in block.having(facet)}
-            only = having if only is None else only & having
         never: set[str] = set()
         marks = _marks(everything, present) if wanted.state else []
         # A task that has failed in one place may still need a person in another.
@@ -116,14 +122,17 @@ class TaskReader(HistoryReader):
             rank = STATES.index(wanted.state)
             never = {each.task for each in marks if each.state < rank}
         if wanted.state and wanted.state != DONE:
-            having = {each.task for each in marks if STATES[each.state] == wanted.state}
-            only = having if only is None else only & having
+            only = {each.task for each in marks if STATES[each.state] == wanted.state}
+        near = blocks_of(only)
+        for facet in filter(None, (*(f"{name}={value}" for name, value in wanted.labels.items()), wanted.kind)):
+            having = chain.from_iterable(block.having(facet) for block in (present, *near))
+            only = set(having) if only is None else only.intersection(having)
+            near = blocks_of(only) if near is everything else near
         if only is not None:
             only, never = only - never, set()
-        found = dict(islice(_newest_first([present, *everything], wanted, only, never), wanted.limit + 1))
+        found = dict(islice(_newest_first([present, *near], wanted, only, never), wanted.limit + 1))
         places = dict(islice(found.items(), wanted.limit))
-        hashes = set(map(hash_of, places))
-        near = [unstored, *self._each(lambda each: [stored[each][at] for at in each.blocks_with(hashes)], stored)]
+        near = blocks_of(places) if near is everything else near
         marks = [x for x in (marks if wanted.state else _marks(near, present)) if x.task in places]
         marks = [each for each in marks if wanted.state in {"", STATES[each.state]}]
         return self._rows(places, marks, [*near, present]), len(found) > wanted.limit

@@ -406,6 +406,8 @@ class StepCall(Call, kw_only=True):
     """The time limit if the author has set none for the step."""
     inside: str = ""
     """The token with which the names of its own steps end (`participant.agents.inner`)."""
+    claim: bytes = b""
+    """Under which its function was last called."""
     has_steps: bool = False
     """Its function has taken a step, called or asked."""
     files: str = ""

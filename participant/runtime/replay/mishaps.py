@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Iterator
 
-    from participant.agents.steps.rules import Call
+    from participant.agents.steps.rules import Call, StepCall
     from participant.agents.trail import Trail
     from participant.effects.entries import Entry
     from participant.effects.ledger import Known
@@ -61,6 +61,13 @@ def course_so_far(run: Run, call: Call, token: str, *, begun: bool) -> Course:
     if known is None or (known.course is not None and known.course.token != token):
         return Course(exact=not begun, token=token)
     return Course(exact=False, token=token) if known.course is None else replace(known.course)
+
+
+def cut_off(run: Run, call: StepCall) -> None:
+    """A step that is made of steps ends with its run, and the next run calls its function again."""
+    if call.course is not None and call.claim and (trail := run.top.order.trail) and call.turn_id == trail.turn_id:
+        call.course.claim = call.claim
+        _note(run, call, "open", 0, "")
 
 
 def last_error(run: Run, call: Call, claim: bytes) -> str:

@@ -851,6 +851,10 @@ class Run:
 
     def close(self) -> None:
         """See `TurnRun`."""
+        if self.undone and self.inner and not self._context.within:
+            for run, begun in self.at_work():
+                if isinstance(begun.call, StepCall) and begun.call.has_steps:
+                    mishaps.cut_off(run, begun.call)
         self._over = True
         for cut_off in list(self.inner.values()):
             cut_off()

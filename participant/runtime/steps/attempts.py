@@ -37,7 +37,7 @@ from participant.agents.usage import noted
 from participant.effects.entries import State, plain_name
 from participant.effects.ledger import Claimed, Known
 from participant.hooks import StepInfo
-from participant.runtime.replay.mishaps import has_raised, last_error
+from participant.runtime.replay.mishaps import cut_off, has_raised, last_error
 from participant.runtime.replay.run import run_of
 from participant.runtime.steps.inner import InnerSteps, begun_inside
 from participant.runtime.steps.time_limit import LateTimers, TimeLimit
@@ -230,7 +230,7 @@ class StepCaller:
                 if not isinstance(found, bytes):
                     return found
                 claim_id, began = found, self._ledger.now()
-            doubtful, before = True, step.source
+            doubtful, before, call.claim = True, step.source, claim_id
             if before is not None and before.number and (caller := context.host.caller) and caller.streams:
                 caller.streams.step_again(context, before, call.name)
             source = step.source = StepSource(None if before is None else before.usage)
@@ -255,6 +255,7 @@ class StepCaller:
                     raise asyncio.CancelledError from None  # as `RunningSteps.stay` does with a step that has not begun
                 continue
             except Parking:
+                cut_off(run_of(context), call)
                 raise  # of a step inside this one
             except (StepFailed, Rejected) as error:
                 self._came_about(call, RAN, claim_id)

@@ -20,6 +20,7 @@ from participant import (
     Retry,
     StepFailed,
     Stop,
+    current,
     handler,
 )
 from tests.cli_cluster import ENVIRONMENT, ROOT
@@ -140,7 +141,7 @@ async def test_it_says_who_has_retried_dropped_resumed_or_cancelled(folder, clea
         await desk.ingest("payout/declined", Pay("declined"), token="declined")
         for name in "abc":
             await desk.ingest(f"payout/{name}", Pay("asks"), token=name)
-        await until(lambda: len(desk.dead_letters) == 3 == len(desk.questions()) and desk.stopped)
+        await until(lambda: len(set(desk.dead_letters)) == 3 == len(desk.questions()) and desk.stopped)
         CALLS["mended"] = 1
         await desk.drop_dead_letters(agent="payout/dropped")
         await cleancut("dead-letters", "retry", "--all")
@@ -158,6 +159,28 @@ async def test_it_says_who_has_retried_dropped_resumed_or_cancelled(folder, clea
             assert await ends(name) == [(f"cancelled {by}", RAN, ("cancelled", None, None))]
         shown = await cleancut("task", "show", "payout/retried")
         assert shown.index("dead-letter") < shown.index("retried by operator") < shown.index("committed")
+
+
+async def approve() -> bool:
+    CALLS["approve"] += 1
+    return await current().ask("Pay it?", answer=bool)
+
+
+class Sleepy(Agent, kind="sleepy", sleeps_while_waiting=True):
+    @handler
+    async def on_pay(self, ctx: Context, pay: Pay) -> None:
+        await ctx.step(transfer, pay.way)
+        await ctx.step(approve, repeatable=True)
+
+
+async def test_a_turn_that_has_slept_counts_the_step_that_it_was_in_twice(folder, cleancut, ends):
+    async with Participant(hosts=[Sleepy], folder=folder, idle_after=0.05) as desk:
+        await desk.ingest("sleepy/a", Pay("plain"), token="t")
+        await until(lambda: desk.statistics()["turns_put_away"])
+        await desk.answer(desk.questions()[0].token, True)
+        await desk.wait_quiet()
+        assert (await ends("t"))[0][:3] == ("committed", RAN, ("ran", CALLS["approve"], None))
+        assert ", ran twice" in await cleancut("task", "show", "t")
 
 
 async def die_in_doubt(path):
