@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from simulations.real.bench.measure import Row, Settings
 
 NAMES: Final = (
-    *("call-http", "call-folder", "call-postgres", "solo-start", "load", "syncs", "bucket", "sleepers"),
+    *("call-http", "call-folder", "call-postgres", "solo-start", "load", "syncs", "bucket", "sleepers", "workspace"),
     *("turn-path", "path-overhead", "latency-in-epoch"),
     *("capture-stall", "capture-memory", "incremental", "idle-epoch", "epoch-bulk"),
     *("kill-to-work", "recover-all", "recover-one"),
