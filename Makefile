@@ -15,7 +15,7 @@ STAMP := $(VENV)/.cleancut-installed
 PYTEST_ARGS ?=
 WITH_UV ?=
 # PROGRAM:PACKAGE where their names differ.
-DEBIAN_PACKAGES := curl nginx haproxy mosquitto redis-server strace faketime spin gcc chromium mariadbd:mariadb-server-core pg_createcluster:postgresql pgbouncer ip:iproute2 nft:nftables
+DEBIAN_PACKAGES := curl git nginx haproxy mosquitto redis-server strace faketime spin gcc chromium mariadbd:mariadb-server-core pg_createcluster:postgresql pgbouncer ip:iproute2 nft:nftables
 # Debian keeps daemons (mosquitto) out of an ordinary user's PATH; the tests start them as their own children.
 export PATH := $(PATH):/usr/local/sbin:/usr/sbin:/sbin
 # The tests start hundreds of processes. Without bytecode each one would compile the project again.
