@@ -74,7 +74,7 @@ class Parked(TypedDict):
 
 STATED: Final[dict[str, dict[str, Any]]] = {
     "/v1/agents": {"more": bool, "after": str | None, "unanswered": list[Silent]},
-    "/v1/agents/{agent}/messages": {"body": object, "headers": dict[str, str]},
+    "/v1/agents/{agent}/messages": {"body": object, "headers": dict[str, str], "labels": dict[str, str]},
     "/v1/agents/{agent}/state": {"participant": str},
     "/v1/coordinators": {
         **dict.fromkeys(("id", "address", "raft", "role"), str),

@@ -75,7 +75,7 @@ def list_effects(
                         moment(field(each, "claimed_at_ms")),
                         field(each, "claimed_by"),
                         _cut(field(each, "arguments")),
-                        field(each, "why") or _cut(_came_to(each)),
+                        _came_to(each),
                     )
                     for each in rows
                 ],
@@ -175,8 +175,12 @@ def state_of(row: Any) -> str:  # noqa: ANN401 - JSON
 
 
 def _came_to(row: Any) -> str:  # noqa: ANN401 - JSON
-    if isinstance(row, dict) and "result" in row and not field(row, "why"):
-        return json.dumps(row["result"], ensure_ascii=False)
+    if (
+        isinstance(row, dict)
+        and "result" in row
+        and ((field(row, "state") == "done" and not field(row, "waits")) or not field(row, "why"))
+    ):
+        return _cut(json.dumps(row["result"], ensure_ascii=False))
     return str(field(row, "why") or "")
 
 

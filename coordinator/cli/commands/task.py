@@ -12,7 +12,7 @@ import click
 from coordinator.cli.commands.effects import tell_more, tell_unanswered
 from coordinator.cli.commands.history import HISTORY_SECONDS
 from coordinator.cli.exits import Exit, Failure
-from coordinator.cli.output import items, moment, plural, print_json, print_table, say, span
+from coordinator.cli.output import items, moment, note, plural, print_json, print_table, say, span
 from coordinator.cli.settings import looks_at_cluster
 from coordinator.cli.turn_words import details, headline, stopped_lookup, usage
 from coordinator.cli.typed import runnable
@@ -83,6 +83,9 @@ def list_command(
     else:
         say("no task fits" if len(query) > 1 else "the history has no task")
     tell_more(document, **{name: f"{value:013}" for name, value in times.items()})
+    if query.get("state") in {"waiting", "failed"} and since is None and not document.get("more"):
+        others = "questions" if query["state"] == "waiting" else "dead-letters"
+        note(f"This list reaches back as far as the history is kept. `cleancut {others} list` also has older ones.")
     tell_unanswered(document)
 
 

@@ -125,7 +125,7 @@ class AgentMessages:
         if not self._way.reaches(agent):
             seconds = DEPLOY_SECONDS_MAX + ANSWER_SECONDS_MAX + GRACE_SECONDS
             return await self._way.forward.pass_on(request, body=document, seconds_max=seconds)
-        order = {**document, "type": CANCEL_TYPE, "body": None, "headers": {ORDERED_BY: caller_of(request)}}
+        order = dict(document, type=CANCEL_TYPE, body=None, headers={ORDERED_BY: caller_of(request)})
         _, answer = await self._hand_over(request, agent, order, 0)
         return json_answer(
             {
