@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 
 _FIRST_PAUSE_SECONDS: Final = 0.001
 _PAUSE_SECONDS_MAX: Final = 0.2
+_LOOKS_AT_REST: Final = 20
+"""A turn that runs again also rests for moments, as while the effect ledger writes its trail."""
 
 
 class SleepingTurns(Part, Sleeping):
@@ -111,11 +113,15 @@ class SleepingTurns(Part, Sleeping):
         in_memory = (host.id for host in self._core.roster.hosts if token in host.questions)
         agent = next(in_memory, "") or next((each.agent for each in self.find(name=token) if each.token == token), "")
         loop, pause = asyncio.get_running_loop(), _FIRST_PAUSE_SECONDS
-        end = loop.time() + ASKED_AGAIN_SECONDS
+        end, at_rest = loop.time() + ASKED_AGAIN_SECONDS, 0
         while agent and (self._go_on(agent, token) or self._is_on_its_way(agent, token)):
             if loop.time() >= end or self._core.lifetime.ended.is_set():
                 why = f"{agent} sleeps and cannot wake now, so the answer is not taken"
                 raise Refused("not-running", f"{why}. Give it again; `cleancut status` shows agents that cannot wake")
+            host = self._core.roster.get(agent)
+            at_rest = at_rest + 1 if host is not None and self._scheduler.only_waits(host) else 0
+            if at_rest > _LOOKS_AT_REST:
+                return  # new code waits for something else first
             await asyncio.sleep(pause)
             pause = min(1.5 * pause, _PAUSE_SECONDS_MAX)
 
@@ -127,7 +133,7 @@ class SleepingTurns(Part, Sleeping):
             return False
         if host.dead or host.parked is not None or host.next_retry() is not None:
             return False
-        return bool(host.mailbox) if host.turn is None else not self._scheduler.only_waits(host)
+        return bool(host.mailbox)
 
     def answered(self, agent: str, token: str) -> None:
         """See `Sleeping`."""

@@ -223,7 +223,10 @@ class Dispatcher:
             facts.entries.clear()
 
     async def _entry(self, token: str) -> Entry | None:
-        return await self._ledger.ask(partial(self._ledger.backend.entry, token))
+        entry = await self._ledger.ask(partial(self._ledger.backend.entry, token))
+        if entry is not None and entry.accepted:
+            self._questions.resting.decided.add(token)
+        return entry
 
     async def _left_over(self, host: AgentHost, context: Context, call: Call, steps: Iterable[Made]) -> list[Entry]:
         """The entries of those of these steps that were done, or may have been."""
@@ -272,6 +275,7 @@ class Dispatcher:
                 raise decode_error(error)
             case Park(why):
                 self._caller.counts["steps_in_doubt" if why.cause == "in-doubt" else "steps_diverged"] += 1
+                await self._enter_for_decision(way, why.token, facts.journal.get(call.position))
                 raise why
             case Resolve(claim):
                 # The turn has joined a step that was begun with other arguments. Its own task is going to resolve it.
@@ -282,6 +286,7 @@ class Dispatcher:
             case Move():
                 self._move(way, verdict)
             case Ask(token, end):
+                await self._enter_for_decision(way, token, end)
                 facts.person_refused = await self._ask_about(way, token, end) != "replay"
                 if not facts.person_refused:
                     await self._ledger.ask(
@@ -361,6 +366,19 @@ class Dispatcher:
         if token == call.place and round_of(host.journals.get(context.turn_id, _NO_JOURNAL), call.position):
             return self.token_at(host, context, call.position, 0)
         return token
+
+    async def _enter_for_decision(self, way: _Way, token: str, end: FinishedStep | None) -> None:
+        """A decision about a finished call needs its entry, which may have gone while the turn slept."""
+        if end is None or not way.host.may_have_slept or token != way.token:
+            return
+        ledger = self._ledger
+        await self._questions.resting.use(way.host.id, token, ended_too=True)
+        self._questions.resting.decided.add(token)
+        entry = ledger.new_entry(way.host.id, way.context, way.call, token)
+        entry.intent, entry.shown, entry.claim_id, entry.result = end.intent, end.shown, COPYING, end.result
+        if isinstance(await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence())), Claimed):
+            ended = partial(ledger.backend.end, result=end.result, reason=end.reason)
+            await ledger.ask(lambda: ended(token, ledger.fence(), COPYING, State(end.state)))
 
     async def _put(self, entry: Entry, result: bytes) -> Entry:
         ledger, entry = self._ledger, msgspec.structs.replace(entry, claim_id=COPYING, result=result)

@@ -148,6 +148,9 @@ class Questions:
         question = next((host.questions[token] for host in self._hosts if token in host.questions), None)
         data = encode_given(None if question is None else question.answer, value, "answer")
         known = await self._ledger.ask(lambda: self._ledger.backend.entry(token))
+        if known is None and question is not None and question.asked_at:
+            why = "its turn has woken, and waits for a decision or another attempt before it asks again"
+            raise Refused("not-running", f"question {token} cannot be answered yet: {why}. See `cleancut status`")
         if known is None or known.kind is not Kind.QUESTION:
             raise Refused("no-question", f"there is no question {token[:64]!a}")
         agent = known.had_by[-1].agent

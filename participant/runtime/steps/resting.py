@@ -33,6 +33,8 @@ class RestingEntries:
         self._runner = runner
         self._closing: dict[str, asyncio.Task[None]] = {}
         """By agent."""
+        self.decided: set[str] = set()
+        """Tokens of entries with a person's decision. No journal has that, so they stay open."""
 
     def close(self, agent: str, tokens: Sequence[str], questions: Sequence[str], after: int) -> None:
         """An agent has fallen asleep in a turn with these entries. `after` is the newest epoch."""
@@ -40,6 +42,8 @@ class RestingEntries:
         spare = ledger.extras.spare if ledger.backend.shared else None
         if not ledger.extras.has_places or (ledger.backend.shared and spare is None):
             return
+
+        tokens = [token for token in tokens if token not in self.decided]
 
         async def write() -> None:
             fence = ledger.fence()

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import shutil
 from collections import Counter
 
 import msgspec
@@ -15,6 +16,7 @@ from participant import (
     CallTimeout,
     Context,
     QuestionExpired,
+    TakeRecorded,
     current,
     handler,
     value,
@@ -26,6 +28,7 @@ from protocol.epochs.stored import read_outline
 from protocol.errors import Refused, Unsavable
 from protocol.ids import cluster_name
 from protocol.offline.work import work_in
+from tests.integration.in_process import test_workspaces
 from tests.integration.in_process.test_sleep import AwayStore, Do, Inn
 from tests.waiting import until
 
@@ -277,6 +280,49 @@ async def test_a_blocking_handler_gives_its_thread_back(desk):
     assert not desk.awake()
     await desk.says(3)
     assert desk[ANN].did == ["block", "3"]
+
+
+@pytest.mark.parametrize("lost", [False, True])
+async def test_files_that_it_wrote_before_the_wait_are_there_afterwards(tmp_path, monkeypatch, lost):
+    class Coder(test_workspaces.Coder, kind="coder", sleeps_while_waiting=True):
+        pass
+
+    monkeypatch.chdir(tmp_path)
+    async with Desk(hosts=[Coder], local=str(tmp_path / "local"), durability="turn") as desk:
+        await desk.send("coder/ann", test_workspaces.Do("echo a >> a", then="ask", repeatable=False))
+        await until(desk.questions)
+        await desk.night()
+        await desk.night()
+        assert not desk.awake()
+        await desk.host._driver.steps.prune((await desk.epoch()).number)
+        await desk.restart()
+        if lost:
+            shutil.rmtree("projects")
+        await desk.says(True)
+        assert await desk.call("coder/ann", test_workspaces.Do("cat a")) == "a\n"
+
+
+async def test_a_turn_that_new_code_has_parked_is_settled_after_its_entries_have_gone(desk, monkeypatch):
+    """The decision lasts through the next sleep."""
+
+    async def other(ctx):
+        await ctx.step(pay, what)
+        return await ctx.ask("how many?", answer=int)
+
+    what = "old"
+    monkeypatch.setitem(WAITS, "ask", other)
+    await desk.asleep("ask")
+    what = "new"
+    await desk.host._driver.steps.prune((await desk.epoch()).number)
+    with pytest.raises(Refused, match="decision"):
+        await desk.says(3)
+    (parked,) = desk.host.parked
+    await desk.settle(parked.token, TakeRecorded())
+    await desk.idle()
+    await desk.night()
+    await desk.host._driver.steps.prune((await desk.epoch()).number)
+    await desk.says(3)
+    assert (desk[ANN].did, PAID["new"]) == (["ask", "3"], 0)
 
 
 def test_a_time_in_place_of_true_is_refused():
