@@ -81,10 +81,13 @@ async def stopped(folder, outer, inner, how):
         """Delegate."""
         await clerk.run("DO buy(tea) | confirm()")
 
-    kind = getattr(cleancut, outer).kind("desk", made(outer, [locals()[inner]]), cut_off={"confirm": "repeat"})
+    repeated = ["confirm", inner] if how == "asleep" else ["confirm"]  # a turn sleeps only inside such tools
+    kind = getattr(cleancut, outer).kind(
+        "desk", made(outer, [locals()[inner]]), cut_off=dict.fromkeys(repeated, "repeat")
+    )
     async with Participant(hosts=[kind], folder=folder, idle_after=0.05 if how == "asleep" else 60) as host:
         reply = asyncio.create_task(host.call("desk/ann", f"DO {inner}()", token="1"))
-        await until(lambda: host.questions() and (how != "asleep" or [*host._driver.sleeping.all()]))
+        await until(lambda: host.questions() and (how != "asleep" or not host.agents))
         reply.cancel()
     async with Participant(hosts=[kind], folder=folder) as host:
         await until(host.questions)

@@ -39,7 +39,7 @@ from participant.effects.ledger import Claimed, Known
 from participant.hooks import StepInfo
 from participant.runtime.replay.mishaps import cut_off, has_raised, last_error
 from participant.runtime.replay.run import run_of
-from participant.runtime.steps.inner import InnerSteps, begun_inside
+from participant.runtime.steps.inner import InnerSteps
 from participant.runtime.steps.time_limit import LateTimers, TimeLimit
 from participant.runtime.turns.exits import EXITS, contained
 from protocol.epochs.course import IN_DOUBT, RAN, RESOLVED
@@ -391,7 +391,7 @@ class StepCaller:
     async def _resolve(self, agent: str, context: Context, call: StepCall, token: str, what: str) -> object:
         if call.with_steps is not None:
             claimed = await self._ledger.ask(lambda: self._ledger.backend.entries((State.CLAIMED,)))
-            again = call.with_steps.again(begun_inside(context, call, claimed))
+            again = call.with_steps.again(run_of(context).begun_inside(call.inside, claimed))
             if isinstance(again, InDoubt):
                 raise self._undecided(agent, call, token, what, again.reason)
             if again:

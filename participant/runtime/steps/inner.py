@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from participant.agents.inner import InnerContext
 from participant.agents.usage import noted
-from participant.effects.entries import Kind, State, plain_name, step_around
+from participant.effects.entries import State
 from participant.runtime.replay.run import is_busy, run_of
 from protocol.calls import CALL
 from protocol.epochs.journal import note_in
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.host import AgentHost
     from participant.agents.steps.rules import StepCall
-    from participant.effects.entries import Entry
     from protocol.epochs.journal import FinishedStep
 
 _LAST_CALL: Final = "its last call was "
@@ -110,14 +109,6 @@ class InnerSteps:
         cast("AgentHost", context.host).end_calls(context, done=False)
         if context.calls is not None and outer.calls is not None:
             outer.calls.tokens.update(context.calls.tokens)
-
-
-def begun_inside(context: Context, call: StepCall, claimed: list[Entry]) -> list[str]:
-    """The names of the steps that earlier calls of a step's function have begun. `claimed`: the ledger's open entries."""
-    journal = cast("AgentHost", context.host).journals.get(context.turn_id, {})
-    known: list[FinishedStep | Entry] = [*journal.values(), *run_of(context).top.inside, *claimed]
-    steps = (each.name for each in known if each.kind == Kind.STEP)
-    return sorted({plain_name(name) for name in steps if step_around(name) == call.inside})
 
 
 def misses_calls(context: Context, finished: FinishedStep, *, taken_over: bool) -> bool:
