@@ -10,6 +10,7 @@ import logging
 import random
 import sys
 import tempfile
+import time
 from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
@@ -104,7 +105,7 @@ def coder(pattern: str):
 
         async def act(self, ctx, act, path, word):
             async def first():
-                await asyncio.sleep(0.001)
+                await asyncio.to_thread(time.sleep, 0.05)  # also in a later run the other step comes first
                 await ctx.step(write, path, f"{word}a", repeatable=True)
                 world.calls[f"{word}a has ended"] = 1
 

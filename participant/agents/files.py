@@ -66,6 +66,7 @@ class FilesAtCut(msgspec.Struct, eq=False):
     """An agent's workspaces at one cut, and at later ones as long as nothing changes."""
 
     owner: AgentFiles
+    loads: int
     wanted: Wanted
     record: Files
     """That of the last epoch, marked `Files.behind`, until the new blobs are in the store."""
@@ -104,4 +105,4 @@ class AgentFiles:
         wanted = Wanted(trees, frozenset(others), frozenset(messages), self.writes)
         if self.committed is not None and self.committed.wanted == wanted:
             return self.committed
-        return FilesAtCut(self, wanted, msgspec.structs.replace(self.stored, behind=True))
+        return FilesAtCut(self, self.loads, wanted, msgspec.structs.replace(self.stored, behind=True))

@@ -216,6 +216,7 @@ _READS: Final[dict[str, Callable[[LogTables, Values], Rows]]] = {
     log_rows._OLDEST: _oldest,
     folder._NAMES: lambda log, values: [(name,) for name in log.files if name.startswith(values["prefix"])],
     f"SELECT data {_FILES}": _file,
+    folder._HEAD: lambda log, values: [(data[: values["size"]],) for (data,) in _file(log, values)],
     f"SELECT EXISTS (SELECT {_FILES} AND data = %(data)b)": lambda log, values: [
         (log.files.get(values["name"]) == values["data"],)
     ],

@@ -123,6 +123,8 @@ def change_a_file(random, folder, files):
             folder.remove([name, "none"])
             files.pop(name, None)
     assert folder.get(name) == files.get(name)
+    if name in files and name.startswith("b/"):
+        assert folder.files("b").read_head(name[2:], 1) == files[name][:1]
     assert folder.names("b/") == sorted(each for each in files if each.startswith("b/"))
 
 

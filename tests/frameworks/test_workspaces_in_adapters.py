@@ -49,3 +49,11 @@ def test_a_shell_that_outlives_its_killed_parent_is_ended_before_the_files_are_p
     assert f"process {mark.read_text().split()[0]} ('sh') works on" in second.output
     assert "it is ended" in second.output
     assert read(rig.folder / "projects") == {"ann/notes": b"one\ntwo\n"}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("end", "names"), [("approve", "ab"), ("stop", "a")])
+def test_what_a_person_edits_while_the_turn_sleeps_stays(rig, end, names):
+    text = f"DO {call('write_file', file_path='/a', content='tea')} | {call('execute', command='cp a b')}"
+    rig.run("tests.frameworks.workspace_programs:review", text, end)
+    assert read(rig.folder / "projects/ann") == dict.fromkeys(names, b"tea and jam ")

@@ -11,7 +11,9 @@ from langchain_openai import ChatOpenAI
 
 from cleancut import Participant, Say, current_workspace, langgraph, openai_agents
 from cleancut import pydantic_ai as with_pydantic_ai
+from tests.drawn_files import append
 from tests.frameworks.rig import act_blocking
+from tests.waiting import until
 
 agents.set_tracing_disabled(True)
 
@@ -49,3 +51,21 @@ def coder(framework, pattern):
 async def chat(folder, framework, texts):
     async with Participant(hosts=[coder(framework, f"{Path(folder).parent}/projects/{{name}}")], folder=folder) as host:
         return [await host.call(f"coder/{name}", Say(text), token=name, timeout=None) for name, text in texts.items()]
+
+
+async def review(folder, text, end):
+    """A person edits a file while the conversation sleeps at an approval."""
+    pattern = f"{Path(folder).parent}/projects/{{name}}"
+    backend, model = LocalShellBackend(root_dir=pattern), ChatOpenAI(model="m", max_retries=0)
+    graph = create_deep_agent(model, backend=backend, interrupt_on={"execute": True})
+    async with Participant(
+        hosts=[langgraph.kind("coder", graph, workspace=pattern)], folder=folder, idle_after=0.1
+    ) as host:
+        await host.ingest("coder/ann", Say(text))
+        await until(lambda: host.questions() and host.statistics()["agents_asleep"])
+        append(Path(pattern.format(name="ann"), "a"), " and jam")
+        if end == "stop":
+            await host.cancel("coder/ann")
+        else:
+            await host.answer(host.questions()[0].token, {"decisions": [{"type": "approve"}]})
+        await host.call("coder/ann", Say("thanks"))

@@ -9,7 +9,7 @@ import os
 import shlex
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.holding import holding
@@ -24,6 +24,11 @@ if TYPE_CHECKING:
     from protocol.ids import ClusterName
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
+
+_NOT_CONFINED: Final = (
+    "repeatable tools run for real, and Cleancut cannot confine them. Workspaces are copied, but a shell command or a tool "
+    "with a path of its own can change the original's files, and whatever else it reaches"
+)
 
 
 class Place(NamedTuple):
@@ -90,7 +95,7 @@ def fork(
         "manifest": report.fork.manifest,
         "origin": {"cluster": report.fork.origin_cluster, "manifest": report.fork.origin_manifest},
         "dry_run": report.fork.dry_run,
-        **({"do_repeatable": True} if do_repeatable else {}),
+        **({"do_repeatable": True, "warning": _NOT_CONFINED} if do_repeatable else {}),
         "store": place.store,
         "secret_file": str(place.secret_file),
         "secret_made": made_secret,
@@ -106,8 +111,11 @@ def fork(
         f"{report.copied} objects copied ({size(report.bytes)})"
         + (f", {report.present} were there already" if report.present else "")
     )
-    steps = "only repeatable steps," if do_repeatable else "no effect"
-    say(f"dry-run: its participants do {steps} and write to no sink; the original is untouched")
+    if do_repeatable:
+        say("dry-run: its participants do only repeatable steps, and write to no sink")
+        say(_NOT_CONFINED)
+    else:
+        say("dry-run: its participants do no effect and write to no sink; the original is untouched")
     note(f"the fork's secret is {place.secret_file}" + (" (new)" if made_secret else ""))
     note(
         f"check it: cleancut epoch verify {epoch} --store {shlex.quote(str(place.store))} --cluster {name} "

@@ -26,7 +26,7 @@ LOGGERS: Final = (
     *(
         f"cleancut.participant.{name}"
         for name in (  # noqa: SIM905
-            "capture control history hooks inputs log loop mqtt outputs restore rules steps tasks turns websocket"
+            "capture control files history hooks inputs log loop mqtt outputs restore rules steps tasks turns websocket"
         ).split()
     ),
     # With ``folder=`` the coordinator writes to the program's log, too.

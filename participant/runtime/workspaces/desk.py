@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
+import sys
 import threading
 from contextlib import suppress
 from functools import partial
@@ -33,10 +34,10 @@ from participant.runtime.workspaces.space import Space, Step
 from participant.state.fields import TURN_CONTEXT
 from protocol.envelope import START_TYPE
 from protocol.epochs.journal import note_in
-from protocol.epochs.manifest import Files
+from protocol.epochs.manifest import FileChange, Files
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.shelves import Shelves
-from protocol.errors import RecoveryError, SnapshotError, describe
+from protocol.errors import RecoveryError, SnapshotError, StoreError, describe
 from protocol.limits import LEFT_PROGRAMS_SECONDS
 
 if TYPE_CHECKING:
@@ -145,9 +146,9 @@ class Desk:
     def with_book(self, work: Callable[[], T]) -> T:
         """Do something with the open book. Blocks."""
         with self.book.opened():
-            self.book.stored = self.files.stored
-            if self._loaded != self._load:
-                self._loaded, self.in_use = self._load, {}
+            load, self.book.stored = self._load, self.files.stored
+            if self._loaded != load:
+                self._loaded, self.in_use = load, {}
                 self.forget_what_is_saved()
             try:
                 return work()
@@ -176,9 +177,11 @@ class Desk:
                 self.spaces[name] = Space(name, folder, self.book, owner)
         return self.spaces
 
+    def _soon(self, work: Callable[[Space], T]) -> asyncio.Task[dict[str, T]]:
+        return self._do(lambda: {name: work(space) for name, space in self.open().items()})
+
     def _each(self, work: Callable[[Space], T]) -> asyncio.Future[dict[str, T]]:
-        task = self._do(lambda: {name: work(space) for name, space in self.open().items()})
-        return asyncio.shield(task)
+        return asyncio.shield(self._soon(work))
 
     def release(self) -> None:
         """Give the folders up."""
@@ -316,7 +319,7 @@ class Desk:
         self._set(trees)
         commit()
         turn = context.turn_id
-        self._do(lambda: [space.go_on(trees[name], turn) for name, space in self.spaces.items()])
+        self._soon(lambda space: space.go_on(trees[space.name], turn))
         return None
 
     # --- waits --------------------------------------------------------------------------------------------------------
@@ -332,7 +335,8 @@ class Desk:
             return await work()
         finally:
             self._waits.pop(place, None)
-            if not top_of(context).closed and not self._site.stopped:
+            # The collector ends the coroutines of a loop that is gone.
+            if not (top_of(context).closed or self._site.stopped or isinstance(sys.exception(), GeneratorExit)):
                 with suppress(SnapshotError, OSError):  # the commit meets it again
                     await self._each(Space.wake)
 
@@ -397,7 +401,7 @@ class Desk:
                 raise
             await self._returned(call, step, None)
         except (asyncio.CancelledError, NotDone):
-            self._do(lambda: [space.given_up(step) for space in self.spaces.values()])
+            self._soon(lambda space: space.given_up(step))
             raise
         finally:
             self._calling.pop(step, None)
@@ -460,6 +464,8 @@ class Desk:
 
         def make_again(space: Space) -> bool:
             change = space.change_of(step) if space.name in changed or not said else None
+            if change is None and space.name in changed:
+                change = self._of_original(space.name, token)
             if (change is None and not said) or (foreign and (change is None or change.before != space.tree)):
                 return True
             with suppress(*LOST):
@@ -482,6 +488,26 @@ class Desk:
         made = all((await self._each(make_again)).values())
         await self._rest_if_waiting(context)
         return made
+
+    def _of_original(self, field: str, token: str) -> FileChange | None:
+        """A fork has the result of a step that its original has done after the epoch. Copy what that has changed."""
+        if (pages := self._site.original_pages()) is None:
+            return None
+        theirs = Book(self._agent, pages, self._site.store, lambda: None, ())
+        theirs.stored = self.files.stored
+        with suppress(StoreError), theirs.opened():
+            if (change := theirs.by_step.get((field, token))) is not None:
+                self.book.count = max(self.book.count, change.number)
+                for tree in (change.before, change.after):
+                    self._copy(tree, theirs.get)
+            return change
+        return None
+
+    def _copy(self, tree: str, get: Get) -> None:
+        try:
+            self.book.secure(tree)
+        except LOST:
+            self.book.secure(tree, get)
 
     # --- for going back -----------------------------------------------------------------------------------------------
 
@@ -512,10 +538,7 @@ class Desk:
 
         def copy() -> None:
             for tree in filter(None, trees):
-                try:
-                    self.book.secure(tree)
-                except LOST:
-                    self.book.secure(tree, shelves.get)
+                self._copy(tree, shelves.get)
                 self.in_use[tree] = self._site.epoch() + 1
 
         await asyncio.shield(self._do(copy))

@@ -10,23 +10,21 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
-from msgspec.structs import replace
-
 from participant.machine.events import EpochWanted
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
 from participant.runtime.folders.ignore import Rules
 from participant.runtime.folders.place import check_pattern
-from participant.runtime.workspaces.book import LOST
 from participant.runtime.workspaces.desk import Desk
+from participant.runtime.workspaces.into_epoch import write_files
 from participant.runtime.workspaces.noted_folder import read_note, remove_note
+from participant.runtime.workspaces.pages import Pages
 from participant.runtime.workspaces.site import Site
 from participant.snapshots.packing import ChunkWriter
-from participant.snapshots.shelving import shelve
 from participant.state.workspace import WorkspaceField
-from protocol.epochs.manifest import Shelf
-from protocol.errors import FencedError, RecoveryError, SnapshotError
+from protocol.errors import FencedError, SnapshotError
 from protocol.storage.urls import folder_of
+from protocol.system.files import FolderFiles
 from protocol.system.folder import FORKS_FOLDER, LOCK_NAME, WORKSPACES_NAME
 
 if TYPE_CHECKING:
@@ -43,8 +41,7 @@ if TYPE_CHECKING:
     from participant.runtime.hosting.sleepers import Sleepers
     from participant.runtime.program import Program
     from participant.runtime.workspaces.pages import Page
-    from participant.snapshots.packing import Chunk, Pack
-    from protocol.epochs.manifest import Files
+    from participant.snapshots.packing import Pack
     from protocol.system.files import Files as FolderOfFiles
 
 log = logging.getLogger("cleancut.participant.files")
@@ -82,6 +79,8 @@ class Keeper(Site, Part):
             own = config.local, config.secret_file, folder_of(resources.store.url)
             paths = (Path(each).absolute() for each in own if each)
             self.own = tuple(each.parent if (each.parent / LOCK_NAME).exists() else each for each in paths)
+        elif not self.is_trial:
+            log.warning("%s is a fork, and has its own copies of the workspaces in %s", core.cluster, self.root())
         self._stands_in = bool(program.stands_in)
         self._fields: dict[str, list[WorkspaceField]] = {}
         for cls in program.classes:
@@ -103,12 +102,19 @@ class Keeper(Site, Part):
         """See `Site`."""
         if self.is_trial:
             return super().root()
-        return None if self._resources.fork is None else root_for(self._config) or super().root()
+        return (root_for(self._config) or super().root()) if self._resources.dry_run else None
 
     def page_files(self) -> FolderOfFiles:
         """See `Site`."""
         folder = self._resources.folder
         return super().page_files() if folder is None else folder.files(WORKSPACES_NAME, wait=False)
+
+    def original_pages(self) -> Pages | None:
+        """See `Site`."""
+        if not self._resources.dry_run or self._config.local is None:
+            return None
+        folder = Path(self._config.local, self._core.id, WORKSPACES_NAME)
+        return Pages(partial(FolderFiles, folder), self.store, self.now)
 
     def now(self) -> tuple[int, int, int]:
         """See `Site`."""
@@ -219,45 +225,7 @@ class Keeper(Site, Part):
         """Give these their records. `put` makes a pack durable, in a thread."""
         self._cuts[epoch] = cuts
         if new := [cut for cut in cuts if cut.record.behind]:
-            await in_thread(self._write, epoch, new, put)
-
-    def _write(self, epoch: int, cuts: list[FilesAtCut], put: Callable[[Pack], None]) -> None:
-        writer = ChunkWriter(self._writer.capturer.limits, epoch)
-
-        def write(desk: Desk, cut: FilesAtCut) -> tuple[Files, list[list[Chunk]]]:
-            desk.in_use = {tree: at for tree, at in desk.in_use.items() if at >= epoch}
-            in_use = [*desk.in_use, *(tree for each in desk.lent for tree in each[0])]
-            in_use += [tree for space in desk.spaces.values() for tree in space.in_use()]
-            record, new = desk.book.plan(cut.wanted, in_use, cut.record)
-            shelves = []
-            for shelf in shelve(((name, desk.book.get(name)) for name in new), writer):
-                shelves.append(shelf)
-                while writer.ready:
-                    put(writer.ready.pop())
-            return record, shelves
-
-        def write_or_heal(desk: Desk, cut: FilesAtCut) -> tuple[Files, list[list[Chunk]]]:
-            with suppress(*LOST):
-                return write(desk, cut)
-            desk.forget_what_is_saved()
-            for space in desk.open().values():
-                space.look()
-            try:
-                return write(desk, cut)
-            except LOST as error:
-                why = f"agent {desk.book.agent}: neither the log, the store nor its folder has all its files ({error})"
-                if set(cut.wanted.trees.values()) <= set(cut.record.kept):
-                    log.error("%s. Mend the store from a copy", why)  # noqa: TRY400 - its sentence says it all
-                    return replace(cut.record, trees=cut.wanted.trees, behind=False), []
-                raise RecoveryError(f"{why}. Restore an earlier epoch") from None
-
-        written = [_desk_of(cut).with_book(partial(write_or_heal, _desk_of(cut), cut)) for cut in cuts]
-        writer.finish_pack()
-        for pack in writer.ready:
-            put(pack)
-        for cut, (record, shelves) in zip(cuts, written, strict=True):
-            new = (Shelf(index.ref(), tuple(each.ref() for each in chunks)) for index, *chunks in shelves)
-            cut.record = replace(record, shelves=(*record.shelves, *new))
+            await in_thread(write_files, epoch, new, ChunkWriter(self._writer.capturer.limits, epoch), put)
 
     def dropped(self, epoch: int) -> None:
         """See `Part`."""
@@ -267,7 +235,7 @@ class Keeper(Site, Part):
         """See `Part`."""
         cuts, self._committed = self._cuts.pop(epoch, []), max(epoch, self._committed)
         for cut in cuts if epoch == self._committed else ():
-            files, desk = cut.owner, _desk_of(cut)
+            files, desk = cut.owner, cast("Desk", cut.owner.desk)
             files.committed = cut
             files.stored = desk.book.stored = cut.record
             for lent in [each for each in desk.lent if each[1] < epoch]:
@@ -299,7 +267,3 @@ class Keeper(Site, Part):
         else:
             self._swept = horizon
             self.unused -= forgotten
-
-
-def _desk_of(cut: FilesAtCut) -> Desk:
-    return cast("Desk", cut.owner.desk)

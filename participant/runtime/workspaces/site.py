@@ -61,6 +61,10 @@ class Site:
         """See `Pages`."""
         return FolderFiles.made(self.temporary / WORKSPACES_NAME)
 
+    def original_pages(self) -> Pages | None:
+        """In a fork: those of the original's participant, to be read; None: they are not at hand."""
+        return None
+
     def now(self) -> tuple[int, int, int]:
         """See `Pages`."""
         return 0, 0, 0

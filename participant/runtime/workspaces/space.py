@@ -7,6 +7,7 @@ stops saying `Note.rests` before the folder is changed.
 from __future__ import annotations
 
 import logging
+import shlex
 import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
@@ -341,8 +342,9 @@ class Space:
                 self._book.set_aside(Replaced(self.name, present, time.time_ns(), why))
                 log.log(
                     logging.DEBUG if why == BY_STEP else logging.WARNING,
-                    "agent %s: files in %s are replaced, because of %s. The next epoch has what was there, as the tree %s",
-                    self._book.agent, self.folder.path, why, present[3:15],
+                    "agent %s: files in %s are replaced, because of %s. After the next epoch, "
+                    "`cleancut files get %s --tree %s --out FOLDER` gives what was there",
+                    self._book.agent, self.folder.path, why, shlex.quote(self._book.agent), present[3:15],
                 )  # fmt: skip
             earlier = self.note.begun_from
             self._write(begun_from=(*earlier[:1], *earlier[1:][-2:], present), durably=True)

@@ -21,6 +21,7 @@ from cleancut import (
     DeadLetter,
     LocalProtocolError,
     Retry,
+    current_workspace,
     handler,
     migration,
     value,
@@ -29,6 +30,7 @@ from cleancut import (
 from cleancut.testing import Cluster, Moment
 from participant.agents import which_tree
 from participant.agents.which_tree import Start
+from protocol.epochs.digests import pack_key
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.shelves import Shelves
 from protocol.offline.reader import EpochReader
@@ -288,6 +290,33 @@ async def test_a_moment_has_the_files_in_a_folder_of_its_own_and_a_migration_kee
         await again.answer(again.questions()[0].token, True)
         assert await again.call(ANN, Do("cat a; rm a")) == "one\ntwo\n"
     assert read(ann) == {"a": b"later"}
+
+
+async def test_a_damaged_pack_is_written_anew_from_the_folder(ann):
+    async with Cluster(Coder("ann"), local="local") as cluster:
+        await cluster.call(ANN, Do("echo one > a"))
+        before, _ = await saved(cluster)
+        cluster.store.delete(pack_key(pack := before.shelves[0].index.pack))
+        shutil.rmtree("local/p1/workspaces")
+        cluster.participants["p1"]._driver.epoch_writer.capturer.avoid(pack, [ANN])
+        files, get = await saved(cluster)
+        assert stored(get, files.trees["files"]) == {"a": b"one\n"}
+
+
+async def test_an_agent_has_two_workspaces_and_a_handler_that_blocks(ann):
+    class Double(Agent, kind="coder"):
+        files, drafts = workspace("projects/{name}"), workspace("drafts/{name}", ignore="*.log")
+
+        @handler(blocking=True)
+        def on_do(self, ctx, do: Do) -> None:
+            ctx.step(shell, do.command, str(current_workspace("drafts")))
+            ctx.commit()
+            shutil.copy(self.drafts / "a", self.files / "b")
+
+    async with Cluster(hosts=[Double]) as cluster:
+        await cluster.call(ANN, Do("echo 1 | tee a a.log"))
+        files, get = await saved(cluster)
+        assert [stored(get, tree) for tree in files.trees.values()] == [{"b": b"1\n"}, {"a": b"1\n"}]
 
 
 def test_wrong_use_is_named():

@@ -1,0 +1,79 @@
+"""Workspaces under the simulator's faults: a folder always says what the other fields of its agent say."""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from cleancut import Agent, Context, handler, simulate, value, workspace
+from participant.agents import which_tree
+from tests.drawn_files import append
+from tests.folders import read, write
+
+
+@dataclass
+class Word:
+    text: str
+    hops: int
+
+
+class Scribe(Agent, kind="scribe"):
+    files = workspace("projects/{name}")
+    words = value(list[str], default=[])
+    wrong = value(str, default="")
+
+    @handler
+    async def on_word(self, ctx: Context, word: Word) -> None:
+        own = f"{word.text}{word.hops}"
+        await ctx.step(append, self.files / "all", own, repeatable=True)
+        await ctx.sleep(0.05)
+        await ctx.step(append, self.files / own, own, repeatable=True)
+        self.words.append(own)
+        wanted = {each: f"{each} ".encode() for each in self.words}
+        if (found := read(self.files.path)) != wanted | {"all": b"".join(wanted.values())}:
+            self.wrong = f"the folder has {found} after {self.words}"
+        if word.hops:
+            ctx.send(f"scribe/{word.hops % 3}", Word(word.text, word.hops - 1))
+
+
+def files_are_as_the_state_says(cut):
+    for each in map(cut.state, cut.agents()):
+        assert not each.get("wrong"), each["wrong"]
+
+
+def all_words_are_written(cut):
+    assert sum(len(each.get("words", ())) for each in map(cut.state, cut.agents())) == 24
+
+
+def run(seeds):
+    start = [(f"scribe/{text}", Word(text, 11)) for text in "ab"]
+    simulate(
+        hosts=[Scribe],
+        start=start,
+        invariant=files_are_as_the_state_says,
+        eventually=all_words_are_written,
+        seeds=seeds,
+    )
+
+
+@pytest.fixture(autouse=True)
+def _here(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.thorough(but=["2"])
+@pytest.mark.parametrize("seeds", [2, 40])
+def test_the_files_are_right_and_the_real_folder_is_not_touched(seeds):
+    write(Path(), {"projects/a/all": b"mine"})
+    run(range(seeds))
+    assert read(Path("projects")) == {"a/all": b"mine"}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "bug", [("base_of", lambda change, made: change.after), ("at_start", lambda *facts: which_tree.Start(facts[-1]))]
+)
+def test_a_planted_bug_is_found(monkeypatch, bug):
+    monkeypatch.setattr(which_tree, *bug)
+    with pytest.raises(AssertionError, match="the folder has"):
+        run(range(40))
