@@ -62,6 +62,7 @@ if TYPE_CHECKING:
         Term as Term,
         TopologyVersion as TopologyVersion,
     )
+    from protocol.undo.report import UndoReport as UndoReport
     from protocol.keys import ClusterKeys as ClusterKeys, read_secret as read_secret
     from protocol.offline.reader import AgentState as AgentState, EpochReader as EpochReader
     from protocol.offline.verify import (
@@ -140,5 +141,6 @@ else:
             "protocol.snapshot.cut": ("Violation",),
             "protocol.snapshot.topology": ("Topology",),
             "protocol.storage": ("FilesystemStore", "MemoryStore", "open_store"),
+            "protocol.undo.report": ("UndoReport",),
         },
     )

@@ -28,6 +28,13 @@ SIGNAL: Final = 0
 """The version of the types above, and of no other message. These *signals* wait for no turn."""
 CALL: Final = "call"
 
+UNDO_PREFIX: Final = "cleancut:"
+"""Begins the types of `protocol.undo.orders`. Unlike hooks and signals, these are ordinary calls."""
+LOOK_TYPE: Final = UNDO_PREFIX + "look"
+MOVE_TYPE: Final = UNDO_PREFIX + "move"
+UNDO_FIELD: Final = "_cc_undo"
+"""The saved field with `protocol.undo.records`. A migration, and a class without ``undo=``, leave it behind."""
+
 # How a call from outside stands.
 ANSWERED: Final = "answered"
 FAILED: Final = "failed"

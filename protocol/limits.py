@@ -468,3 +468,16 @@ DIFF_FILE_BYTES_MAX: Final = 4 * MIB
 """A larger file is not compared line by line: both versions would be in memory."""
 DIFF_STEPS_MAX: Final = 3_000_000
 """Comparisons of lines in the search for a short difference of one file, which take about a second."""
+
+UNDO_TURNS_MAX: Final = 20_000
+"""Turns that an agent keeps for undo, whatever its ``undo=`` says. Timers and commits give one input any number of them."""
+UNDO_AGENTS_MAX: Final = 200
+"""Agents that go back together. Each of them waits for all behind it."""
+UNDO_ROWS_MAX: Final = 200
+"""Rows of each list in a preview. The others are counted."""
+UNDO_LOOK_SECONDS: Final = 10
+"""An agent that does not say within this time what it keeps cannot go along."""
+UNDO_PAUSES: Final = (0.05, 0.25, 0.7, 2.0)
+"""Seconds between an order's looks at a busy agent, which may just be ending a cancelled call."""
+COPY_BYTES_MAX: Final = MESSAGE_BYTES_MAX - 4 * MIB
+"""The fields of a copy travel in one message. Its files do not."""

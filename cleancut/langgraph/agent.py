@@ -235,6 +235,7 @@ class GraphAgent(Conversation):
     graph: ClassVar[Pregel[Any, Any, Any, Any]]
     cut_off: ClassVar[CutOff | Mapping[str, CutOff] | None] = None
     _app: ClassVar[Pregel[Any, Any, Any, Any]]
+    __cleancut_not_previewed__ = ("begun", "runs_digest", "checkpoints", "writes", "blobs")
 
     open_calls = value(dict[str, str], default={})
     """Tool calls without a result at the conversation's end: id and name."""
@@ -380,6 +381,7 @@ def kind(
     config: RunnableConfig | None = None,
     history: bool | Callable[[str], str] = True,
     workspace: Folder | None = None,
+    undo: int = 0,
 ) -> type[GraphAgent]:
     """Make a compiled graph a kind of agents, one for each thread, for ``Participant(hosts=[...])``.
 
@@ -396,6 +398,7 @@ def kind(
         history: As for `Agent`: False, or a function that takes the secrets out of a text.
         workspace: A folder for each conversation, such as ``"./projects/{name}"``, whose content is its state. Tools
             find it with `cleancut.current_workspace`. It may also be a `cleancut.workspace`.
+        undo: Each conversation can go back behind so many of its last messages, to edit one or to answer it again.
 
     Raises:
         ValueError: The graph has something that is not supported. The text names it.
@@ -405,7 +408,7 @@ def kind(
     def context_of(ctx: Context) -> Any:
         return context(ctx) if inspect.isroutine(context) else context
 
-    class Graph(GraphAgent, kind=name, history=history):
+    class Graph(GraphAgent, kind=name, history=history, undo=undo):
         if workspace is not None:
             files = as_field(workspace)
         graph, cut_off = given, rules

@@ -102,6 +102,7 @@ def kind(
     stream: bool = True,
     history: bool | Callable[[str], str] = True,
     workspace: Folder | None = None,
+    undo: int = 0,
     **options: Any,
 ) -> type[Agent]:
     """An agent class for ``Participant(hosts=[...])``. Each of its agents is one conversation, and takes `Say` and `History`.
@@ -115,6 +116,7 @@ def kind(
         history: As for `Agent`: False, or a function that takes the secrets out of a text.
         workspace: A folder for each conversation, such as ``"./projects/{name}"``, whose content is its state. Tools
             find it with `cleancut.current_workspace`. It may also be a `cleancut.workspace`.
+        undo: Each conversation can go back behind so many of its last messages, to edit one or to answer it again.
         options: ``max_turns``, ``hooks``, ``run_config`` and ``error_handlers`` of `Runner.run`.
 
     Raises:
@@ -134,7 +136,7 @@ def kind(
     if twice := [each for each in names if names.count(each) > 1]:
         raise agents.UserError(f"two agents are called {twice[0]!r}, so the next message could go to the wrong one")
 
-    class Kind(Conversation, kind=name, history=history):
+    class Kind(Conversation, kind=name, history=history, undo=undo):
         if workspace is not None:
             files = as_field(workspace)
         items = value(list[dict[str, Any]], default=[])

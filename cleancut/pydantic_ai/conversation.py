@@ -75,6 +75,7 @@ def kind(
     stream: bool | None = None,
     history: bool | Callable[[str], str] = True,
     workspace: Folder | None = None,
+    undo: int = 0,
     **run: Any,
 ) -> type[Agent]:
     """Make a class for ``Participant(hosts=[...])``, with one agent for each conversation. It takes `Say` and `History`.
@@ -89,6 +90,7 @@ def kind(
         history: As for `Agent`: False, or a function that takes the secrets out of a text.
         workspace: A folder for each conversation, such as ``"./projects/{name}"``, whose content is its state. Tools
             find it with `cleancut.current_workspace`. It may also be a `cleancut.workspace`.
+        undo: Each conversation can go back behind so many of its last messages, to edit one or to answer it again.
         run: More arguments of ``agent.run``, such as ``usage_limits``.
 
     Raises:
@@ -108,7 +110,7 @@ def kind(
     watch_model_calls()
     shared = (deps, set[str]())
 
-    class Talk(Conversation, kind=name, history=history):
+    class Talk(Conversation, kind=name, history=history, undo=undo):
         if workspace is not None:
             files = as_field(workspace)
         messages = value(list[str], default=[])

@@ -13,7 +13,7 @@ from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.stored_epoch import open_epoch
 from protocol.epochs.digests import DIGEST_PREFIX
 from protocol.ids import Digest
-from protocol.offline.files import blobs_of, files_of
+from protocol.offline.files import blobs_of, files_of, kept_for_undo
 from protocol.trees.diff import as_text
 from protocol.trees.nodes import EMPTY, Entry, find, walk
 
@@ -94,6 +94,9 @@ class Chosen:
             for each in self._files.replaced
             if each.field == self.field
         ]
+        for task in kept_for_undo(self.agent, self.reader):
+            sides = {"before": task.before.get(self.field), "after": task.after.get(self.field)}
+            found += [(task.at, tree, f"{side} input {task.origin}") for side, tree in sides.items() if tree]
         return [
             {"tree": tree, "at_ms": at // 10**6, "what": what}
             for at, tree, what in sorted(found, key=lambda each: each[0])

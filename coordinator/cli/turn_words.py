@@ -55,7 +55,8 @@ def headline(turn: Any, *, sender: bool = True) -> str:  # noqa: ANN401 - JSON
     words += f" {'for' if outcome == 'open' else 'in'} {span(max(took, 0.1))}" if took else ""
     words += f", attempt {tries}" if isinstance(tries, int) and tries > 1 else ""
     words += f": {runnable(field(turn, 'reason'))}" if field(turn, "reason") else ""
-    return words + ("  UNDONE by a rollback" if field(turn, "undone") else "")
+    by = "an undo" if field(turn, "taken_back") else "a rollback"
+    return words + (f"  UNDONE by {by}" if field(turn, "undone") else "")
 
 
 def details(turn: Any) -> list[tuple[str, str]]:  # noqa: ANN401 - JSON

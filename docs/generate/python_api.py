@@ -83,6 +83,7 @@ GIVEN_TO_USERS: Final = {
     "EpochView",
     "KeyedState",
     "Stream",
+    "UndoReport",
 }
 """Classes whose objects users get and never make, so the constructor is not shown."""
 LINE_CHARS_MAX: Final = 110
@@ -173,6 +174,10 @@ def _class(name: str, thing: type, node: ast.ClassDef) -> Iterator[str]:
         return member in ONLY[name] if name in ONLY else not hidden
 
     methods = _methods(node)
+    for base in (each for each in thing.__bases__ if each.__name__ == "GoingBack"):
+        inherited = _definition(base)
+        assert isinstance(inherited, ast.ClassDef)
+        methods |= _methods(inherited)
     is_error = issubclass(thing, BaseException)
     is_made_by_users = name not in GIVEN_TO_USERS and not is_error
     if "__init__" in methods and is_made_by_users:

@@ -46,10 +46,12 @@ from participant.agents.reading import reading
 from participant.agents.restoration import Restoration
 from participant.agents.unsaved import warn_of_unsaved
 from participant.state.encoding.serializers import SERIALIZERS
-from participant.state.fields import TURN_CONTEXT, AgentState, Field, Serializer, whole_cell
+from participant.state.fields import TURN_CONTEXT, AgentState, Field, Keyed, Serializer, whole_cell
 from participant.state.warn_once import warn_once
+from protocol.calls import UNDO_FIELD
 from protocol.errors import IllegalName
 from protocol.ids import AgentId, agent_id, check_name
+from protocol.limits import UNDO_TURNS_MAX
 from protocol.restore.plan import AgentCode
 from protocol.values.pickles import THIS_PYTHON
 
@@ -154,6 +156,7 @@ class Agent:
             of each text in them.
         sleeps_while_waiting: True: an agent on demand also leaves memory while its turn waits for nothing but a person,
             another agent or `Context.sleep`. The handler is cancelled, and runs again from its top when the wait ends.
+        undo: Each agent can go back behind so many of its last inputs (`Participant.undo`).
 
     Args:
         name: Second half of the id. For an agent of a kind that the class had before: the whole id, ``kind/name``.
@@ -179,6 +182,7 @@ class Agent:
     __cleancut_migrations__: ClassVar[Mapping[int, Callable[..., Any]]] = {}
     __cleancut_history__: ClassVar[bool | Callable[[str], str]] = True
     __cleancut_sleeps__: ClassVar[bool] = False
+    __cleancut_undo__: ClassVar[int] = 0
     __cleancut_kinds__: ClassVar[tuple[str, ...]] = ()
     """The class's own kind, and those that it had before."""
 
@@ -196,6 +200,7 @@ class Agent:
         serializer: Serializer | None = None,
         history: bool | Callable[[str], str] | None = None,
         sleeps_while_waiting: bool | None = None,
+        undo: int | None = None,
         **rest: Any,  # noqa: ANN401 - for other bases' class arguments
     ) -> None:
         super().__init_subclass__(**rest)
@@ -217,6 +222,12 @@ class Agent:
                 given = f"sleeps_while_waiting is {sleeps_while_waiting!r}"
                 raise TypeError(f"{cls.__qualname__}: {given}; give True, and the time as Participant(idle_after=...)")
             cls.__cleancut_sleeps__ = sleeps_while_waiting
+        if undo is not None:
+            if type(undo) is not int or not 0 <= undo <= UNDO_TURNS_MAX:
+                raise TypeError(f"kind {cls.kind}: undo is {undo!r}; give a number of inputs up to {UNDO_TURNS_MAX}")
+            cls.__cleancut_undo__ = undo
+        if cls.__cleancut_undo__ and inspect.iscoroutinefunction(cls.on_undone):
+            raise TypeError(f"{cls.__qualname__}.on_undone is a plain def, not an async def: it runs between two turns")
         cls.__cleancut_kinds__ = (cls.kind, *(check_name("agent kind", old) for old in renamed_from))
         cls.__cleancut_migrations__ = migrations_of(cls)
         policy: object = cls.failure
@@ -238,6 +249,8 @@ class Agent:
         state = AgentState("", [(field, cls.serializer) for field in cls.__cleancut_fields__.values()])
         if cls.__cleancut_captures__:
             state.cells["capture"] = whole_cell(agent, state, cls.serializer)
+        if cls.__cleancut_undo__:
+            state.cells[UNDO_FIELD] = _undo_field().make_cell(state, "msgpack")
         state.as_json = cls.serializer == "json"
         agent._cc_state = state
         agent._cc_cells = state.cells
@@ -275,6 +288,9 @@ class Agent:
         done anew at each restore and each waking.
         """
 
+    def on_undone(self) -> None:
+        """Called after an undo, a redo or a copy has changed the saved fields. Renew caches here. It cannot change state."""
+
     @classmethod
     def __cleancut_code__(cls) -> AgentCode:
         """What the planning of a restore needs to know about this class."""
@@ -301,6 +317,13 @@ class Agent:
     def restore(self, state: Any) -> None:  # noqa: ANN401 - what capture gave
         """Take back a state that `capture` returned. Called in a restore, and when a turn raised."""
         raise NotImplementedError
+
+
+@lru_cache(1)
+def _undo_field() -> Keyed[str, bytes]:
+    field = Keyed[str, bytes](str, bytes)
+    field.name = UNDO_FIELD
+    return field
 
 
 def _captures(cls: type[Agent]) -> bool:

@@ -19,6 +19,7 @@ import msgspec
 
 from participant.agents.messages import RESERVED_PREFIX
 from participant.agents.timers import is_tick
+from protocol.calls import UNDO_PREFIX
 from protocol.envelope import OUTSIDE
 from protocol.epochs.journal import CANCEL, FinishedStep, Position
 from protocol.errors import Refused
@@ -89,8 +90,9 @@ def has_tidied_up(host: AgentHost, message: Envelope) -> bool:
 
 
 def mark_of(host: AgentHost, message: Envelope) -> FinishedStep | None:
-    """None: no order has named this message."""
-    return host.journals.get(message.turn_id, {}).get(MARK) if host.journals else None
+    """None: no order has named this message, or it is an undo, which other agents may have followed already."""
+    mark = host.journals.get(message.turn_id, {}).get(MARK) if host.journals else None
+    return None if mark is None or message.type.startswith(UNDO_PREFIX) else mark
 
 
 def is_due(host: AgentHost, message: Envelope) -> bool:

@@ -182,6 +182,10 @@ class Caller(Protocol):
         """Nanoseconds since 1970. Unlike `now`, it is not recorded."""
         ...
 
+    def instant(self) -> int:
+        """Driver time, in which timers are due."""
+        ...
+
     def sleep(self, context: Context, ns: int) -> Awaitable[None]:
         """See `Context.sleep`."""
         ...

@@ -70,6 +70,7 @@ from participant.agents.unmade import NO_STATE
 from participant.effects.parked import Parked
 from participant.effects.reach import added
 from participant.state.held import commit_and_keep
+from protocol.calls import UNDO_PREFIX
 from protocol.envelope import BY_START, MIGRATION_TYPE, Envelope
 from protocol.envelope import START_TYPE as START_TYPE  # noqa: PLC0414 - others take it from here
 from protocol.epochs.journal import TRAIL, FinishedStep, OpenQuestion
@@ -87,6 +88,7 @@ if TYPE_CHECKING:
     from participant.agents.messages import MessageRegistry
     from participant.agents.migrations import SavedField
     from participant.agents.steps.rules import Steps
+    from participant.agents.undo.keeper import Keeper
     from participant.effects.undone import UndoneEffects
     from participant.state.changes import Change
     from participant.state.encoding.schema import Schema
@@ -269,6 +271,8 @@ class Turn(msgspec.Struct, eq=False):
         # While a migration runs, the agent's state is still in that turn's message.
         logs_state = state.logged and not host.state_is_logged and not (so_far and host.migrating)
         made_on = committed_state(host.agent) if logs_state else b""
+        if host.undo is not None:
+            host.undo.commits(self)
         if so_far:
             commit_and_keep(state)
         else:
@@ -289,6 +293,8 @@ class Turn(msgspec.Struct, eq=False):
             host.undone.turn_over(context.turn_id)
         host.turns += 1
         timers, freed = timing.commit(host, context, now) if context.timers else ((), 0)
+        if host.undo is not None:
+            host.undo.committed(self)
         due = host.timers[0][0] if timers and host.timers else None
         sends, requests, outputs = context.sends, context.epoch_requests, context.outputs
         if not state.logged:
@@ -339,7 +345,7 @@ class Turn(msgspec.Struct, eq=False):
             host.end_calls(self.context, done=False)
             return self._park(parking, now)
         policy = host.agent.failure
-        if host.beginning:
+        if host.must_succeed:
             policy = until_it_succeeds(policy, self.context.attempt)
         outcome = decide(
             policy,
@@ -468,6 +474,7 @@ class AgentHost:
         "timers",
         "turn",
         "turns",
+        "undo",
         "undone",
         "unheard",
         "unmigrated",
@@ -568,6 +575,12 @@ class AgentHost:
             from participant.agents import files
 
             self.files = files.AgentFiles(self)
+        self.undo: Keeper | None = None
+        """None: its kind has no ``undo=``."""
+        if agent.__cleancut_undo__:
+            from participant.agents.undo import keeper
+
+            self.undo, self.may_step = keeper.Keeper(self), True
         self._timer_ordinal = 0
         self._dispatch: dict[tuple[str, int], tuple[Callable[[bytes], Any], Handler]] = dict(
             _hooks(type(agent).on_start, type(agent).on_restored)
@@ -585,12 +598,22 @@ class AgentHost:
     def _first_of_type(self, envelope: Envelope) -> tuple[Callable[[bytes], Any], Handler] | None:
         """Find decoder and handler for a subclass, or for a call. None: the agent has no handler."""
         name, version = envelope.type, abs(envelope.version)
+        if name.startswith(UNDO_PREFIX):
+            from participant.agents.undo.handlers import handler_of
+
+            if (order := handler_of(name)) is not None:
+                self._dispatch[name, 1] = order
         if (name, version) not in self._dispatch and not self._handles_base_of(name, version):
             return None
         if envelope.is_call:
             decode, entry = self._dispatch[name, version]
             self._dispatch[name, envelope.version] = decode, answering(entry, self.agent)
         return self._dispatch[name, envelope.version]
+
+    def only_reads(self, message: Envelope) -> bool:
+        """Whether a message is known to go to a read-only handler."""
+        entry = self._dispatch.get((message.type, abs(message.version)))
+        return entry is not None and entry[1].read_only
 
     def _handles_base_of(self, name: str, version: int) -> bool:
         """Let the handler of the nearest base take messages of this type. Returns False if there is no such handler."""
@@ -736,7 +759,7 @@ class AgentHost:
         """Let the message at the head wait for its next attempt, with the messages that must not overtake it."""
         in_order = self._keeps_order
         # `on_start` and `on_restored` come before all other messages, and none comes between two turns of one.
-        if self.beginning or self.mailbox[0][0].commits or (in_order and type(self.mailbox[0]) is not Fired):
+        if self.must_succeed or self.mailbox[0][0].commits or (in_order and type(self.mailbox[0]) is not Fired):
             self.wait_until = failure.at
             self.failure = failure
         else:
@@ -888,6 +911,11 @@ class AgentHost:
     def beginning(self) -> bool:
         """Whether the turn that runs or comes next is `on_start`, `on_restored` or a migration."""
         return bool(self.mailbox) and self.mailbox[0][0].type.startswith(RESERVED_PREFIX)
+
+    @property
+    def must_succeed(self) -> bool:
+        """Whether the message at the head is tried until it succeeds, before any other."""
+        return self.beginning or (self.undo is not None and self.undo.is_bound())
 
     @property
     def may_have_slept(self) -> bool:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from participant.agents.migrations import needs_turn, upgraded
 from participant.state.cells import WholeCell
 from participant.state.history import CutClock
+from protocol.calls import UNDO_FIELD
 from protocol.errors import RecoveryError, describe
 from protocol.ids import AgentId
 
@@ -36,7 +37,7 @@ def load_fields(
     cells = agent._cc_state.cells  # noqa: SLF001 - the agent's state is ours
     if state_version is not None:
         fields = upgraded(agent, fields, state_version, allowed)
-    unclaimed = sorted(name for name in fields if name not in cells)
+    unclaimed = sorted(name for name in fields if name not in cells and name != UNDO_FIELD)
     if unclaimed:
         raise RecoveryError(
             f"agent {agent.id}: its class has no field {', '.join(unclaimed)} that the epoch holds; raise its state_version, "

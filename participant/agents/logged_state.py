@@ -15,11 +15,12 @@ import msgspec
 from participant.agents.migration_turn import OldState
 from participant.agents.migrations import SavedField
 from participant.state.cells import KeyedState, PlainCell
-from participant.state.changes import DICT_EDITS, LIST_EDITS, NOTHING, SPLIT_EDITS
+from participant.state.changes import DICT_EDITS, LIST_EDITS, NOTHING, SPLIT_EDITS, UNSET
 from participant.state.encoding.schema import ENCODER
 from participant.state.forms import apply_edits
 from participant.state.long import split
 from participant.state.long.blocks import NO_BLOCKS, Blocks, container_header, joined_blocks
+from protocol.calls import UNDO_FIELD
 from protocol.epochs.contents import decode_keys, decode_value
 from protocol.limits import LOGGED_STATE_BYTES_MAX
 from protocol.offline.reader import hashable
@@ -75,12 +76,17 @@ class OldFields:
     def apply(self, change: Change) -> None:
         """Raises `KeyError` if there is no such field, and what decoding raises."""
         name, payload, how = change
+        if name == UNDO_FIELD:
+            return
         field = self._state.fields[name]
         if field.shape == "keyed":
             if name not in self._keyed:
                 self._keyed[name] = {}
                 self._change_keys(name, field.segments, field.removed)
             self._change_keys(name, [bytes(payload)], b"" if how == NOTHING else bytes(how))
+        elif how == UNSET:
+            self._values.pop(name, None)
+            self._state.fields[name] = field._replace(segments=[])
         elif how == NOTHING:
             pickled = field.serializer == "cloudpickle"
             self._values[name] = msgspec.msgpack.decode(payload, type=bytes) if pickled else bytes(payload), False

@@ -37,6 +37,7 @@ from participant.agents.type_arguments import with_arguments
 from participant.state.encoding.canonical import canonical
 from participant.state.encoding.schema import encode, released_encoding, type_name
 from participant.state.warn_once import warn_once
+from protocol.calls import UNDO_PREFIX
 from protocol.errors import ConfigError, LimitExceeded, UndecodableMessage, Unsavable
 from protocol.limits import MESSAGE_BYTES_MAX
 
@@ -276,7 +277,7 @@ class MessageRegistry:
         """
         entry = self._by_name.get((name, version)) or self.sent.get((name, version)) or self.find(name, version)
         try:
-            value = None if entry is None else entry.schema.decode(body)
+            value = None if entry is None or name.startswith(UNDO_PREFIX) else entry.schema.decode(body)
             if value is None:
                 return (body,)
             first = encode(canonical(value))

@@ -41,6 +41,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from participant.state.encoding.schema import encode
 from participant.state.encoding.serializers import pickle_bytes, unpickle
+from protocol.calls import UNDO_FIELD
 from protocol.epochs.contents import decode_keys, decode_segment, decode_value
 from protocol.errors import RecoveryError, describe
 from protocol.offline.reader import hashable
@@ -223,7 +224,8 @@ async def upgraded_in_turn(
 
 
 def _plain_state(agent: Agent, fields: Mapping[str, SavedField], allowed: PickleAllowed | None) -> dict[str, Any]:
-    return {name: plain_field(agent.id, name, field, allowed) for name, field in fields.items() if _is_set(field)}
+    own = (name for name, field in fields.items() if _is_set(field) and name != UNDO_FIELD)
+    return {name: plain_field(agent.id, name, fields[name], allowed) for name in own}
 
 
 def _saved_fields(agent: Agent, state: dict[str, Any]) -> dict[str, SavedField]:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from participant.agents.message_types import RESERVED_PREFIX, named
 from participant.agents.messages import MessageRegistry
 from participant.rules.sums import Sums, added
+from protocol.calls import UNDO_FIELD, UNDO_PREFIX
 from protocol.epochs.contents import decode_value
 from protocol.epochs.journal import FinishedStep
 from protocol.epochs.manifest import Manifest
@@ -190,7 +191,7 @@ class EpochView:
 
     def _fields(self, record: AgentSnapshot, *, unset: bool = False) -> list[FieldRef]:
         names = None if self._reads.fields is None else self._reads.fields[record.id.partition("/")[0]]
-        read = [each for each in record.fields if names is None or each.name in names]
+        read = [each for each in record.fields if (each.name != UNDO_FIELD if names is None else each.name in names)]
         return [each for each in read if unset or each.segments or each.shape == "keyed"]
 
     def _waiting(self, agent: str) -> list[Any]:
@@ -208,7 +209,7 @@ class EpochView:
         for envelope in envelopes:
             name, version = envelope.type, abs(envelope.version)
             # A hook or a migration that had not ended is in the mailbox, too. It is no message of the user's.
-            if name.startswith(RESERVED_PREFIX) or not reads.has(envelope.target):
+            if name.startswith((RESERVED_PREFIX, UNDO_PREFIX)) or not reads.has(envelope.target):
                 continue
             if reads.registry.find(name, version) is not None:
                 found.append(reads.registry.decode(name, version, envelope.body))

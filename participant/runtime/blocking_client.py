@@ -17,6 +17,7 @@ from participant.runtime.outside.input_log import Taken
 from participant.runtime.outside.listener import Stream
 from participant.runtime.steps.settlement import AnswerResult, Question
 from protocol.errors import Refused
+from protocol.undo.report import UndoReport
 
 T = TypeVar("T")
 
@@ -288,6 +289,45 @@ class BlockingClient:
     def cancel(self, agent: str, token: str | None = None, *, timeout: float | None = 30) -> bool:
         """See `Client.cancel`."""
         return self._thread().run(self._client.cancel(agent, token, timeout=timeout))
+
+    def undo(
+        self,
+        agent: str,
+        before: str | None = None,
+        *,
+        check: bool = False,
+        alone: bool = False,
+        when_busy: WhenBusy = "refuse",
+        token: str = "",
+        timeout: float | None = 60,
+    ) -> UndoReport:
+        """See `Client.undo`."""
+        return self._thread().run(
+            self._client.undo(
+                agent, before, check=check, alone=alone, when_busy=when_busy, token=token, timeout=timeout
+            )
+        )
+
+    def redo(
+        self,
+        agent: str,
+        *,
+        check: bool = False,
+        alone: bool = False,
+        when_busy: WhenBusy = "refuse",
+        token: str = "",
+        timeout: float | None = 60,
+    ) -> UndoReport:
+        """See `Client.redo`."""
+        return self._thread().run(
+            self._client.redo(agent, check=check, alone=alone, when_busy=when_busy, token=token, timeout=timeout)
+        )
+
+    def copy(
+        self, agent: str, to: str, *, before: str | None = None, token: str = "", timeout: float | None = 60
+    ) -> UndoReport:
+        """See `Client.copy`."""
+        return self._thread().run(self._client.copy(agent, to, before=before, token=token, timeout=timeout))
 
     def questions(self, agent: str = "", *, partial: bool = False, timeout: float | None = 30) -> tuple[Question, ...]:
         """See `Client.questions`."""

@@ -23,6 +23,7 @@ from participant.agents.messages import MessageRegistry
 from participant.agents.steps.rules import nanoseconds
 from participant.logs.inputs import check_token
 from participant.runtime.base.trace import input_headers
+from participant.runtime.going_back import GoingBack
 from participant.runtime.one_folder.settings import NamedFolder
 from participant.runtime.outside.api_link import NOT_REACHED, UNKNOWN_OUTCOME, ApiLink, Entrance
 from participant.runtime.outside.input_log import Taken
@@ -56,7 +57,7 @@ _GRACE_SECONDS: Final = 1.0
 """An attempt that is under way when the time is up gets so long."""
 
 
-class Client:
+class Client(GoingBack):
     """Talks to agents from any process, such as a web worker. `BlockingClient` is the same for threads.
 
     ::

@@ -40,6 +40,7 @@ from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.disk.processes import NOTED
 from participant.runtime.driver import Driver
 from participant.runtime.event_stream import EventStream
+from participant.runtime.going_back import GoingBack
 from participant.runtime.lifetime import Lifetime
 from participant.runtime.observer import Observer
 from participant.runtime.one_folder import open_folder
@@ -91,7 +92,7 @@ LEAVE_SECONDS: Final = 30.0
 T = TypeVar("T")
 
 
-class Participant:
+class Participant(GoingBack):
     """A process's agents as a member of a cluster; an async context manager.
 
     ::

@@ -14,6 +14,8 @@ LIST_EDITS: Final = msgspec.Raw(b"\x00")
 DICT_EDITS: Final = msgspec.Raw(b"\x01")
 SPLIT_EDITS: Final = msgspec.Raw(b"\xc3")
 """See `participant.state.long.split.logged`."""
+UNSET: Final = msgspec.Raw(b"\xc2")
+"""An undo has gone back to before the value was first set."""
 
 
 # Plain tuples: a named one takes three times as long to decode, and these are most of what a replay decodes.

@@ -42,6 +42,7 @@ from participant.hooks import Hook
 from participant.rules.cut import EpochView as EpochView  # noqa: PLC0414 - programs import it from here
 from participant.rules.rule import Rule, Verdict, listed_rules
 from participant.runtime.control.local import LocalControl
+from participant.runtime.going_back import GoingBack
 from participant.runtime.operators.failures import Decided
 from participant.runtime.outside.listener import Stream
 from participant.runtime.outside.quiet import QUIET_WANTED
@@ -165,7 +166,7 @@ def _named(participant: Participant) -> list[Agent]:
     return [host.agent for host in _driver(participant).roster.hosts if not host.on_demand]
 
 
-class Cluster:
+class Cluster(GoingBack):
     """Participants, a network, a coordinator and a store in this process.
 
     Args:

@@ -100,6 +100,7 @@ def redacted(moment: Moment, classes: Iterable[type[Agent]]) -> tuple[Moment, in
 
 
 def _secrets(name: object, value: object, functions: list[Callable[[str], str]]) -> Iterator[str]:
+    name = name.decode(errors="ignore") if isinstance(name, bytes) else name  # undo keeps encoded keys
     named = isinstance(name, str) and _NAMES.search(name)
     if isinstance(value, dict):
         for key, each in value.items():

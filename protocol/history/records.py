@@ -8,7 +8,7 @@ from typing import Final, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from protocol.calls import ANSWER_TYPE, CALL, decode_answer, decode_note
+from protocol.calls import ANSWER_TYPE, CALL, LOOK_TYPE, decode_answer, decode_note
 from protocol.envelope import Envelope
 from protocol.epochs.course import IN_DOUBT, Course, course_in, without_course
 from protocol.epochs.journal import ROUND, FinishedStep
@@ -22,6 +22,9 @@ NOTES: Final = frozenset({WAITING, RUNNING})
 RETRIED: Final = "retried"
 DROPPED: Final = "dropped"
 """Outcomes of records that are no turns: somebody has decided about a message that had failed."""
+UNDONE: Final = "undone"
+REDONE: Final = "redone"
+"""Outcomes of records that are no turns either: an undo has taken the message's turns back, or a redo has returned them."""
 FORGOTTEN: Final = "forgotten"
 """The outcome of a tombstone: a record which says that all earlier ones of its agent are to go."""
 TAG: Final = 40
@@ -123,6 +126,7 @@ def step_of(entry: FinishedStep, answered: Mapping[bytes, int]) -> Step:
     note = decode_note(entry.result)
     answer, ended = note.answer, answered.get(entry.key, 0)
     result, reason = (b"", "") if answer is None else (answer.value, answer.reason or (answer.error and answer.type))
+    result = b"" if name == LOOK_TYPE else result  # it may hold another agent's state
     reason = note.sentence or reason or ""
     state = "failed" if reason else state
     return Step(kind, name, ordinal, state, note.since, ended, "", result, reason, note.target, entry.key)

@@ -18,11 +18,11 @@ from protocol.calls import CANCELLED, REJECTED
 from protocol.envelope import OUTSIDE
 from protocol.epochs.course import SETTLED
 from protocol.headers import LABEL
-from protocol.history.records import COMMITTED, RETRIED, RUNNING, WAITING, Turn, as_note
+from protocol.history.records import COMMITTED, REDONE, RETRIED, RUNNING, UNDONE, WAITING, Turn, as_note
 
 FAILED: Final = "failed"
 DONE: Final = "done"
-STATES: Final = (FAILED, WAITING, RUNNING, CANCELLED, DONE)
+STATES: Final = (FAILED, WAITING, RUNNING, CANCELLED, UNDONE, DONE)
 """A task that has several is shown with the first."""
 INPUT: Final = ""
 """The facet of the tasks whose input has a record in the block."""
@@ -68,7 +68,8 @@ _order: Final = attrgetter("incarnation", "after", "number")
 
 def turn_key(turn: Turn) -> int:
     """56 bits for a turn. Inputs with one token have one id, so the agent counts too."""
-    return int.from_bytes(turn.message.turn_id[-7:]) ^ crc32((turn.first_name or turn.message.target).encode())
+    key = int.from_bytes(turn.message.turn_id[-7:]) ^ crc32((turn.first_name or turn.message.target).encode())
+    return key ^ (turn.outcome in {UNDONE, REDONE})  # after a redo, the turn stands as it did before
 
 
 def state_of(turn: Turn) -> str:
@@ -76,6 +77,8 @@ def state_of(turn: Turn) -> str:
     outcome, message = turn.outcome, turn.message
     if outcome == COMMITTED or (outcome in {CANCELLED, REJECTED} and message.is_call and message.source != OUTSIDE):
         return DONE  # the turn of its caller says what has come of that
+    if outcome == REDONE:
+        return DONE
     if outcome in {RETRIED, SETTLED}:
         return RUNNING
     return outcome if outcome in STATES else FAILED

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from protocol.calls import UNDO_FIELD
 from protocol.epochs.contents import decode_value
 from protocol.errors import UnknownAgent
 from protocol.offline.files import files_between, files_of
@@ -52,7 +53,7 @@ def changes_between(old: EpochReader, new: EpochReader, only: Collection[str] = 
     if unknown := set(only) - known:
         raise UnknownAgent(f"neither epoch holds an agent {min(unknown)!a}")
     for agent in sorted(set(only) or known):
-        for found in _differences((), sides[0].facts(agent), sides[1].facts(agent)):
+        for found in differences((), sides[0].facts(agent), sides[1].facts(agent)):
             yield Change(agent, "agent", *found)
         yield from _of_agent(agent, *sides)
 
@@ -75,7 +76,7 @@ def shown_change(change: Change) -> dict[str, Any]:
 def _of_agent(agent: str, old: _Side, new: _Side) -> Iterator[Change]:
     before, after = old.fields(agent), new.fields(agent)
     workspaces = {name for side in (old, new) if agent in side.agents for name in files_of(agent, side.reader).trees}
-    for name in sorted({*before, *after}):
+    for name in sorted({*before, *after} - {UNDO_FIELD}):
         workspace = partial(files_between, agent, name, old.reader, new.reader) if name in workspaces else None
         for found in _of_field(agent, name, (old.reader, before.get(name)), (new.reader, after.get(name))):
             yield Change(agent, "state", *found, workspace)
@@ -120,15 +121,16 @@ def _of_field(agent: str, name: str, *sides: tuple[EpochReader, FieldRef | None]
         if had.get(key) != has.get(key):
             before = value_of(old, had[key], where) if old is not None and key in had else ABSENT
             after = value_of(new, has[key], where) if new is not None and key in has else ABSENT
-            yield from _differences((name, decode_value(key, where)) if key else (name,), before, after)
+            yield from differences((name, decode_value(key, where)) if key else (name,), before, after)
 
 
-def _differences(path: tuple[Any, ...], before: Any, after: Any) -> Iterator[_Found]:  # noqa: ANN401 - plain data
+def differences(path: tuple[Any, ...], before: Any, after: Any) -> Iterator[_Found]:  # noqa: ANN401 - plain data
+    """Each place at which two plain values differ, with what they have there."""
     if type(before) is not type(after):
         yield path, before, after
     elif isinstance(before, dict):
         for key in before | after:
-            yield from _differences((*path, key), before.get(key, ABSENT), after.get(key, ABSENT))
+            yield from differences((*path, key), before.get(key, ABSENT), after.get(key, ABSENT))
     elif isinstance(before, list):
         # Without their common end, one item that was inserted or removed is one change.
         end, shorter = 0, min(len(before), len(after))
@@ -136,7 +138,7 @@ def _differences(path: tuple[Any, ...], before: Any, after: Any) -> Iterator[_Fo
             end += 1
         pairs = zip_longest(before[: len(before) - end], after[: len(after) - end], fillvalue=ABSENT)
         for at, (one, other) in enumerate(pairs):
-            yield from _differences((*path, at), one, other)
+            yield from differences((*path, at), one, other)
     elif not _same(before, after):
         yield path, before, after
 
@@ -144,5 +146,5 @@ def _differences(path: tuple[Any, ...], before: Any, after: Any) -> Iterator[_Fo
 def _same(one: object, other: object) -> bool:
     # `==` alone takes True for 1, one instant in two zones for the same, and NaN for changed.
     if isinstance(one, list | dict):
-        return not any(_differences((), one, other))
+        return not any(differences((), one, other))
     return one == other if isinstance(one, str | bytes | msgspec.msgpack.Ext) else repr(one) == repr(other)

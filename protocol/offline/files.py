@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from protocol.calls import UNDO_FIELD
 from protocol.epochs.manifest import Files
 from protocol.epochs.shelves import Shelves
 from protocol.errors import UnknownAgent
@@ -14,6 +15,7 @@ from protocol.trees.nodes import EMPTY, Get
 
 if TYPE_CHECKING:
     from protocol.offline.reader import EpochReader
+    from protocol.undo.records import Trees
 
 
 def files_of(agent: str, reader: EpochReader) -> Files:
@@ -21,6 +23,21 @@ def files_of(agent: str, reader: EpochReader) -> Files:
     with suppress(UnknownAgent):
         return reader.agent_snapshot(agent).files or Files()
     return Files()
+
+
+def kept_for_undo(agent: str, reader: EpochReader) -> list[Trees]:
+    """The trees around each task that the agent can undo or redo, the oldest first."""
+    import msgspec
+
+    from protocol.undo.records import FILES, Trees
+
+    fields = [reader.field(agent, each) for each in reader.agent_snapshot(agent).fields if each.name == UNDO_FIELD]
+    rows = {int(key.removeprefix(FILES)): each[key] for each in fields for key in each if key.startswith(FILES)}
+    tasks: dict[str, Trees] = {}
+    for _, data in sorted(rows.items()):
+        row = msgspec.msgpack.decode(data, type=Trees)
+        tasks.setdefault(row.origin, row).after = row.after
+    return [*tasks.values()]
 
 
 def blobs_of(agent: str, *readers: EpochReader) -> Get:

@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from protocol.calls import ANSWER_TYPE, CALL, decode_answer
+from protocol.calls import ANSWER_TYPE, CALL, UNDO_FIELD, decode_answer
 from protocol.envelope import Envelope
 from protocol.epochs.contents import decode_value
 from protocol.epochs.course import IN_DOUBT, RECORDED, RESOLVED, SETTLED, Course
@@ -143,7 +143,7 @@ class Turn(msgspec.Struct, kw_only=True):
     message: Message
     """That it handled."""
     outcome: str
-    """``committed``, ``cancelled``, ``rejected``, ``dead-letter`` or ``stopped``; ``retried``, ``dropped`` or ``settled``: no handler ran, but somebody has decided. In a task also ``open``: it has not ended."""
+    """``committed``, ``cancelled``, ``rejected``, ``dead-letter`` or ``stopped``; ``retried``, ``dropped``, ``settled``, ``undone`` or ``redone``: no handler ran, but somebody has decided. In a task also ``open``: it has not ended."""
     attempt: int
     """From 1."""
     agent: str = ""
@@ -163,7 +163,9 @@ class Turn(msgspec.Struct, kw_only=True):
     decided_by: str | UnsetType = UNSET
     """Who has cancelled, retried, dropped or settled it."""
     undone: bool = False
-    """A rollback has gone back to before it."""
+    """A rollback or an undo has gone back to before it."""
+    taken_back: bool | UnsetType = UNSET
+    """It was an undo."""
     incarnation: int = 0
     """In which it ran."""
     epoch: int = 0
@@ -294,7 +296,7 @@ class Lookup:
         return AgentHistory(
             agent=agent,
             participant=participant,
-            turns=[shown_turn(each, reader.line) for each in found if each.number >= max(self._cut, default=0)],
+            turns=[each for each in _shown_turns(found, reader.line) if each.number >= max(self._cut, default=0)],
             more=more or bool(self._cut),
             kept=True,
             unanswered=self.missing(reader),
@@ -315,6 +317,19 @@ class Lookup:
     def missing(self, reader: HistoryReader) -> list[Unanswered]:
         """What could not be asked or read."""
         return [*self.unanswered, *(Unanswered(*each) for each in sorted(reader.damaged.items()))]
+
+
+def _shown_turns(found: Sequence[records.Turn], line: records.Line) -> list[Turn]:
+    """A turn is marked if the last word among these records is that an undo has taken its message back."""
+    words = (each for each in found if each.outcome in {records.UNDONE, records.REDONE} and not line.undone(each))
+    last = {(each.message.target, each.message.id): each for each in sorted(words, key=lambda each: each.order)}
+    turns = [shown_turn(each, line) for each in found]
+    for record, turn in zip(found, turns, strict=True):
+        word = last.get((record.message.target, record.message.id))
+        stands = not turn.undone and record.outcome not in {records.UNDONE, records.REDONE}
+        if stands and word is not None and word.outcome == records.UNDONE and record.order < word.order:
+            turn.undone = turn.taken_back = True
+    return turns
 
 
 def shown_turn(turn: records.Turn, line: records.Line) -> Turn:
@@ -340,7 +355,7 @@ def shown_turn(turn: records.Turn, line: records.Line) -> Turn:
         undone=line.undone(turn),
         incarnation=turn.incarnation,
         epoch=turn.after,
-        fields=UNSET if turn.fields is None else sorted(turn.fields),
+        fields=UNSET if turn.fields is None else sorted({*turn.fields} - {UNDO_FIELD}),
         steps=steps,
         sends=[Message(**_message(each)) for each in turn.sends if each.type != ANSWER_TYPE],
         reply=_value(answer.value) if answer is not None and answer.value else UNSET,
@@ -362,7 +377,7 @@ def _task(
     # A turn may have ended between a participant's answer and the look into the store.
     ended = {(each.incarnation, each.message.turn_id) for each in found if each.outcome == records.COMMITTED}
     found = [each for each in found if each.outcome != "open" or (each.incarnation, each.message.turn_id) not in ended]
-    turns = [shown_turn(each, line) for each in found]
+    turns = _shown_turns(found, line)
     senders: defaultdict[bytes, list[int]] = defaultdict(list)
     for index, turn in enumerate(found):
         sent = (*turn.sends, *(each for _, each in turn.timers))

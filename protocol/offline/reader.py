@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
-from protocol.calls import CALL, decode_note
+from protocol.calls import CALL, UNDO_FIELD, decode_note
 from protocol.envelope import Envelope, Timer, schedule_in_words
 from protocol.epochs.contents import (
     decode_channel,
@@ -256,7 +256,7 @@ class EpochReader:
             fields={
                 field.name: self.field(agent, field)
                 for field in found.fields
-                if field.segments or field.shape == "keyed"
+                if (field.segments or field.shape == "keyed") and field.name != UNDO_FIELD
             },
         )
 

@@ -27,7 +27,7 @@ class ListedTask(msgspec.Struct, kw_only=True):
     token: str
     """The input's token, or else its id."""
     state: str
-    """``failed``, ``waiting`` for a person, ``running``, ``cancelled`` or ``done``."""
+    """``failed``, ``waiting`` for a person, ``running``, ``cancelled``, ``undone`` or ``done``."""
     agent: str
     """That got the input."""
     type: str

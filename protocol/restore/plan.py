@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 import msgspec
 
+from protocol.calls import UNDO_FIELD, UNDO_PREFIX
 from protocol.errors import RecoveryError
 from protocol.shards import Shards
 from protocol.values.pickles import pickle_problem
@@ -304,7 +305,7 @@ def _field_problem(agent: SavedAgent, code: AgentCode) -> str:
     if agent.fields is None or code.fields is None:
         return ""
     now = {name: (shape, serializer) for name, shape, serializer in code.fields}
-    for name, shape, serializer in agent.fields:
+    for name, shape, serializer in (each for each in agent.fields if each[0] != UNDO_FIELD):
         have = now.get(name)
         if have is None:
             return f"its class has no field {name} that the epoch holds; raise state_version, with a migration"
@@ -323,7 +324,7 @@ def _unhandled(agent: SavedAgent, code: AgentCode) -> tuple[str, ...]:
     return tuple(
         f"{count} of {name} version {version}"
         for name, version, count in agent.messages
-        if (name, version) not in handled and not name.startswith(OWN_MESSAGES)
+        if (name, version) not in handled and not name.startswith((OWN_MESSAGES, UNDO_PREFIX))
     )
 
 

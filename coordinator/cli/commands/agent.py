@@ -9,6 +9,7 @@ import click
 
 from coordinator.cli.commands.dead_letters import forget, resume
 from coordinator.cli.commands.history import history, list_agents
+from coordinator.cli.commands.undo import copy, redo, undo
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.kinds import AGENT
 from coordinator.cli.output import field, items, print_json, say, span
@@ -27,13 +28,16 @@ SHOWN_MAX: Final = 10
 
 @click.group()
 def agent() -> None:
-    """Single agents: where they are, what they did; cancel a turn; move, resume or forget one."""
+    """Single agents: where they are, what they did; cancel or undo a turn; copy, move, resume or forget one."""
 
 
 agent.add_command(list_agents)
 agent.add_command(history)
 agent.add_command(resume)
 agent.add_command(forget)
+agent.add_command(undo)
+agent.add_command(redo)
+agent.add_command(copy)
 
 
 @agent.command(short_help="Cancel an agent's turn, or an input that waits.")

@@ -18,7 +18,7 @@ from coordinator.runtime.api.hosts import HostList
 from coordinator.runtime.api.replies import GRACE_SECONDS, ReplyRequests, wait_wanted
 from coordinator.runtime.api.streams import StreamRequests, document_of, last_id
 from coordinator.runtime.api.way import checked_agent
-from coordinator.runtime.http.access import caller_of
+from coordinator.runtime.http.access import ROLE_KEY, caller_of
 from coordinator.runtime.http.errors import (
     BODY_BYTES_MAX,
     BODY_SECONDS_MAX,
@@ -29,7 +29,7 @@ from coordinator.runtime.http.errors import (
     read_object,
 )
 from coordinator.runtime.participants.inputs import ANSWER_SECONDS_MAX, TRY_AGAIN
-from protocol.calls import CANCEL_TYPE
+from protocol.calls import CANCEL_TYPE, UNDO_PREFIX
 from protocol.control.messages import Ingest
 from protocol.errors import LimitExceeded
 from protocol.headers import ORDERED_BY, checked_headers, trace_of
@@ -82,7 +82,7 @@ class AgentMessages:
 
     def __init__(self, way: Way, replies: ReplyRequests, streams: StreamRequests) -> None:
         self._way = way
-        self._replies = replies
+        self.replies = replies
         self._streams = streams
         self._large: dict[int, int] = {}
         """Id of a request with a large body -> bytes that have come."""
@@ -99,7 +99,7 @@ class AgentMessages:
         if listens := wait is None and request.headers.get("Accept", "").startswith("text/event-stream"):
             last_id(request)  # a wrong one is refused before the input is taken
         try:
-            with nullcontext() if wait is None and not listens else self._replies.room():
+            with nullcontext() if wait is None and not listens else self.replies.room():
                 answer = await self._take(request, agent, wait, listens=listens)
         finally:
             self._large.pop(id(request), None)
@@ -126,7 +126,7 @@ class AgentMessages:
             seconds = DEPLOY_SECONDS_MAX + ANSWER_SECONDS_MAX + GRACE_SECONDS
             return await self._way.forward.pass_on(request, body=document, seconds_max=seconds)
         order = dict(document, type=CANCEL_TYPE, body=None, headers={ORDERED_BY: caller_of(request)})
-        _, answer = await self._hand_over(request, agent, order, 0)
+        _, answer = await self.hand_over(request, agent, order, 0)
         return json_answer(
             {
                 "agent": agent,  # its id
@@ -176,6 +176,11 @@ class AgentMessages:
         """
         raw, once = query_flag(request, "raw"), query_flag(request, "once")
         document, size = _read_input(await self._receive(request))
+        if document["type"].startswith(UNDO_PREFIX) and request.get(ROLE_KEY) == "client":
+            # They show state, and reach agents that the token may not be good for.
+            raise ApiError(
+                403, "wrong-role", "role client may not undo, redo or copy", "it takes operator or participant"
+            )
         if listens:
             document["call"] = True
         if "traceparent" in request.headers and "traceparent" not in (given := document.get("headers", {})):
@@ -188,9 +193,9 @@ class AgentMessages:
                 request, body=document, seconds_max=seconds, lasting=wait is not None
             )
         began = asyncio.get_running_loop().time()
-        participant, answer = await self._hand_over(request, agent, document, size, call=wait is not None)
+        participant, answer = await self.hand_over(request, agent, document, size, call=wait is not None)
         if wait is not None or answer.reply:
-            return await self._replies.reply(
+            return await self.replies.reply(
                 agent,
                 answer.message,
                 began + (wait or 0),
@@ -213,9 +218,10 @@ class AgentMessages:
             status=200 if answer.duplicate else 201,
         )
 
-    async def _hand_over(
+    async def hand_over(
         self, request: web.Request, agent: AgentId, document: dict[str, Any], size: int, *, call: bool = False
     ) -> tuple[str, Ingested]:
+        """Give a message to its agent's host. Returns that participant and its answer."""
         encoded = "encoded" in document
         try:
             body = (

@@ -49,6 +49,7 @@ from coordinator.runtime.api.retention import StoreCollection, retention_status
 from coordinator.runtime.api.rules import add_rule_routes
 from coordinator.runtime.api.stored_epochs import add_stored_routes
 from coordinator.runtime.api.through_leader import ThroughLeader
+from coordinator.runtime.api.undo import add_undo_routes
 from coordinator.runtime.api.watchdogs import add_watchdog_route
 from coordinator.runtime.http.access import ROLE_KEY, AccessCounts, access_middleware, name_of
 from coordinator.runtime.http.audit import Audit
@@ -429,7 +430,8 @@ def build_app(service: RunningCoordinator) -> web.Application:
     add_group_routes(app, service, reader)
     add_stored_routes(app, service, reader)
     add_write_routes(app, service, reader)
-    add_ingest_routes(app, ThroughLeader(service, reader))
+    way = ThroughLeader(service, reader)
+    add_undo_routes(app, way, add_ingest_routes(app, way))
     add_check_routes(app, service, reader)
     asking = add_consult_routes(app, service)
     add_history_routes(app, service, asking)

@@ -44,7 +44,7 @@ def signal(source: str, target: str, name: str, body: object) -> tuple[Envelope,
 
 def answering(entry: Handler, agent: Agent) -> Handler:
     """A handler that runs this one for a call, and sends what it returns."""
-    declared = returned_by(getattr(type(agent), entry.name))
+    declared = returned_by(getattr(type(agent), entry.name, entry.function))
 
     def answer(ctx: Context, value: object) -> None:
         ctx.check_open()

@@ -25,7 +25,8 @@ from participant.agents.migration_turn import decode_old_state
 from participant.agents.unmade import Unmade
 from participant.logs.turns.records import CommitRecord
 from participant.state.cells import KeyedState, WholeCell
-from participant.state.changes import NOTHING
+from participant.state.changes import NOTHING, UNSET
+from protocol.calls import UNDO_FIELD
 from protocol.envelope import MIGRATION_TYPE
 from protocol.errors import RecoveryError, describe
 
@@ -65,6 +66,7 @@ class ReplayedState:
         for name, cell in host.state.cells.items():
             whole = not isinstance(cell, KeyedState) and getattr(cell, "form", None) is None
             self._apply[name] = None if whole or isinstance(cell, WholeCell) else cell.replay
+        self._apply.setdefault(UNDO_FIELD, lambda *_: None)
 
     def turn(self, record: TurnRecord, noted: int) -> None:
         """Apply a turn's changes. `noted` is the version that other records name for a turn without one; 0: none does.
@@ -84,7 +86,10 @@ class ReplayedState:
                     old.apply(change)
                 return
             for field, payload, removed in record.changes:
-                if (function := self._apply[field]) is None:
+                if removed == UNSET:
+                    self._latest.pop(field, None)
+                    host.state.cells[field].load([], b"", self._allowed)
+                elif (function := self._apply[field]) is None:
                     self._latest[field] = payload
                 else:
                     function(payload, removed, self._allowed)

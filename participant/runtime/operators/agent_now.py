@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from participant.state.cells import KeyedState, PlainCell
 from participant.state.history import MISSING
 from participant.state.long.split import joined
+from protocol.calls import UNDO_FIELD
 from protocol.epochs.contents import decode_value
 from protocol.errors import Refused, Unsavable
 from protocol.limits import CONSULT_BYTES_MAX
@@ -32,7 +33,7 @@ async def agent_now(host: AgentHost | None, what: ReadAgent, now: int) -> dict[s
     """
     if host is None or host.stored is not None or host.forgotten:
         raise Refused("not-in-memory", f"{what.agent} sleeps, or has not begun")
-    cells = {name: cell for name, cell in host.state.cells.items() if what.field in {None, name}}
+    cells = {name: cell for name, cell in host.state.cells.items() if what.field in {None, name} and name != UNDO_FIELD}
     if what.field is not None and not cells:
         raise Refused("bad-value", f"{host.id} has no saved field {what.field[:80]!a}")
     pager = Pager(Page(field=what.field, key=what.key, offset=what.offset, limit=what.limit))

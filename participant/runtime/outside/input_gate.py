@@ -20,7 +20,7 @@ from participant.runtime.disk.folder import Life
 from participant.runtime.outside.input_log import InputLog, Taken, TakenInVain, refusal_code
 from participant.runtime.outside.relay import Relay
 from participant.snapshots.takeover import renamed_delivery
-from protocol.calls import CANCEL_TYPE, SIGNAL, encode
+from protocol.calls import CANCEL_TYPE, SIGNAL, UNDO_PREFIX, encode
 from protocol.control.messages import Ingested
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.epochs.course import PROGRAM
@@ -158,7 +158,7 @@ class InputGate:
         def work() -> dict[bytes, int]:
             unrouted = [message for message, _ in core.machine.router.unrouted if message.target == target]
             messages = work_of(core.roster.get(target), (*unrouted, *self._coming(target)), self.asleep(target))
-            return {message.id: message.commits for message in messages}
+            return {message.id: message.commits for message in messages if not message.type.startswith(UNDO_PREFIX)}
 
         def cancels() -> list[Named]:
             nonlocal found

@@ -37,7 +37,7 @@ from participant.runtime.program import make_agent
 from participant.snapshots.loading import read_agent
 from participant.state.encoding.serializers import allow_own_pickle
 from participant.state.fields import CutClock
-from protocol.calls import ANSWER_TYPE, FAILED, READ_TYPE, Answer
+from protocol.calls import ANSWER_TYPE, FAILED, LOOK_TYPE, READ_TYPE, UNDO_PREFIX, Answer
 from protocol.control.alerts import one_line
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.epochs.documents import loaded_refs
@@ -164,10 +164,12 @@ class Reads(Part):
         cls = self.class_of(agent_id(agent))
         if cls is None:
             return _as_classes_say(agent.partition("/")[0], message, defined_again.definitions) is not False
-        return _has_reads(cls)
+        return _has_reads(cls) or message.__module__ == "protocol.undo.orders"
 
     def is_read(self, agent: str, name: str, version: int, message: type | None = None) -> bool | None:
         """Whether a message goes to a read-only handler. None: only the agent's host knows."""
+        if name.startswith(UNDO_PREFIX):
+            return name == LOOK_TYPE
         if (cls := self.class_of(agent)) is not None:
             return _has_reads(cls) and self._handler(cls, name, version) is not None
         kind = agent.partition("/")[0]
@@ -197,7 +199,10 @@ class Reads(Part):
                 if not core.machine.router.is_here(agent):
                     return None
                 try:
-                    if (found := await self._agent(agent)) is not None:
+                    if request.type == LOOK_TYPE:
+                        if (seen := await self._look(agent, request.body)) is not None:
+                            return Answer(request.id, to, *_encoded(seen, Any, agent), read=True)
+                    elif (found := await self._agent(agent)) is not None:
                         self._count += 1
                         return Answer(request.id, to, *await self._run_with_files(found, request), read=True)
                 except (Exception, SystemExit) as error:
@@ -210,6 +215,17 @@ class Reads(Part):
                     return Answer(request.id, to, reason=one_line(describe(error), REASON_CHARS_MAX), read=True)
             await asyncio.sleep(_PAUSE_SECONDS)
         return None
+
+    async def _look(self, agent: str, body: bytes) -> object:
+        """Say what an agent keeps for undo. That needs its timers and files, so it wakes. None: ask again."""
+        from participant.agents.undo import looks
+        from protocol.undo.orders import Look
+
+        keeps = (self.class_of(agent) or Agent).__cleancut_undo__
+        host = (self._core.roster.get(agent) or self._sleepers.wake(agent)) if keeps else None
+        if host is not None and (host.stored is not None or host.beginning):
+            return None
+        return await looks.answer(agent, keeps, host, msgspec.msgpack.decode(body, type=Look))
 
     async def _run_with_files(self, agent: Agent, request: Envelope) -> tuple[str, bytes]:
         """A workspace is fetched only for a read that asks for its folder."""
@@ -249,10 +265,7 @@ class Reads(Part):
                 raise TimeoutError(f"{entry.name} is read-only, and has taken more than {READ_SECONDS} s") from None
             finally:
                 THREAD_HOOKS.reset(before)
-        named, data = encode_answer(value, returned_by(entry.function), agent.id)
-        if len(data) + len(named) + _HEAD_BYTES_MAX > MESSAGE_BYTES_MAX:
-            raise LimitExceeded(f"an answer of {len(data)} bytes; at most {MESSAGE_BYTES_MAX} are sent")
-        return named, data
+        return _encoded(value, returned_by(entry.function), agent.id)
 
     async def _agent(self, agent: str) -> Agent | None:
         """An object with the agent's last commit. None: ask again, since a migration has to run first."""
@@ -299,7 +312,7 @@ class Reads(Part):
         cls, agent = self._class_here(asked.agent), asked.agent
         if cls is None:
             raise self._has_left(agent)
-        if not (_has_reads(cls) and self._handler(cls, name, version)):
+        if name != LOOK_TYPE and not (_has_reads(cls) and self._handler(cls, name, version)):
             if asked.read:
                 raise Refused("not-a-read", f"{agent} has no read-only handler for {name!a:.80}")
             return None
@@ -380,6 +393,13 @@ class Reads(Part):
     def statistics(self) -> dict[str, int]:
         """See `Part`."""
         return {"reads": self._count, "reads_failed": self._failures}
+
+
+def _encoded(value: object, declared: object, agent: str) -> tuple[str, bytes]:
+    named, data = encode_answer(value, declared, agent)
+    if len(data) + len(named) + _HEAD_BYTES_MAX > MESSAGE_BYTES_MAX:
+        raise LimitExceeded(f"an answer of {len(data)} bytes; at most {MESSAGE_BYTES_MAX} are sent")
+    return named, data
 
 
 def _entry(cls: type[Agent], message: type) -> Handler | None:

@@ -39,6 +39,7 @@ from protocol.calls import (
     CANCEL_TYPE,
     CANCELLED,
     FAILING_TYPE,
+    MOVE_TYPE,
     PROBE_TYPE,
     READ_TYPE,
     Answer,
@@ -292,6 +293,10 @@ class CallRunner:
         if requests and not self.closed:
             self._write(host, None, [signal(host.id, target, CANCEL_TYPE, ids) for target, ids in requests.items()])
 
+    def instant(self) -> int:
+        """See `Caller`."""
+        return self._clock.now()
+
     def time_of_day(self) -> int:
         """Nanoseconds since 1970. A clock that a test moves has a time of day of its own."""
         return cast("int", getattr(self._clock, "wall", self.around.wall)())
@@ -355,7 +360,8 @@ class CallRunner:
             self._cancel_calls(caller.host, [caller.entry(name, identity)])
             await run.hold(begun)
         run.last_call = identity
-        if (recorded := run.error_of(begun)) is not None:
+        # After a rollback, the next agent of an undo may go back although it could not before.
+        if (recorded := run.error_of(begun)) is not None and name != MOVE_TYPE:
             begun.error = recorded
             raise decode_error(recorded)
         note = decode_note(caller.entry(name, identity).result)

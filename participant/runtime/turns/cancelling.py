@@ -103,6 +103,8 @@ class Cancelling:
             host.parked, host.wait_until = None, 0
         marked = [each for each in host.unhandled() if each[0].id != running and mark_of(host, each[0])]
         host.retries.end_pauses_of({message.id for message, _ in marked})
+        if host.undo is not None and not host.dead and host.mailbox and mark_of(host, host.mailbox[0][0]):
+            return  # each gets its record for undo when it comes to the head
         failed = {message.id for message, _ in host.retries.failed()}
         self.drop(host, [each for each in marked if each[0].id not in failed and self.has_run(host, each[0]) is False])
 
@@ -123,7 +125,7 @@ class Cancelling:
     def drop(self, host: AgentHost, messages: list[Delivery]) -> None:
         """End marked messages that no turn runs for."""
         gone = {message.id for message, _ in messages}
-        if len(gone) == 1 and host.mailbox and host.mailbox[0][0].id in gone:
+        if first := len(gone) == 1 and bool(host.mailbox) and host.mailbox[0][0].id in gone:
             host.mailbox.popleft()
         elif gone:
             others = [each for each in host.mailbox if each[0].id not in gone]
@@ -131,7 +133,7 @@ class Cancelling:
             host.mailbox.extend(others)
             host.retries.discard(gone)
         for each in messages:
-            self._end(host, each, tuple(host.journals[each[0].turn_id].values()))
+            self._end(host, each, tuple(host.journals[each[0].turn_id].values()), first=first)
 
     def ends(self, turn: Turn, error: BaseException | None) -> bool:
         """Undo a cancelled turn whose handler has raised this, or has returned (None).
@@ -191,7 +193,13 @@ class Cancelling:
         self._end(host, host.mailbox.popleft(), steps, rejected)
 
     def _end(
-        self, host: AgentHost, delivery: Delivery, steps: tuple[FinishedStep, ...], rejected: Rejected | None = None
+        self,
+        host: AgentHost,
+        delivery: Delivery,
+        steps: tuple[FinishedStep, ...],
+        rejected: Rejected | None = None,
+        *,
+        first: bool = True,
     ) -> None:
         message = delivery[0]
         host.forget_journal(message.turn_id)
@@ -212,4 +220,6 @@ class Cancelling:
             outcome, reason = (CANCELLED, "") if rejected is None else (REJECTED, describe(rejected))
             host.history.ended(host, message, outcome, reason, message.attempts + 1, steps)
         result = TurnResult(sends, None, (), steps=steps, past=host.past, version=host.agent.state_version)
+        if host.undo is not None and first:
+            result = host.undo.ends(message, result)
         self._ended(Committed(message, message.attempts + 1, result), len(delivery[1]))

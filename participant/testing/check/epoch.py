@@ -27,6 +27,7 @@ from participant.snapshots.loading import read_agent
 from participant.snapshots.sleepers import form_of, is_forgotten
 from participant.state.fields import CutClock
 from participant.testing.check.rehearsal import Rehearsal
+from protocol.calls import UNDO_PREFIX
 from protocol.envelope import MIGRATION_TYPE
 from protocol.epochs.stored import StoredEpoch
 from protocol.errors import describe
@@ -172,7 +173,7 @@ class EpochTrial:
     def _try_message(self, message: Envelope, what: str, counter: str = "messages") -> bool:
         """Whether its target finds a handler for it, and can decode it. No handler runs."""
         cls = self._program.declared_classes.get(message.target) or self._classes.get(message.target.partition("/")[0])
-        if not message.version or message.type.startswith(RESERVED_PREFIX):
+        if not message.version or message.type.startswith((RESERVED_PREFIX, UNDO_PREFIX)):
             return True
         if cls is None:
             # Its target may not have existed with the old code either.
@@ -200,7 +201,9 @@ class EpochTrial:
         entries = [each.had_by[-1] for each in self._entries.get(record.id, ())]
         begun = {each.message_id for each in saved.journal} | {each.message_id for each in saved.questions}
         begun.update(each.message_id for each in entries if each.after < self._manifest.epoch)
-        messages = [each for each in mailbox if each.version and not each.type.startswith(RESERVED_PREFIX)]
+        messages = [
+            each for each in mailbox if each.version and not each.type.startswith((RESERVED_PREFIX, UNDO_PREFIX))
+        ]
         count = max((n for n, each in enumerate(messages, 1) if each.turn_id in begun or each.commits), default=0)
         may_run = record.running or record.id in self._unread
         if messages and (may_run or any(each.message_id == messages[0].turn_id for each in entries)):

@@ -13,7 +13,7 @@ FOR_USERS = {
     "address", "agents", "answer", "busy", "dead_letters", "dry_run", "effects", "events", "incarnation", "ingest",
     "ingest_nowait", "leave", "outgoing_bytes", "parked", "prune_effects", "questions", "record_ns_max", "retrying",
     "session", "settle", "statistics", "wait_idle", "wait_member", "wait_quiet", "run", "stopped", "resume_agent",
-    "retry_dead_letters", "drop_dead_letters", "call", "forget_agent", "cancel", "stream", "http_address", "abort",
+    "retry_dead_letters", "drop_dead_letters", "call", "forget_agent", "cancel", "stream", "http_address", "abort", "undo", "redo", "copy",
 }  # fmt: skip
 SETTINGS = {field.name: field for field in fields(ParticipantConfig)}
 

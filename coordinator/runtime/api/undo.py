@@ -1,0 +1,149 @@
+"""Undo, redo and copy over the API. Each is a call of the agent, and a preview is made of reads."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from coordinator.runtime.api.streams import document_of
+from coordinator.runtime.api.way import checked_agent
+from coordinator.runtime.http.errors import ApiError, json_answer, read_object
+from protocol.calls import decode_answer, encode
+from protocol.errors import Refused
+from protocol.undo.domino import demand_possible, preview
+from protocol.undo.orders import Copy, Look, Redo, Undo, read_answer
+from protocol.undo.report import UndoReport
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+    from coordinator.runtime.api.agent_messages import AgentMessages
+    from coordinator.runtime.api.way import Way
+
+ORDER_SECONDS: Final = 60.0
+
+
+class UndoRequests:
+    """The handlers."""
+
+    def __init__(self, way: Way, messages: AgentMessages) -> None:
+        self._way, self._messages = way, messages
+
+    async def undo(self, request: web.Request) -> web.Response:
+        """Bring an agent back to [before an input](docs/reference/undo.md), with those that have worked for it.
+
+        Body:
+            before: The token of the input. Without it the newest.
+            check: Change nothing, and answer with a preview.
+            alone: Leave all other agents as they are.
+            when_busy: If the agent has other work: ``refuse`` this order (the default), ``cancel`` that work, or ``wait``.
+            token: A name for this order. Given again, it has no effect and gets the same answer.
+
+        Returns:
+            `UndoReport`.
+        """
+        body = await read_object(request, {"before": str, "check": bool, "alone": bool, "when_busy": str, "token": str})
+        order = Undo(body.get("before", ""), body.get("alone", False))
+        return await self._answer(request, request.match_info["agent"], order, body)
+
+    async def redo(self, request: web.Request) -> web.Response:
+        """Take an agent's last undo back.
+
+        Body:
+            check: Change nothing, and answer with a preview.
+            alone: Leave all other agents as they are.
+            when_busy: As for an undo.
+            token: As for an undo.
+
+        Returns:
+            `UndoReport`.
+        """
+        body = await read_object(request, {"check": bool, "alone": bool, "when_busy": str, "token": str})
+        return await self._answer(request, request.match_info["agent"], Redo(body.get("alone", False)), body)
+
+    async def copy(self, request: web.Request) -> web.Response:
+        """Give a new agent the fields, timers and files of this one.
+
+        Body:
+            to: An agent of the same kind that has handled no message. Required.
+            before: Copy it as it was before the input with this token.
+            token: As for an undo.
+
+        Returns:
+            `UndoReport`.
+        """
+        body = await read_object(request, {"to": str, "before": str, "token": str})
+        if "to" not in body:
+            raise ApiError(400, "bad-value", "to is needed: the id of the new agent")
+        order = Copy(checked_agent(request.match_info["agent"]), body.get("before", ""))
+        return await self._answer(request, body["to"], order, body)
+
+    async def _answer(
+        self, request: web.Request, agent: str, order: Undo | Redo | Copy, body: dict[str, Any]
+    ) -> web.Response:
+        """Carry an order out, or look what it would do.
+
+        Refusals:
+            tied: Another agent cannot go along. The preview names it.
+            not-kept: The agent does not keep this input.
+            no-undo: Its kind has no ``undo=``.
+            nothing-to-redo: It has handled a message since its last undo.
+            agent-busy: It has other work.
+            agent-exists: The name for the copy is in use.
+            does-not-fit: The kept state or files cannot be loaded.
+        """
+        agent, ask = checked_agent(agent), partial(self._look, request)
+        when_busy = "wait" if isinstance(order, Copy) else body.get("when_busy", "refuse")
+        if when_busy not in {"wait", "cancel", "refuse"}:
+            raise ApiError(400, "bad-value", "when_busy must be wait, cancel or refuse")
+        if body.get("before") == "" or not (body.get("before", "") + body.get("token", "")).isprintable():
+            raise ApiError(400, "bad-value", "a token is a printable text, and not empty")
+        if not self._way.reaches():
+            return await self._way.forward.pass_on(request, body=body, seconds_max=2 * ORDER_SECONDS, lasting=True)
+        try:
+            if not isinstance(order, Copy):
+                if body.get("check"):
+                    return json_answer(msgspec.to_builtins(await preview(agent, order, ask)))
+                if not body.get("token") and when_busy != "wait":
+                    await demand_possible(agent, order, ask)
+            answer = await self._call(request, agent, order, token=body.get("token", ""), when_busy=when_busy)
+            return json_answer(msgspec.to_builtins(read_answer(answer, UndoReport)))
+        except Refused as error:
+            raise ApiError(409, error.code, str(error)) from None
+
+    async def _look(self, request: web.Request, agent: str, look: Look) -> object:
+        try:
+            return await self._call(request, agent, look)
+        except ApiError as error:
+            if agent == request.match_info["agent"]:
+                raise
+            raise Refused(error.code, error.message) from None
+
+    async def _call(self, request: web.Request, agent: str, order: Undo | Redo | Copy | Look, **more: str) -> object:
+        data, messages = encode(order), self._messages
+        given = {"type": order.__cleancut_message__[0], "version": 1, "encoded": base64.b64encode(data), **more}
+        with messages.replies.room():
+            _, taken = await messages.hand_over(request, checked_agent(agent), given, len(data), call=True)
+            end = asyncio.get_running_loop().time() + ORDER_SECONDS
+            found = document_of(await messages.replies.reply(agent, taken.message, end, raw=True, known=taken.reply))
+        if found["reply"] is None:
+            why = found["last_error"] or "`cleancut status` says what holds it up"
+            raise ApiError(
+                504,
+                "not-done-yet",
+                f"{agent} has the order, and has not ended it: {why}",
+                "ask again with the same token",
+            )
+        return msgspec.msgpack.decode(decode_answer(base64.b64decode(found["reply"])).value)
+
+
+def add_undo_routes(app: web.Application, way: Way, messages: AgentMessages) -> None:
+    """`POST /v1/agents/{kind}/{name}/undo`, ``redo`` and ``copy``."""
+    orders = UndoRequests(way, messages)
+    app.router.add_post("/v1/agents/{agent:.+}/undo", orders.undo)
+    app.router.add_post("/v1/agents/{agent:.+}/redo", orders.redo)
+    app.router.add_post("/v1/agents/{agent:.+}/copy", orders.copy)

@@ -1,0 +1,165 @@
+"""The turns of undo, redo and copy.
+
+Several agents move as a chain of calls. Each checks that it can go, calls the next one, and goes only when that has gone. An
+agent handles nothing else while it calls, and calls outlast crashes. So all go or none does.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import msgspec
+from msgspec.structs import replace
+
+from participant.agents.agent import Handler
+from participant.agents.calls.errors import CallFailed
+from participant.agents.timers import CANCEL_TIMER_TYPE
+from participant.agents.undo.looks import summary, without_declared
+from participant.agents.undo.past import messages_in
+from participant.agents.undo.values import OtherState
+from protocol.calls import encode
+from protocol.envelope import OUTSIDE, Timer
+from protocol.errors import Refused, describe
+from protocol.history.records import REDONE, UNDONE
+from protocol.ids import Digest
+from protocol.limits import UNDO_LOOK_SECONDS, UNDO_PAUSES
+from protocol.undo.domino import Domino, demand_undo
+from protocol.undo.orders import Copy, Look, Move, Redo, Undo, Whole, read_answer, refusal
+from protocol.undo.report import AgentChange, UndoReport
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator
+
+    from participant.agents.context import Context
+    from participant.agents.host import AgentHost
+    from participant.agents.undo.keeper import Keeper
+    from protocol.undo.records import Timers
+
+_ORDERS: Final = {cls.__cleancut_message__[0]: cls for cls in (Undo, Redo, Copy, Move)}
+_COPY_SECONDS: Final = 600
+"""A copy of files waits for an epoch."""
+
+
+def handler_of(name: str) -> tuple[Callable[[bytes], Any], Handler] | None:
+    """Decoder and handler of an order; None: there is no such order."""
+    return (partial(msgspec.msgpack.decode, type=_ORDERS[name]), Handler(name, _obey)) if name in _ORDERS else None
+
+
+async def _obey(_agent: object, ctx: Context, order: Undo | Redo | Copy | Move) -> Any:  # noqa: ANN401 - plain data
+    host = cast("AgentHost", ctx.host)
+    if isinstance(order, Move) == (ctx.source == OUTSIDE):
+        return refusal(Refused("bad-message", f"{ctx.source} cannot give this order"))
+    try:
+        demand_undo(host.id, host.agent.__cleancut_undo__)
+        turn = _Order(host, ctx)
+        if isinstance(order, Copy):
+            changes = await turn.copy(order)
+        else:
+            changes = await turn.move(order if isinstance(order, Move) else await turn.plan(order))
+    except Refused as error:
+        return refusal(error)
+    return msgspec.to_builtins(UndoReport(done=True, agents=changes))
+
+
+class _Order:
+    """Its methods raise `Refused` before they change anything."""
+
+    def __init__(self, host: AgentHost, ctx: Context) -> None:
+        self._host, self._ctx, self._keeper = host, ctx, cast("Keeper", host.undo)
+        self._past = self._keeper.past()
+
+    def _ask(self, agent: str, look: Look, seconds: float = UNDO_LOOK_SECONDS) -> Awaitable[Any]:
+        return self._ctx.call(agent, look, answer=Any, timeout=seconds, diverged="anew")
+
+    async def plan(self, order: Undo | Redo) -> Move:
+        view = self._past.view()
+        for attempt, pause in enumerate((*UNDO_PAUSES, None)):
+            places, ties = await Domino(self._host.id, view, self._ask, Look(attempt=attempt)).plan(order)
+            if not ties:
+                return Move(bytes(self._ctx.message_id), places)
+            if pause is None or not all(each.passing for each in ties):
+                break
+            await self._ctx.sleep(pause)
+        why = "; ".join(each.why for each in ties[:3])
+        raise Refused("tied", f"nothing has changed: {why}. With alone, only {self._host.id} goes")
+
+    def _is_outdated(self, stamp: bytes) -> bool:
+        return (stamp != self._past.head.stamp or bool(self._host.retries)) and not self._keeper.is_bound()
+
+    async def move(self, move: Move) -> list[AgentChange]:
+        host, past, files = self._host, self._past, self._host.files
+        at = next((at for at, each in enumerate(move.places) if each.agent == host.id), None)
+        if at is None or (at and self._is_outdated(move.places[at].stamp)):
+            raise Refused("tied", f"nothing has changed: {host.id} has just got other work. Try again")
+        with self._or_refused():
+            goal = past.goal(move.places[at].first)
+            writes = goal.state.writes()
+            if files is not None:
+                from protocol.trees.nodes import blobs
+
+                await files.desk.read(lambda get: [[*blobs(get, Digest(each), set())] for each in goal.trees.values()])
+        others = await self._pass_on(move, at + 1)
+        outcome = UNDONE if goal.end < past.head.end else REDONE
+        trees = {} if files is None else {name: files.at_start[name] for name in goal.trees}
+        past.go(goal, move, self._keeper.timers(goal.timers), trees)
+        self._become(writes, goal.timers, goal.trees)
+        self._keeper.moved = self._ctx, past, outcome, messages_in(goal.records)
+        return [summary(host, goal), *others]
+
+    async def _pass_on(self, move: Move, at: int) -> list[AgentChange]:
+        if at == len(move.places):
+            return []
+        try:
+            answer = await self._ctx.call(move.places[at].agent, move, answer=Any, timeout=None, diverged="replay")
+        except CallFailed as error:
+            # The request may still come to its turn. But whatever has held it up changes that agent's stamp first.
+            raise Refused("tied", f"nothing has changed: {error}") from None
+        return cast("UndoReport", read_answer(answer, UndoReport)).agents
+
+    async def copy(self, order: Copy) -> list[AgentChange]:
+        host = self._host
+        if order.source.partition("/")[0] not in host.agent.__cleancut_kinds__:
+            raise Refused("bad-value", f"{host.id} cannot be a copy of {order.source}, which is of another kind")
+        if not self._past.head.fresh or order.source == host.id:
+            raise Refused("agent-exists", f"{host.id} is in use: give the copy a new name")
+        with self._or_refused():
+            look = Look(waiting=bool(order.before), copy=order)
+            whole: Whole = read_answer(await self._ask(order.source, look, _COPY_SECONDS), Whole)
+            if whole.version != host.agent.state_version:
+                raise Refused("does-not-fit", f"{order.source} has another state_version: try again after the deploy")
+            state = OtherState(host.state)
+            state.forms = dict.fromkeys(state.slots()) | {(name, key): data for name, key, data in whole.values}
+            writes = state.writes()
+            if host.files is not None:
+                await host.files.desk.take(whole.ticket, whole.trees.values())
+        await self._ctx.sleep(0)  # it records the look, so this turn copies the same after a rollback
+        self._become(writes, dict.fromkeys(without_declared(self._keeper.timers())) | whole.timers, whole.trees)
+        self._keeper.moved = self._ctx, None, "", ()
+        return [AgentChange(host.id)]
+
+    @contextmanager
+    def _or_refused(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            if isinstance(error, Refused) or self._keeper.is_bound():
+                raise
+            why = f"nothing has changed: {self._host.id} cannot load that state: {describe(error)}"
+            raise Refused("does-not-fit", why) from error
+
+    def _become(self, writes: list[Callable[[], object]], timers: Timers, trees: dict[str, str]) -> None:
+        ctx, own = self._ctx, self._host.id
+        for write in writes:
+            write()
+        for name, tree in trees.items():
+            self._host.state.cells[name].set(tree)
+        for key, timer in timers.items():
+            ctx.set_timer(0, (CANCEL_TIMER_TYPE, 1, b"\xc0"), Timer(key))
+            if timer is not None and ctx.timers:
+                # It keeps its task and its headers, and is a new message, which replaces the one with its key.
+                (due, old), new = timer, ctx.timers[-1][1]
+                again = replace(old.timer or Timer(key), of_tick=False)
+                new = replace(old, id=new.id, source=own, target=own, taken_in=new.taken_in, attempts=0, timer=again)
+                ctx.timers[-1] = max(0, due - ctx.wall()), new, encode(new)

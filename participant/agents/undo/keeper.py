@@ -1,0 +1,184 @@
+"""Makes a record of each turn of an agent with ``undo=``, just before it commits. Pure."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from participant.agents import timers as timing
+from participant.agents.history import redactor_of
+from participant.agents.logged_state import committed_state
+from participant.agents.message_types import RESERVED_PREFIX
+from participant.agents.undo.past import Past
+from participant.agents.undo.values import way_back
+from protocol.calls import CALL, MOVE_TYPE, UNDO_PREFIX, decode_note, encode
+from protocol.envelope import MIGRATION_TYPE, START_TYPE, Envelope, Timer
+from protocol.epochs.journal import ROUND
+from protocol.ids import AgentId
+from protocol.undo.records import Handled, Record, Sent, Timers
+from protocol.undo.report import InTheWorld
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from participant.agents.context import Context
+    from participant.agents.host import AgentHost, Turn, TurnResult
+    from protocol.epochs.journal import FinishedStep
+
+log = logging.getLogger("cleancut.participant.turns")
+
+_DETAIL_CHARS: Final = 120
+
+
+def with_key(message: Envelope) -> Envelope:
+    """A timer's message. The log of turns can end a timer only by its key, so each one gets one."""
+    if timing.key_of(message):
+        return message
+    return replace(message, timer=replace(message.timer or Timer(), key=f"timer {message.id.hex()}"))
+
+
+def _is_own(message: Envelope) -> bool:
+    """Whether a timer ends with this message. A schedule goes on by its ticks."""
+    return (
+        message.timer is not None and bool(message.timer.key) and (timing.is_tick(message) or not message.timer.of_tick)
+    )
+
+
+class Keeper:
+    """Of one host."""
+
+    def __init__(self, host: AgentHost) -> None:
+        self._host, cls = host, type(host.agent)
+        self._tells = cls.__cleancut_history__ is True and redactor_of(cls) is None
+        self.moved: tuple[Context, Past | None, str, Sequence[Handled]] | None = None
+        """An order has changed the state: its turn, its draft (None for a copy), and what the history is to say of which messages."""
+        self._trees: tuple[object, set[str]] = None, set()
+        if host.files is not None:
+            host.files.also = self._kept_trees
+
+    def _kept_trees(self) -> set[str]:
+        host = self._host
+        if host.files is None or not host.state.cells:
+            return self._trees[1]
+        past = Past(host.state, 0)
+        if self._trees[0] != (version := (past.head, host.files.loads)):
+            self._trees = version, past.trees()
+        return self._trees[1] if host.turn is None else self._trees[1].union(host.files.at_start.values())
+
+    def _wall(self) -> int:
+        assert self._host.caller is not None, "turns have a scheduler"
+        return self._host.caller.time_of_day()
+
+    def past(self) -> Past:
+        """A draft. A dead letter commits nothing, so it gets its record here, before anything else can change."""
+        host = self._host
+        past = Past(host.state, host.agent.__cleancut_undo__)
+        for letter in [each for each in host.letters.all() if each.at > past.head.letter]:
+            past.head.letter = max(past.head.letter, letter.at)
+            if letter.message.target == host.id and not past.is_new:
+                self.add_unfinished(past, letter.message, letter.steps)
+        return past
+
+    def timers(self, keys: Iterable[str] | None = None) -> Timers:
+        """The timers with these keys, or all, whose messages no turn has committed for."""
+        host, known = self._host, self._host.timer_keys or timing.Keys()
+        assert host.caller is not None, "turns have a scheduler"
+        found: Timers = dict.fromkeys(keys or ())
+        wall, now = self._wall(), host.caller.instant()
+        pending = host.timers if keys is None else [each for key in found for each in known.pending.get(key, ())]
+        timers = [(wall + due - now, with_key(message)) for due, _, message, _ in pending]
+        if keys is None or not known.fired.keys().isdisjoint(found):
+            timers += [(wall, each) for each, _ in host.unhandled() if not each.commits]
+        for due, message in timers:
+            if _is_own(message) and (keys is None or timing.key_of(message) in found):
+                found[timing.key_of(message)] = due, message
+        return found
+
+    def _record(self, message: Envelope, steps: Iterable[FinishedStep], context: Context | None = None) -> Record:
+        """Without a context the turn has not committed, so only its steps and calls have happened."""
+        origin, key = message.origin, timing.key_of(message)
+        handled = Handled(0, message.id, message.source, message.type, origin, self._wall(), False, key, [], [])  # noqa: FBT003 - `Past.add` decides
+        record = Record(handled)
+        for step in steps:
+            if step.kind == CALL:
+                note = decode_note(step.result)
+                if not (note.read or (note.answer and note.answer.read)):
+                    failed = not note.answer.value if note.answer else context is None or context.cancelled
+                    handled.sent.append(Sent(note.target, step.key, step.name, note.since if failed else 0))
+            elif (kind := step.kind.removeprefix(ROUND)) in {"step", "question"}:
+                record.world.append(InTheWorld(kind, step.name, step.shown[: _DETAIL_CHARS * self._tells], origin))
+        if context is not None:
+            handled.sent += (Sent(each.target, each.id, each.type) for each, _ in context.sends if each.version)
+            record.world += (InTheWorld("output", sink, "", origin) for _, sink, _ in context.outputs)
+            record.changes = way_back(self._host.state)
+            if context.timers:
+                record.timers = self.timers([timing.key_of(each) for _, each, _ in context.timers])
+                handled.keys = [*record.timers]
+        if _is_own(message) and not message.commits:
+            record.timers[key] = handled.at, message
+        return record
+
+    def add_unfinished(self, past: Past, message: Envelope, steps: Iterable[FinishedStep]) -> None:
+        """Add a turn that has not committed."""
+        if message.type.startswith(UNDO_PREFIX):
+            past.stamp(message.id)
+        elif not self._host.only_reads(message):
+            past.add(self._record(message, steps), goes_on=bool(message.commits))
+
+    def commits(self, turn: Turn) -> None:
+        """A turn is about to commit. Raises `Unsavable`."""
+        host, message, context = self._host, turn.envelope, turn.context
+        if timing.is_tick(message) or message.type == MIGRATION_TYPE or host.only_reads(message):
+            return
+        if context.timers:
+            context.timers = [(delay, keyed := with_key(each), encode(keyed)) for delay, each, _ in context.timers]
+        moved = self.moved if self.moved is not None and self.moved[0] is context else None
+        past = moved[1] if moved is not None and moved[1] is not None else self.past()
+        if message.type == START_TYPE:
+            past.head.fresh = True
+        elif message.type.startswith(RESERVED_PREFIX):
+            if not (changes := way_back(host.state)):
+                return
+            past.add_hook(changes)
+        elif message.type.startswith(UNDO_PREFIX) and (moved is None or moved[1] is not None):
+            past.stamp(message.id)
+        else:
+            record, files = self._record(message, host.journals.get(context.turn_id, {}).values(), context), host.files
+            trees = files and (files.at_start, {name: cell.current for name, cell in files.cells.items()})
+            idle = not (record.changes or record.timers or context.calls or context.sends or context.outputs)
+            if idle and message.timer is not None and (trees is None or trees[0] == trees[1]):
+                return  # a schedule has found nothing to do
+            past.add(record, goes_on=bool(message.commits), trees=trees)
+        past.save()
+
+    def committed(self, turn: Turn) -> None:
+        """A turn has committed."""
+        host, moved, self.moved = self._host, self.moved, None
+        if moved is None or moved[0] is not turn.context:
+            return
+        if host.history is not None:
+            for each in moved[3]:
+                about = Envelope(each.id, AgentId(each.source), host.id, each.type, 1, b"\xc0", token=each.origin)
+                host.history.decided(host, about, moved[2], "", f"by task {turn.envelope.origin}")
+        try:
+            host.agent.on_undone()
+        except Exception:
+            log.exception("agent %s: on_undone has raised; its state has changed all the same", host.id)
+
+    def ends(self, message: Envelope, result: TurnResult) -> TurnResult:
+        """Commit the record of a cancelled or rejected message. Returns what the log of turns is to get."""
+        host, state, past = self._host, self._host.state, self.past()
+        self.add_unfinished(past, message, result.steps)
+        made_on = committed_state(host.agent) if state.logged and not host.state_is_logged else b""
+        state.begin()
+        past.save()
+        state.commit()
+        host.state_is_logged |= state.logged
+        return replace(result, changes=state.changes, state=made_on)
+
+    def is_bound(self) -> bool:
+        """Whether the message at the head is an order that others may have followed. Then it must succeed here, too."""
+        journal = self._host.journals.get(self._host.mailbox[0][0].turn_id, ())
+        return any(position[:2] == (CALL, MOVE_TYPE) for position in journal)

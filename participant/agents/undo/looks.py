@@ -1,0 +1,131 @@
+"""Answers a `Look`, from the last commit and beside any turn."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+from participant.agents.cancelling import work_of
+from participant.agents.undo.past import Goal, Past, messages_in
+from participant.agents.undo.values import OtherState, Slot
+from protocol.calls import encode
+from protocol.envelope import BY_CLASS, OUTSIDE
+from protocol.epochs.contents import decode_value
+from protocol.errors import Refused
+from protocol.ids import Digest
+from protocol.limits import COPY_BYTES_MAX, UNDO_ROWS_MAX
+from protocol.offline.diff import ABSENT, Change, differences, shown_change
+from protocol.undo.domino import demand_undo, start_of
+from protocol.undo.orders import Copy, Look, Undo, View, Whole, refusal
+from protocol.undo.report import AgentChange, TakenBack
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from participant.agents.host import AgentHost
+    from protocol.undo.records import Timers
+
+_VALUE_BYTES_MAX: Final = 4096
+
+
+async def answer(agent: str, keeps: int, host: AgentHost | None, look: Look) -> object:
+    """`host` is None if the agent has not begun, or keeps nothing."""
+    try:
+        if host is not None:
+            return encode(await _found(host, look))
+        if look.copy is None and look.place is None:
+            return encode(View(keeps))
+        demand_undo(agent, keeps)
+    except Refused as error:
+        return refusal(error)
+    return refusal(Refused("no-agent", f"{agent} has not begun: no message has reached it, or it was forgotten"))
+
+
+async def _found(host: AgentHost, look: Look) -> object:
+    assert host.undo is not None, "its kind has undo="
+    past, work = host.undo.past(), [each for each in work_of(host) if not host.only_reads(each)]
+    for message in work if look.waiting else ():
+        if message is work[0] or message.source == OUTSIDE:
+            host.undo.add_unfinished(past, message, host.journals.get(message.turn_id, {}).values())
+    if look.copy is not None:
+        return await _whole(host, past, look.copy)
+    if look.place is None:
+        view = past.view()
+        view.busy = work[0].type if work else ""
+        return view
+    head, first = past.head, look.place.first
+    if not (head.redos if first is None else head.first <= first < head.end):
+        raise Refused("agent-busy", f"{host.id} has changed while it was looked at: try again")
+    goal = past.goal(first)
+    change, rows = summary(host, goal), _state_rows(host, goal.state)
+    change.busy, change.state = bool(work), [*map(_shown, islice(rows, UNDO_ROWS_MAX))]
+    timers = [*_timer_rows(host.undo.timers(goal.timers), goal.timers)]
+    change.timers = timers[:UNDO_ROWS_MAX]
+    change.more += sum(1 for _ in rows) + len(timers[UNDO_ROWS_MAX:])
+    if host.files is not None and goal.trees:
+        from protocol.trees import diff, nodes
+
+        now = await host.files.desk.present()
+        pairs = {name: (Digest(now[name] or nodes.EMPTY), Digest(tree)) for name, tree in goal.trees.items()}
+        change.files = await host.files.desk.read(lambda get: {x: diff.differences(get, *pairs[x]) for x in pairs})
+    return change
+
+
+def summary(host: AgentHost, goal: Goal) -> AgentChange:
+    """Without the differences. An order's reply goes into the history of other agents, where no state belongs."""
+    messages, world = messages_in(goal.records), [each for record in goal.records for each in record.world]
+    shown = [TakenBack(x.id.hex(), x.source, x.type, x.origin, x.at // 10**6) for x in messages[:UNDO_ROWS_MAX]]
+    return AgentChange(
+        host.id, shown, world[:UNDO_ROWS_MAX], more=len(messages[UNDO_ROWS_MAX:]) + len(world[UNDO_ROWS_MAX:])
+    )
+
+
+def _state_rows(host: AgentHost, other: OtherState) -> Iterator[Change]:
+    def plain(state: OtherState, slot: Slot) -> object:
+        if (data := state.data(slot)) is None:
+            return ABSENT
+        return data if host.state.cells[slot[0]].serializer == "cloudpickle" else decode_value(data, slot[0])
+
+    now, hidden = OtherState(host.state), getattr(host.agent, "__cleancut_not_previewed__", ())
+    for slot in sorted(each for each in other.forms if each[0] not in hidden):
+        path = (slot[0], decode_value(slot[1], slot[0])) if slot[1] else slot[:1]
+        yield from (Change(host.id, "state", *each) for each in differences(path, plain(now, slot), plain(other, slot)))
+
+
+def _shown(change: Change) -> dict[str, Any]:
+    row = {name: each for name, each in shown_change(change).items() if name not in {"agent", "kind"}}
+    for side in row.keys() & {"before", "after"}:
+        if (size := len(encode(row[side]))) > _VALUE_BYTES_MAX:
+            row[side] = {"left_out_bytes": size}
+    return row
+
+
+def _timer_rows(now: Timers, then: Timers) -> Iterator[dict[str, str]]:
+    for key, after in then.items():
+        if timer := after or now[key]:
+            how = "changed" if after and now[key] else "added" if after else "removed"
+            yield {"change": how, "key": key, "type": timer[1].type}
+
+
+def without_declared(timers: Timers) -> Timers:
+    """Each agent has the schedules of its class by itself."""
+    return {key: x for key, x in timers.items() if x and x[1].timer and not x[1].timer.set_by.startswith(BY_CLASS)}
+
+
+async def _whole(host: AgentHost, past: Past, copy: Copy) -> Whole:
+    assert host.undo is not None, "its kind has undo="
+    if not copy.before and host.mailbox and host.mailbox[0][0].commits:
+        raise Refused(
+            "agent-busy", f"{host.id} is in the middle of a message: copy it from before that input, or later"
+        )
+    goal = Goal(0, [], OtherState(host.state), {}, {})
+    if copy.before:
+        goal = past.goal(start_of(host.id, past.view(), Undo(copy.before)).first)
+    values = [(*slot, data) for slot in goal.state.slots() if (data := goal.state.data(slot)) is not None]
+    whole = Whole(host.agent.state_version, values, without_declared(host.undo.timers() | goal.timers), {}, b"")
+    if (size := len(encode(whole))) > COPY_BYTES_MAX:
+        raise Refused("too-large", f"the fields of {host.id} have {size} bytes; at most {COPY_BYTES_MAX} are copied")
+    if host.files is not None:
+        whole.trees = {name: cell.committed for name, cell in host.files.cells.items() if cell.committed} | goal.trees
+        whole.ticket = await host.files.desk.lend(whole.trees.values())
+    return whole

@@ -1,0 +1,222 @@
+"""The stack of an agent's records. Pure.
+
+Its rows lie in an ordinary keyed field, and change in the commit of the turn that they describe. So epochs, logs, sleep and
+rollbacks treat them as any state.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
+from blake3 import blake3
+
+from participant.agents.undo.values import OtherState
+from participant.state.history import DELETED
+from protocol.calls import UNDO_FIELD, encode
+from protocol.envelope import OUTSIDE
+from protocol.limits import UNDO_TURNS_MAX
+from protocol.undo.orders import View
+from protocol.undo.records import (
+    FILES,
+    HEAD,
+    HOOK,
+    REDO,
+    TASK,
+    TURN,
+    Changes,
+    Handled,
+    Head,
+    Record,
+    Timers,
+    Trees,
+    Way,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from participant.state.fields import AgentState
+    from protocol.undo.orders import Move
+
+T = TypeVar("T")
+
+
+class Goal(msgspec.Struct):
+    """How an agent is after an undo or a redo, as far as that differs from now."""
+
+    end: int
+    records: list[Record]
+    """That lie between."""
+    state: OtherState
+    timers: Timers
+    trees: dict[str, str]
+
+
+def messages_in(records: Iterable[Record]) -> list[Handled]:
+    """One for each message, however often it has committed."""
+    found: list[Handled] = []
+    for each in filter(None, (record.handled for record in records)):
+        if found and found[-1].id == each.id and not each.begins:
+            found[-1].sent += each.sent
+            found[-1].keys += each.keys
+        else:
+            found.append(each)
+    return found
+
+
+class Past:
+    """A draft on the committed rows. Only `save` gives it to the open turn."""
+
+    def __init__(self, state: AgentState, keeps: int) -> None:
+        self._state, self._cell, self._keeps = state, state.cells[UNDO_FIELD], keeps
+        self._draft: dict[str, Any] = {}
+        self.is_new = not self._has(HEAD)
+        self.head = Head() if self.is_new else self._get(HEAD, Head)
+
+    def _has(self, key: str) -> bool:
+        return self._draft[key] is not DELETED if key in self._draft else key in self._cell.data
+
+    def _get(self, key: str, wanted: type[T]) -> T:
+        return msgspec.msgpack.decode(self._draft.get(key) or self._cell.data[key], type=wanted)
+
+    def _pop(self, key: str, wanted: type[T]) -> T:
+        found, self._draft[key] = self._get(key, wanted), DELETED
+        return found
+
+    def _records(self, first: int, end: int) -> list[Record]:
+        return [self._get(f"{TURN}{number}", Record) for number in range(first, end)]
+
+    def save(self) -> None:
+        """Have the open turn commit this."""
+        self._cell.writes.update(self._draft, **{HEAD: encode(self.head)})
+        if not self._cell.touched:
+            self._cell.touch()
+
+    # --- as turns end -------------------------------------------------------------------------------------------------
+
+    def stamp(self, *ids: bytes) -> None:
+        """Outdate the plans that others have made for this agent."""
+        self.head.stamp = blake3(b"".join((self.head.stamp, *ids))).digest(12)
+
+    def add(self, record: Record, *, goes_on: bool, trees: tuple[dict[str, str], dict[str, str]] | None = None) -> None:
+        """Add a message's turn. `goes_on`: it has committed before. `trees`: before the handler, and now."""
+        head, handled = self.head, record.handled
+        assert handled is not None, "hooks have `add_hook`"
+        self._end_redos()
+        self.stamp(handled.id, *(each.id for each in handled.sent))
+        head.fresh, handled.number = False, head.end
+        known = handled.source != OUTSIDE and handled.origin and self._has(TASK + handled.origin)
+        handled.begins = not (goes_on or handled.timer or known)
+        if handled.begins:
+            head.inputs += 1
+            self._draft[TASK + handled.origin] = encode(head.end)
+        if trees is not None:
+            last = (
+                self._records(head.newest, head.newest + 1) if goes_on and head.first <= head.newest < head.end else []
+            )
+            if last and messages_in(last)[0].id == handled.id:
+                trees = self._get(f"{FILES}{head.newest}", Trees).before, trees[1]
+            else:
+                head.newest = head.end
+            self._draft[f"{FILES}{head.newest}"] = encode(Trees(handled.origin, handled.at, *trees))
+        self._push(record)
+        self._make_room()
+
+    def add_hook(self, changes: Changes) -> None:
+        """Add what ``on_restored`` has changed. A restart must neither end a redo nor outdate a plan."""
+        head = self.head
+        self._draft[f"{HOOK}{head.hooks}"] = encode(changes)
+        head.hooks += 1
+        if not head.redos or head.hooks > UNDO_TURNS_MAX:
+            self._end_redos()
+            self._make_room()
+
+    def _push(self, record: Record) -> None:
+        self._draft[f"{TURN}{self.head.end}"] = encode(record)
+        self.head.end += 1
+
+    def _end_redos(self) -> None:
+        head = self.head
+        ends = [self._pop(f"{REDO}{number}", Way).end for number in range(head.redos)]
+        for number in range(head.end, max(ends, default=0)):
+            self._drop(number)
+        for number in range(head.hooks):
+            self._push(Record(changes=self._pop(f"{HOOK}{number}", Changes)))
+        head.redos = head.hooks = 0
+
+    def _drop(self, number: int) -> Handled | None:
+        handled = self._pop(f"{TURN}{number}", Record).handled
+        self._draft[f"{FILES}{number}"] = DELETED
+        if handled is not None and self._has(task := TASK + handled.origin) and self._get(task, int) == number:
+            self._draft[task] = DELETED
+        return handled
+
+    def _make_room(self) -> None:
+        head = self.head
+        while head.inputs > self._keeps or head.end - head.first > (UNDO_TURNS_MAX if head.inputs else 0):
+            # An input goes with all records up to the next one.
+            while True:
+                if (handled := self._drop(head.first)) is not None:
+                    head.inputs, head.dropped = head.inputs - handled.begins, handled.at
+                head.first += 1
+                if head.first == head.end or any(
+                    x.begins for x in messages_in(self._records(head.first, head.first + 1))
+                ):
+                    break
+
+    # --- going back and forth -----------------------------------------------------------------------------------------
+
+    def view(self) -> View:
+        """For those who plan."""
+        head = self.head
+        view = View(self._keeps, head.stamp, messages_in(self._records(head.first, head.end)), head.dropped)
+        if head.redos:
+            way = self._get(f"{REDO}{head.redos - 1}", Way)
+            view.order, view.together = way.order, way.agents
+        return view
+
+    def _without_hooks(self) -> OtherState:
+        state = OtherState(self._state)
+        for number in reversed(range(self.head.hooks)):
+            state.apply(self._get(f"{HOOK}{number}", Changes))
+        return state
+
+    def goal(self, first: int | None) -> Goal:
+        """The agent before this record; None: before its last undo."""
+        head, state = self.head, self._without_hooks()
+        if first is None:
+            way = self._get(f"{REDO}{head.redos - 1}", Way)
+            state.apply(way.changes)
+            return Goal(way.end, self._records(head.end, way.end), state, way.timers, way.trees)
+        goal = Goal(first, self._records(first, head.end), state, {}, {})
+        for number, record in reversed([*enumerate(goal.records, first)]):
+            state.apply(record.changes)
+            goal.timers |= record.timers
+            if self._has(f"{FILES}{number}"):
+                goal.trees |= self._get(f"{FILES}{number}", Trees).before
+        return goal
+
+    def go(self, goal: Goal, move: Move, timers: Timers, trees: dict[str, str]) -> None:
+        """The agent goes there, from these timers and trees."""
+        head, inputs = self.head, sum(each.handled.begins for each in goal.records if each.handled)
+        if goal.end < head.end:
+            changes, agents = goal.state.way_to(self._without_hooks()), [each.agent for each in move.places]
+            self._draft[f"{REDO}{head.redos}"] = encode(Way(move.order, agents, head.end, changes, timers, trees))
+            head.redos, head.inputs = head.redos + 1, head.inputs - inputs
+        else:
+            head.redos, head.inputs = head.redos - 1, head.inputs + inputs
+            self._draft[f"{REDO}{head.redos}"] = DELETED
+        self._draft.update((f"{HOOK}{number}", DELETED) for number in range(head.hooks))
+        head.end, head.hooks, head.newest = goal.end, 0, -1
+
+    def trees(self) -> set[str]:
+        """All that the committed rows name."""
+        found: set[str] = set()
+        for key in self._cell.data:
+            if key.startswith(FILES):
+                row = self._get(key, Trees)
+                found.update(row.before.values(), row.after.values())
+            elif key.startswith(REDO):
+                found.update(self._get(key, Way).trees.values())
+        return found

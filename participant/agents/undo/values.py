@@ -1,0 +1,187 @@
+"""The way from one state of an agent to another, made of committed forms. Pure.
+
+A change is what the log of turns would hold for the opposite direction. So it counts the items of a list, and not bytes,
+which may differ after a restore.
+"""
+
+# ruff: noqa: ANN401 - any cell, and its committed forms
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import msgspec
+
+from participant.state.cells import KeyedState, PlainCell, WholeCell
+from participant.state.changes import NOTHING, UNSET
+from participant.state.encoding.schema import ENCODER
+from participant.state.history import DELETED, MISSING
+from participant.state.long import split
+from participant.state.long.blocks import Blocks, joined_blocks
+from participant.state.long.edits import Edit, edited, edits_between
+from participant.state.long.values import LongCell
+from participant.state.workspace import WorkspaceCell
+from protocol.calls import UNDO_FIELD
+from protocol.errors import Unsavable
+
+if TYPE_CHECKING:
+    from participant.state.changes import Change
+    from participant.state.fields import AgentState
+    from protocol.undo.records import Changes
+
+Form: TypeAlias = bytes | Blocks | split.Split | None
+"""None: the key or the value is not there."""
+Slot: TypeAlias = tuple[str, bytes]
+"""A field, and an encoded key if it has keys."""
+
+_ABSENT, _WHOLE, _EDITS, _SPLIT = range(4)
+_decode_edits: Final = msgspec.msgpack.Decoder(list[Edit]).decode
+
+
+def _form(cell: Any, stored: Any) -> Form:
+    if isinstance(stored, Unsavable):
+        raise stored
+    if stored is MISSING or stored is DELETED:
+        return None
+    return ENCODER.encode(stored) if getattr(cell, "form", None) is None else stored
+
+
+def _committed(cell: Any, key: bytes = b"") -> Form:
+    if isinstance(cell, KeyedState):
+        return _form(cell, cell.data.get(cell.key_schema.decode(key), MISSING))
+    if isinstance(cell, WholeCell) and cell.stored is MISSING:
+        cell.capture_now()
+    return _form(cell, cell.committed if isinstance(cell, PlainCell) else cell.stored)
+
+
+def _bytes(cell: Any, form: Any) -> bytes:
+    return b"".join(joined_blocks(form, is_map=cell.form.is_map)) if type(form) is Blocks else split.joined(form)
+
+
+def _change(cell: Any, source: Form, target: Form) -> tuple[int, bytes]:
+    if target is None:
+        return _ABSENT, b""
+    if type(source) is Blocks and type(target) is Blocks:
+        return _EDITS, ENCODER.encode(edits_between(source, target, is_map=cell.form.is_map))
+    if type(source) is split.Split and type(target) is split.Split:
+        return _SPLIT, bytes(split.logged(target, source))
+    return _WHOLE, _bytes(cell, target)
+
+
+def _is_users(cell: Any) -> bool:
+    return cell.name != UNDO_FIELD and not isinstance(cell, WorkspaceCell)
+
+
+def way_back(state: AgentState) -> Changes:
+    """What undoes the open turn. Raises `Unsavable`, as its commit would."""
+    changes: Changes = {}
+    for cell in filter(_is_users, state.touched):
+        for key, before, after in _written(cell):
+            if before is not after and before != after:
+                changes.setdefault(cell.name, {})[key] = _change(state.cells[cell.name], after, before)
+    return changes
+
+
+def _written(cell: Any) -> Iterator[tuple[bytes, Form, Form]]:
+    cell.prepare()
+    if isinstance(cell, KeyedState):
+        for key, new in (cell.writes if cell.form is None else cell.prepared).items():
+            yield cell.key_schema.write(key), _form(cell, cell.data.get(key, MISSING)), _form(cell, new)
+    elif isinstance(cell, _Unset):
+        yield b"", _committed(cell.cell), None
+    elif isinstance(cell, WholeCell):
+        cell.change()
+        after, cell.fresh = cell.fresh, MISSING
+        yield b"", _committed(cell), after
+    else:
+        yield b"", _committed(cell), _form(cell, cell.current if isinstance(cell, PlainCell) else cell.prepared)
+
+
+class OtherState:
+    """A state of an agent, as far as it differs from the committed one."""
+
+    def __init__(self, state: AgentState) -> None:
+        self._state = state
+        self.forms: dict[Slot, Form] = {}
+
+    def _get(self, slot: Slot) -> Form:
+        return self.forms[slot] if slot in self.forms else _committed(self._state.cells[slot[0]], slot[1])
+
+    def data(self, slot: Slot) -> bytes | None:
+        """One value, encoded."""
+        return None if (form := self._get(slot)) is None else _bytes(self._state.cells[slot[0]], form)
+
+    def slots(self) -> list[Slot]:
+        """All that may have a value."""
+        found = dict.fromkeys(self.forms)
+        for cell in filter(_is_users, self._state.cells.values()):
+            keys = map(cell.key_schema.write, cell.data) if isinstance(cell, KeyedState) else [b""]
+            found.update(((cell.name, key), None) for key in keys)
+        return [*found]
+
+    def apply(self, changes: Changes) -> None:
+        """Go one more turn away."""
+        for name, keys in changes.items():
+            for key, (how, payload) in keys.items():
+                form: Any = payload if how == _WHOLE else None if how == _ABSENT else self._get((name, key))
+                if how == _EDITS:
+                    blocks = form if type(form) is Blocks else split.as_blocks(split.joined(form))
+                    form = edited(blocks, _decode_edits(payload), is_map=self._state.cells[name].form.is_map)
+                elif how == _SPLIT:
+                    form = split.replayed(msgspec.Raw(payload), form)
+                self.forms[name, key] = form
+
+    def way_to(self, other: OtherState) -> Changes:
+        """What leads from here to a state that this one has come through."""
+        changes: Changes = {}
+        for (name, key), form in self.forms.items():
+            changes.setdefault(name, {})[key] = _change(self._state.cells[name], form, other._get((name, key)))
+        return changes
+
+    def writes(self) -> list[Callable[[], object]]:
+        """What makes this the state of the open turn. All values are decoded here, and raise if they do not fit."""
+        return [_write(self._state.cells[slot[0]], slot[1], self.data(slot)) for slot in self.forms]
+
+
+def _write(cell: Any, key: bytes, data: bytes | None) -> Callable[[], object]:
+    own = cell.key_schema.decode(key) if key else None
+    if data is None:
+        return partial(cell.pop, own, None) if key else partial(cell.state.touched.append, _Unset(cell))
+    if isinstance(cell, WholeCell):
+        return partial(cell.give, data, own=True)
+    if isinstance(cell, LongCell) or getattr(cell, "form", None) is None:
+        value = cell.spec.schema.decode(data)
+        return partial(cell.__setitem__, own, value) if key else partial(cell.set, value)
+    value = cell.form.load(data)
+
+    def as_it_was() -> None:  # an ordinary write would redact it a second time
+        if key:
+            cell.encodings[own], cell.writes[own] = data, value
+        else:
+            cell.written, cell.live = data, value
+        if not cell.touched:
+            cell.touch()
+
+    return as_it_was
+
+
+class _Unset:
+    """Takes part in a commit in place of a value without a default, which is to be as if it had never been set."""
+
+    def __init__(self, cell: Any) -> None:
+        self.cell, self.name = cell, cell.name
+
+    def prepare(self) -> None:
+        pass
+
+    drop = prepare
+
+    def change(self) -> Change:
+        return self.name, NOTHING, UNSET
+
+    def apply(self) -> None:
+        cell = self.cell
+        cell.note(None, cell.committed if isinstance(cell, PlainCell) else cell.stored)
+        cell.clear()

@@ -1,0 +1,106 @@
+"""The rows of the saved field `protocol.calls.UNDO_FIELD`. Its keys are texts, and each value is one of these in msgpack."""
+
+from typing import Final, TypeAlias
+
+import msgspec
+
+from protocol.envelope import Envelope
+from protocol.undo.report import InTheWorld
+
+HEAD: Final = "head"
+TURN: Final = "turn "
+"""With a number: a `Record`."""
+FILES: Final = "files "
+"""With the number of a message's first record: its `Trees`."""
+TASK: Final = "task "
+"""With a token: the number of the record with which that task has come to the agent."""
+REDO: Final = "redo "
+"""With a number: a `Way`."""
+HOOK: Final = "hook "
+"""With a number: the `Changes` of an ``on_restored`` since the last undo or redo."""
+
+Changes: TypeAlias = dict[str, dict[bytes, tuple[int, bytes]]]
+"""Field -> encoded key, empty for a single value -> how to get the other value from the present one."""
+Timers: TypeAlias = dict[str, tuple[int, Envelope] | None]
+"""Key -> when that timer is due, in nanoseconds since 1970, and its message; None: there is none."""
+
+
+class Head(msgspec.Struct, omit_defaults=True):
+    """Which rows there are."""
+
+    first: int = 0
+    end: int = 0
+    """Records from `first` up to this one stand. Those from here on are undone."""
+    inputs: int = 0
+    """Standing records that begin a task."""
+    redos: int = 0
+    hooks: int = 0
+    newest: int = -1
+    """The first record of the newest message with `Trees`; -1: none."""
+    stamp: bytes = b""
+    """Differs after each message."""
+    letter: int = 0
+    """The time of the newest dead letter that has a record."""
+    dropped: int = 0
+    """The time of the newest record that has made room."""
+    fresh: bool = False
+    """The agent is known to have handled no message."""
+
+
+class Sent(msgspec.Struct, array_like=True):
+    """A message or a request that has left a turn."""
+
+    target: str
+    id: bytes
+    type: str
+    failed_at: int = 0
+    """When a call was made that has failed or was cancelled. Such a one may have begun no turn."""
+
+
+class Handled(msgspec.Struct, array_like=True):
+    """A message at the agent that has handled it."""
+
+    number: int
+    id: bytes
+    source: str
+    type: str
+    origin: str
+    at: int
+    begins: bool
+    """It is the first of its task here."""
+    timer: str
+    """The key of the timer that it comes from."""
+    sent: list[Sent]
+    keys: list[str]
+    """Of the timers that it has set or ended."""
+
+
+class Record(msgspec.Struct, omit_defaults=True):
+    """The way back behind one turn."""
+
+    handled: Handled | None = None
+    """None: the turn was ``on_restored``."""
+    changes: Changes = {}
+    timers: Timers = {}
+    world: list[InTheWorld] = []
+
+
+class Trees(msgspec.Struct):
+    """The workspaces around one message, by field."""
+
+    origin: str
+    at: int
+    before: dict[str, str]
+    after: dict[str, str]
+
+
+class Way(msgspec.Struct):
+    """The way forward again, after one undo."""
+
+    order: bytes
+    agents: list[str]
+    """All that have gone back together."""
+    end: int
+    changes: Changes
+    timers: Timers
+    trees: dict[str, str]

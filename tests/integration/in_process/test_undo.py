@@ -1,0 +1,299 @@
+"""Undo, redo and copy."""
+
+import asyncio
+import random
+from dataclasses import dataclass, field
+from functools import partial
+
+import pytest
+
+from cleancut import (
+    Agent,
+    CallFailed,
+    Context,
+    DeadLetter,
+    Refused,
+    Rejected,
+    handler,
+    keyed,
+    testing,
+    value,
+    workspace,
+)
+from protocol.calls import UNDO_FIELD
+from tests.folders import read, write
+from tests.waiting import until
+
+ANN, BOB, CY = "desk/ann", "desk/bob", "desk/cy"
+both = pytest.mark.parametrize("durability", ["epoch", "turn"])
+Cluster = partial(testing.Cluster, local="local")
+
+
+@pytest.fixture(autouse=True)
+def _in_a_new_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@dataclass
+class Note:
+    text: str
+    calls: list[str] = field(default_factory=list)
+    then: str = ""
+
+
+async def pay(text: str) -> str:
+    return text
+
+
+class Desk(Agent, kind="desk", undo=4):
+    notes = value(list[str], default=[])
+    failure = DeadLetter()
+    renewed = None
+
+    def on_undone(self):
+        self.renewed = self.notes
+
+    @handler
+    async def on_note(self, ctx: Context, note: Note) -> None:
+        if not ctx.committed:
+            self.notes.append(note.text)
+            if note.calls:
+                await ctx.call(note.calls[0], Note(note.text, note.calls[1:]))
+        for word in note.then.split():
+            if word == "commit":
+                await ctx.commit()
+            elif word == "ask":
+                await ctx.ask("go on?")
+            elif word == "pay":
+                await ctx.step(pay, note.text)
+            elif word == "later":
+                ctx.after(100, Note("later"))
+            elif word == "every":
+                ctx.every(100, Note("tick"), key="k")
+            elif word == "stop":
+                ctx.cancel_timer("k")
+            else:
+                raise Rejected if word == "reject" else OSError
+
+
+class Plain(Desk, kind="plain", undo=0):
+    pass
+
+
+async def refused(order):
+    with pytest.raises(Refused) as raised:
+        await order
+    return raised.value.code
+
+
+def notes(cluster, *agents):
+    return ["".join(cluster[each].notes) for each in agents]
+
+
+@both
+async def test_those_that_worked_for_an_input_go_back_and_forth_with_it(durability):
+    async with Cluster(Desk("ann"), Desk("bob"), Desk("cy"), durability=durability) as team:
+        await team.call(ANN, Note("a", [BOB]), token="m1")
+        await team.call(ANN, Note("b", [BOB, CY], "pay commit"), token="m2")
+        await team.call(ANN, Note("c"), token="m3")
+        preview = await team.undo(ANN, "m2", check=True)
+        assert [[x.origin for x in each.messages] for each in preview.agents] == [["m2", "m3"], ["m2"], ["m2"]]
+        assert preview.agents[1].state == [{"change": "removed", "path": ["notes", 1], "before": "b"}]
+        assert "stays    step pay" in str(preview)
+        assert notes(team, ANN, BOB, CY) == ["abc", "ab", "b"]
+        assert (await team.undo(ANN, "m2")).done
+        assert (notes(team, ANN, BOB, CY), team[BOB].renewed) == (["a", "a", ""], ["a"])
+        assert await team.undo(ANN, token="once") == await team.undo(ANN, token="once")
+        await team.redo(BOB)
+        assert notes(team, ANN, BOB, CY) == ["a", "a", ""]
+        await team.redo(ANN)
+        assert notes(team, ANN, BOB, CY) == ["abc", "ab", "b"]
+        await team.undo(ANN, "m2")
+        await team.call(CY, Note("x"))
+        assert [await refused(team.redo(each)) for each in (ANN, CY)] == ["tied", "nothing-to-redo"]
+
+
+@pytest.mark.parametrize("why", ["has since handled", "has no undo=", "would be lost"])
+async def test_a_tied_agent_is_named_and_nobody_goes_back_unless_alone(why):
+    other = "plain/bob" if "undo" in why else BOB
+    async with Cluster(hosts=[Desk, Plain]) as team:
+        await team.call(ANN, Note("a", [CY] if "lost" in why else [CY, other]), token="m1")
+        await team.call(other, Note("b", [ANN] if "lost" in why else []))
+        before = notes(team, ANN, CY, other)
+        (tie,) = (await team.undo(ANN, "m1", check=True)).ties
+        assert (tie.agent, tie.type, why in tie.why) == (other, "Note", True)
+        assert (await refused(team.undo(ANN, "m1")), notes(team, ANN, CY, other)) == ("tied", before)
+        await team.undo(ANN, "m1", alone=True)
+        assert notes(team, ANN, CY, other) == ["", *before[1:]]
+        assert await refused(team.undo("plain/bob", token="t")) == "no-undo"
+
+
+@both
+@pytest.mark.parametrize("then", ["ask", "commit ask", "reject", "fail", "commit fail"])
+async def test_an_input_that_has_not_ended_well_is_undone_with_its_calls(then, durability):
+    async with Cluster(hosts=[Desk], durability=durability) as team:
+        await team.call(ANN, Note("a"))
+        if "ask" in then:
+            await team.send(ANN, Note("b", [BOB], then), token="m2")
+            await team.send(ANN, Note("c"), token="m3")
+            await until(team.questions)
+            assert await refused(team.undo(ANN, "m2")) == "agent-busy"
+            assert await refused(team.undo(ANN, "typo", when_busy="cancel")) == "not-kept"
+            assert team.questions()
+        else:
+            with pytest.raises((Rejected, CallFailed)):
+                await team.call(ANN, Note("b", [BOB], then), token="m2")
+        assert [each.agent for each in (await team.undo(ANN, "m2", check=True)).agents] == [ANN, BOB]
+        await team.undo(ANN, "m2", when_busy="cancel")
+        assert notes(team, ANN, BOB) == ["a", ""]
+
+
+async def test_timers_come_back_and_go():
+    async with Cluster(Desk("ann"), Desk("bob")) as team:
+        await team.call(ANN, Note("a", then="every"))
+        await team.call(ANN, Note("b", then="stop later"))
+        assert [each["change"] for each in (await team.undo(ANN, check=True)).agents[0].timers] == ["added", "removed"]
+        await team.undo(ANN)
+        await team.redo(ANN)
+        await team.copy(ANN, BOB)
+        await team.undo(ANN)
+        await team.advance(250)
+        assert notes(team, ANN, BOB) == ["aticktick", "ablater"]
+
+
+@dataclass
+class Nested:
+    rows: list[str] = field(default_factory=list)
+    count: int = 0
+
+
+@dataclass
+class Draw:
+    seed: int
+
+
+def shapes(serializer):
+    class Shapes(Agent, kind="desk", undo=30, serializer=serializer):
+        rows = value(list[str], default=[])
+        table = value(dict[str, int], default={})
+        nested = value(Nested, default=Nested())
+        pairs = keyed(tuple[str, int], list[int])
+        counts = keyed(int, int)
+        late, late_list = value(int), value(list[int])
+        secret = value(str, default="", redact=lambda text: f"{len(text)} letters")
+        wakings = value(int, default=0)
+        own = 0
+
+        def capture(self):
+            return {"own": self.own}
+
+        def restore(self, state):
+            self.own = state["own"]
+
+        async def on_restored(self, ctx, what):
+            self.wakings += 1
+
+        @handler
+        async def on_draw(self, ctx: Context, draw: Draw) -> None:
+            drawn = random.Random(draw.seed)
+            for _ in range(2):
+                for rows in (self.rows, self.nested.rows):
+                    at = drawn.randint(0, len(rows))
+                    rows[at : at + drawn.choice([0, 2, 900])] = [
+                        str(drawn.random()) * 3 for _ in range(drawn.choice([0, 1, 700]))
+                    ]
+                self.table.pop(str(drawn.randrange(300)), None)
+                self.table.update({str(drawn.randrange(300)): draw.seed for _ in range(drawn.choice([1, 200]))})
+                self.pairs.setdefault(("k", drawn.randrange(3)), []).append(draw.seed)
+                self.counts.pop(drawn.randrange(3), None)
+                self.counts[drawn.randrange(3)] = self.late = self.own = self.nested.count = draw.seed
+                self.late_list, self.secret = [draw.seed], "hunter2" * drawn.randrange(9)
+                await ctx.commit()
+
+    return Shapes
+
+
+def state_of(one):
+    unset = [getattr(one, name, None) for name in ("late", "late_list")]
+    return one.rows, [*one.table.items()], one.nested, dict(one.pairs), dict(one.counts), one.secret, one.own, unset
+
+
+@pytest.mark.thorough(but=["msgpack-turn"])
+@both
+@pytest.mark.parametrize("serializer", ["msgpack", "json", "cloudpickle"])
+async def test_each_shape_of_state_comes_back_through_crashes(serializer, durability):
+    drawn = random.Random(serializer + durability)
+    async with Cluster(hosts=[shapes(serializer)], durability=durability) as team:
+        await refused(team.redo(ANN, token="begins it"))
+        stack = []
+        for number in range(6):
+            stack.append((f"m{number}", state_of(team[ANN])))
+            await team.call(ANN, Draw(number), token=f"m{number}")
+            now, at = state_of(team[ANN]), drawn.randrange(len(stack))
+            await team.copy(ANN, f"desk/{number}", before=stack[at][0])
+            assert str(await team.undo(ANN, stack[at][0], check=True))
+            await team.undo(ANN, stack[at][0])
+            if number % 3 == 0:
+                await team.crash(team.participant_of(ANN).id)
+                await (team.resume() if durability == "turn" else team.restore())
+            assert state_of(team[ANN]) == state_of(team[f"desk/{number}"]) == stack[at][1]
+            if number % 5 == 4:
+                del stack[at:]
+            else:
+                await team.redo(ANN)
+                assert state_of(team[ANN]) == now
+        assert b"hunter2" not in b"".join(team[ANN]._cc_cells[UNDO_FIELD].data.values())
+
+
+async def test_what_is_kept_costs_what_has_changed_and_only_for_the_last_inputs():
+    ann = Desk("ann")
+    ann.notes = [f"{number:100}" for number in range(50_000)]
+    async with Cluster(ann, Desk("bob"), durability="turn") as team:
+        for number in range(10):
+            await team.call(ANN, Note("a"), token=f"m{number}")
+        assert await refused(team.undo(ANN, "m5")) == "not-kept"
+        await team.undo(ANN, "m6")
+        assert sum(map(len, ann._cc_cells[UNDO_FIELD].data.values())) < 1500
+        await team.copy(ANN, BOB)
+        assert len(team[BOB].notes) == 50_006
+
+
+class Coder(Agent, kind="coder", undo=5):
+    files = workspace("./projects/{name}")
+
+    @handler
+    async def on_note(self, ctx: Context, note: Note) -> None:
+        (self.files / "main.py").write_text("half\n")
+        await ctx.commit()
+        (self.files / "main.py").write_text(note.text)
+        for other in note.calls:
+            await ctx.call(other, Note(note.text))
+
+
+@both
+async def test_files_go_back_and_are_copied_also_of_sleepers(tmp_path, durability):
+    ann, bob, second = (tmp_path / "projects" / name for name in ("ann", "bob", "second"))
+    async with Cluster(hosts=[Coder], durability=durability) as team:
+        await team.call("coder/ann", Note("one\n"))
+        write(ann, {"mine": b"by hand\n"})
+        before = read(ann)
+        await team.call("coder/ann", Note("two\n", ["coder/bob"]), token="m2")
+        for _ in range(3):
+            await team.advance(3600)
+            await team.epoch()
+        assert not team.participant_of("coder/ann").agents
+        write(ann, {"late": b"by hand\n"})
+        after = read(ann), read(bob)
+        assert "-two\n    +one" in str(await team.undo("coder/ann", "m2", check=True))
+        await team.copy("coder/ann", "coder/second", before="m2")
+        assert await refused(team.copy("coder/ann", "coder/bob")) == "agent-exists"
+        assert await refused(team.copy("coder/nobody", "coder/new")) == "no-agent"
+        await team.undo("coder/ann", "m2")
+        assert (read(ann), read(second), read(bob)) == (before, before, {})
+        await team.crash(team.participant_of("coder/ann").id)
+        await (team.resume() if durability == "turn" else team.restore())
+        await team.redo("coder/ann")
+        assert (read(ann), read(bob)) == after
+        await team.call("coder/ann", Note("three\n"))
+        await asyncio.wait_for(team.copy("coder/ann", "coder/new"), 20)
+        assert read(tmp_path / "projects" / "new") == read(ann)
