@@ -23,6 +23,10 @@ LABEL: Final = "cleancut.label."
 ORDERED_BY: Final = "by"
 """The header of an order to cancel that says who has given it."""
 BY_NEWER_INPUT: Final[Headers] = ((ORDERED_BY, "a newer input"),)
+LEFT_OUT: Final = "left out"
+"""The first header of an input that a restore has left out. No program can give a name with a space.
+
+Its value begins with the same words, and is the reason that the caller and the history get."""
 
 _NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _LABEL_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,40}")

@@ -230,6 +230,10 @@ RENAMES_CARRIED_MAX: Final = 1_024
 """The same of a rollback that carries on what earlier ones have renamed."""
 DROPPED_MAX: Final = 64
 """Agents that one restore gives up because nobody takes them."""
+LEAVE_OUT_TOKENS_MAX: Final = 200
+"""Inputs that one restore leaves out by their tokens, and that its preview lists. They take 4 kB of its command."""
+LEFT_OUT_KEPT_MAX: Final = 4_096
+"""Tokens that the ledger remembers as left out; all input after an epoch counts as one. Each participant is sent them."""
 RESTORE_NAMES_BYTES_MAX: Final = COMMAND_BYTES_MAX - 7 * KIB
 """Ids that one restore renames or gives up, as ASCII JSON. The rest of its command holds the longest cause and all fences."""
 FENCES_MAX: Final = 16

@@ -59,6 +59,7 @@ ASKED_FOR: Final = (
     "rules",
     "rota",
     "waiters",
+    "left-out",
 )
 """Workloads that no seed draws by itself. They draw their own worlds."""
 RECOVERING_WORKLOADS: Final = (*WORKLOADS, "orders", "failing", "calls", "customers", "guests", *ASKED_FOR)

@@ -39,7 +39,9 @@ def stopped_lookup(session: Session, name: str, *, task: bool = False) -> Lookup
         lookup.unstored += reader().history_records(local_root(session.folder / LOCAL_NAME, cluster), name)
     if task:
         where = {"cluster": cluster, "epoch": ledger.lineage.recovery_epoch, "incarnation": ledger.state.incarnation}
-        reader("stored_turns").add_open_turns(lookup, session.folder, store, **where, origin=name)
+        reader("stored_turns").add_open_turns(
+            lookup, session.folder, store, **where, origin=name, left_out=ledger.state.left_out
+        )
     return lookup
 
 

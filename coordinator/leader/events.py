@@ -275,6 +275,10 @@ class RestoreRequested(Plain, frozen=True, kw_only=True):
     """(agent of the epoch, its name from then on)."""
     allow_unclaimed: bool = False
     """Give up agents that nobody takes, instead of refusing the request."""
+    leave_out: tuple[str, ...] | None = None
+    """See `protocol.restore.ancestry.LeftOut.named`; None: no input is left out."""
+    deferred: bool = False
+    """See `RollbackCommand.deferred`."""
 
 
 class PinRequested(Plain, frozen=True, kw_only=True):

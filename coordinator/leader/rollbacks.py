@@ -21,6 +21,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from msgspec import UNSET
+
 from coordinator.leader import crash_loops
 from coordinator.leader.ages import Spacing, rollback_begun
 from coordinator.leader.placement import missing_in_words, place, renamed_in_words, standby_in_words
@@ -39,6 +41,7 @@ from protocol.limits import (
     DROPPED_MAX,
     RESTORE_NAMES_BYTES_MAX,
 )
+from protocol.restore.ancestry import LeftOut
 from protocol.restore.renames import rename_problem
 from protocol.shards import Shards, whole_kind
 
@@ -155,6 +158,9 @@ class Rollbacks:
             same_names = all(old != new and called(old, before) == new for old, new in event.renames)
         if self._ledger.participants.lost_members():
             return False  # the running rollback cannot be done any more, so this request needs another one
+        named = event.leave_out
+        if named is not None and LeftOut(record.incarnation, wanted, named) not in self._ledger.state.left_out:
+            return False
         return record.running and record.epoch == wanted and same_names and not event.moves
 
     def _immovable(self, moves: tuple[tuple[str, str], ...]) -> str:
@@ -313,9 +319,15 @@ class Rollbacks:
                 self._give_up("not-placed", f"{len(dropped)} agents would be given up; at most {DROPPED_MAX} can be")
                 return
         renames = tuple(sorted((names if epoch else self._since_the_start(names)).items()))
-        if self._request is not None and (size := command_bytes((renames, dropped))) > RESTORE_NAMES_BYTES_MAX:
+        if (
+            self._request is not None
+            and (size := command_bytes((renames, dropped, *(self._request.leave_out or ())))) > RESTORE_NAMES_BYTES_MAX
+        ):
             why = f"the ids to rename or give up take {size} bytes, and {RESTORE_NAMES_BYTES_MAX} fit one restore"
             self._give_up("bad-map", f"{why}: do it in parts, with an epoch between them")
+            return
+        if self._request is not None and self._request.deferred:
+            self._propose(epoch, cause, now, renames=renames, dropped=dropped)
             return
         awaited = self._awaited(now)
         if placement.missing or awaited or all(record.stands_in for record in live):
@@ -506,6 +518,8 @@ class Rollbacks:
                 waited_ns=0 if self._need_since is None else now - self._need_since,
                 renames=renames,
                 dropped=dropped,
+                leave_out=UNSET if request is None or request.leave_out is None else request.leave_out,
+                deferred=(request is not None and request.deferred) or UNSET,
             ),
             request="" if request is None else request.request,
             spacing=self._spacing(now) if request is None else None,

@@ -50,6 +50,8 @@ FREE_NAMES: Final = 3
 """Version of a command that names an agent whose name older builds refuse. They must stop before it, as before a newer kind."""
 SEAL_WITH_REPORTS: Final = 4
 """Version of a seal that carries reports."""
+LEAVES_OUT: Final = 5
+"""Version of a rollback that leaves input out, or is deferred."""
 SENTENCE_CHARS_MAX: Final = 400
 """A cause or reason. In ASCII JSON a character takes up to 12 bytes: two sentences and their notes fit a command."""
 WAITING_NOTES_MAX: Final = 16
@@ -439,6 +441,10 @@ class RollbackCommand(CommandBase, frozen=True, kw_only=True, tag="rollback"):
     newest: Count | None = None
     """The epoch that a rollback would have gone to when this one was prepared. If another one was committed since, the command is
     refused, because that epoch would be given up. None: an operator named the epoch, and accepts the loss."""
+    leave_out: tuple[Word, ...] | msgspec.UnsetType = msgspec.UNSET
+    """See `protocol.restore.ancestry.LeftOut.named`."""
+    deferred: bool | msgspec.UnsetType = msgspec.UNSET
+    """Nobody runs. The incarnation ends now, and the rollback is made when participants have started."""
 
 
 class FenceCommand(CommandBase, frozen=True, kw_only=True, tag="fence"):
@@ -665,6 +671,8 @@ def version_of(command: Command) -> int:
     """What a command's ``v`` must be in the log."""
     if isinstance(command, SealCommand) and command.reports:
         return SEAL_WITH_REPORTS
+    if isinstance(command, RollbackCommand) and (command.deferred or command.leave_out is not msgspec.UNSET):
+        return LEAVES_OUT
     if isinstance(command, RegisterCommand) and command.hosts:
         return FREE_NAMES
     agents: tuple[str, ...] = ()

@@ -65,6 +65,7 @@ class Lineage:
             named=self._beginnings(),
             identity=self._state.identity,
             replies_unknown=self._state.leap is None and self._state.base < self._state.replies_unknown_before,
+            left_out=self._state.left_out,
         )
 
     def _beginnings(self) -> tuple[Named, ...]:

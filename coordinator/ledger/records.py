@@ -18,6 +18,7 @@ from protocol.control.gaps import NO_GAPS, Gaps
 from protocol.control.rules import VerdictState
 from protocol.epochs.suspension import SuspendedPart
 from protocol.members import Member, StreamEnd
+from protocol.restore.ancestry import LeftOut
 from protocol.shards import NO_SHARDS, Shards, Stay
 from protocol.tokens import Grant
 
@@ -40,6 +41,8 @@ RULES_FORMAT: Final = 13
 """The same for a dump with users' rules. An older build would let outputs go that they hold."""
 GAPS_FORMAT: Final = 14
 """The same for a dump with gaps, or with a `Leap`. An older build would repeat steps, or use an incarnation twice."""
+LEFT_OUT_FORMAT: Final = 15
+"""The same for a dump with input that is left out. An older build would have it handled."""
 FORMATS: Final = (
     LEDGER_FORMAT,
     SAVEPOINTS_FORMAT,
@@ -51,6 +54,7 @@ FORMATS: Final = (
     KEYS_FORMAT,
     RULES_FORMAT,
     GAPS_FORMAT,
+    LEFT_OUT_FORMAT,
 )
 """Formats that this build reads."""
 
@@ -570,6 +574,8 @@ class LedgerState(msgspec.Struct, kw_only=True):
     """Until the next rollback."""
     replies_unknown_before: int = 0
     """A rollback to an earlier epoch than this may undo answers that only a lost leader knew of."""
+    left_out: tuple[LeftOut, ...] = ()
+    """Oldest first."""
 
     @property
     def next_incarnation(self) -> int:
@@ -617,6 +623,8 @@ class LedgerState(msgspec.Struct, kw_only=True):
     @property
     def format_needed(self) -> int:
         """The lowest that holds all of this."""
+        if self.left_out:
+            return LEFT_OUT_FORMAT
         if self.gaps != NO_GAPS or self.leap is not None:
             return GAPS_FORMAT
         if self.rules:

@@ -9,6 +9,7 @@ Its record goes ``fencing → restoring → done``, or ends as ``failed`` (a par
 * Its restore orders leave when all fences are acknowledged (R2, I23), and its agents run when all members have their parts
   (I28). The record says how far it is, so a new leader can continue.
 * If a member is lost meanwhile, the rollback cannot be done any more. Its record stays as it is until the next one begins.
+* A deferred one has no members, and is ``superseded`` from the beginning. The leader makes the real one when it can.
 
 The rules R1 to R5 are checked exhaustively in `tests/model/cut.pml`, processes C and P.
 """
@@ -16,6 +17,8 @@ The rules R1 to R5 are checked exhaustively in `tests/model/cut.pml`, processes 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
+
+import msgspec
 
 from coordinator.ledger.lineage import names_over
 from coordinator.ledger.records import (
@@ -30,11 +33,12 @@ from coordinator.ledger.records import (
 )
 from coordinator.ledger.results import Result, no, yes
 from coordinator.ledger.shards import deal_again
-from protocol.limits import ROLLBACKS_REMEMBERED_MAX
+from protocol.limits import LEFT_OUT_KEPT_MAX, ROLLBACKS_REMEMBERED_MAX
+from protocol.restore.ancestry import LeftOut
 from protocol.restore.former_hosts import note_stays
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from coordinator.ledger.commands import (
         FenceCommand,
@@ -91,6 +95,10 @@ class Rollbacks:
             state.stopped, state.stopped_at = text[:_SENTENCE_CHARS_MAX], command.at
             return yes(outcome="stopped", sentence=state.stopped)
 
+        if (left_out := self._left_out_after(command)) is None:
+            why = f"restores have left out {LEFT_OUT_KEPT_MAX} tokens, and no more can be remembered"
+            return no("left-out-full", f"{why} while epochs from before those restores are kept")
+        state.left_out = left_out
         ran = state.incarnation_begun
         before = state.rollback
         if before is not None:
@@ -99,14 +107,10 @@ class Rollbacks:
                 before.state, before.ended_at = SUPERSEDED, command.at
         aborted = self._epochs.abort_for_rollback(command.cause, command.at)
         hosts = _hosts_in(state.topology.members)
-        self._participants.adoptions.carry_out(command.renames)
-        self._handovers.roll_back(command)
-        deal_again(state)
-        self._note_over(command)
-        self._note_ended(command.epoch)
-        members = self._participants.all_become_members()
+        members = self._defer(command) if command.deferred else self._place(command)
         if ran:
-            note_stays(state.stays, hosts, _hosts_in(members), command.renames, state.incarnation)
+            placed = hosts if command.deferred else _hosts_in(members)
+            note_stays(state.stays, hosts, placed, command.renames, state.incarnation)
         state.incarnation, state.leap = command.incarnation, None
         state.base = command.epoch
         if not command.automatic:
@@ -117,7 +121,7 @@ class Rollbacks:
             manifest="" if base is None else base.manifest,
             cause=command.cause,
             automatic=command.automatic,
-            state=FENCING if command.fences else RESTORING,
+            state=SUPERSEDED if command.deferred else FENCING if command.fences else RESTORING,
             terms=(command.term,),
             topology=state.topology.version,
             fences=dict.fromkeys(sorted(command.fences), False),
@@ -139,6 +143,35 @@ class Rollbacks:
             aborted=aborted,
         )
 
+    def _place(self, command: RollbackCommand) -> Sequence[Member]:
+        self._participants.adoptions.carry_out(command.renames)
+        self._handovers.roll_back(command)
+        deal_again(self._state)
+        self._note_over(command)
+        self._note_ended(command.epoch)
+        return self._participants.all_become_members()
+
+    def _defer(self, command: RollbackCommand) -> Sequence[Member]:
+        state, surviving = self._state, self._handovers.surviving(command.epoch)
+        # Once the epoch is on the lineage, nothing tells any more that it does not hold these parts.
+        state.suspended = tuple(part for part in state.suspended if part.epoch > command.epoch or part in surviving)
+        for record in state.participants.values():
+            record.damaged = True  # its log of turns continues an incarnation that is over
+        return ()
+
+    def _left_out_after(self, command: RollbackCommand) -> tuple[LeftOut, ...] | None:
+        """What is left out from this rollback on. None: that is too much, even without what all kept epochs come after."""
+        state = self._state
+        if command.leave_out is msgspec.UNSET:
+            return state.left_out
+        rules = (*state.left_out, LeftOut(command.incarnation, command.epoch, command.leave_out))
+        oldest = min((each.incarnation for each in state.epochs.values() if each.kept), default=0)
+        while sum(len(each.named) or 1 for each in rules) > LEFT_OUT_KEPT_MAX:
+            if rules[0].incarnation > oldest:
+                return None
+            rules = rules[1:]
+        return rules
+
     def _refusal(self, command: RollbackCommand, base: EpochRecord | None) -> Result | None:
         """Why this rollback does not begin; `base` is the record of the epoch that it goes to."""
         state = self._state
@@ -154,7 +187,7 @@ class Rollbacks:
             return no("epoch-committed", f"epoch {newest} has been committed since: it would be given up")
         if command.epoch and (base is None or not base.kept):
             return no("not-committed", f"epoch {command.epoch} is {'not known' if base is None else base.fate}")
-        if not self._participants.live_count:
+        if not (self._participants.live_count or command.deferred):
             return no("no-members", "no participant is there to be restored")
         return None
 

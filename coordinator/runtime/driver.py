@@ -171,6 +171,9 @@ class Driver:
         keep_ages: Keeps the machine's notes of when things happened. Blocks.
     """
 
+    defers_restores = False
+    """A command leads in place of a program that does not run, so a restore waits for that program's start."""
+
     def __init__(
         self,
         leader: Leader,
@@ -607,6 +610,7 @@ class Driver:
         *,
         renames: tuple[tuple[str, str], ...] = (),
         allow_unclaimed: bool = False,
+        leave_out: tuple[str, ...] | None = None,
     ) -> Result:
         """Take the cluster back to an epoch; the result names the incarnation that began."""
         return await self.ask(
@@ -617,6 +621,8 @@ class Driver:
                 moves=moves,
                 renames=renames,
                 allow_unclaimed=allow_unclaimed,
+                leave_out=leave_out,
+                deferred=self.defers_restores,
             ),
             REQUEST_SECONDS_MAX,
         )

@@ -23,7 +23,7 @@ from protocol.calls import UNDO_PREFIX
 from protocol.envelope import OUTSIDE
 from protocol.epochs.journal import CANCEL, FinishedStep, Position
 from protocol.errors import Refused
-from protocol.headers import ORDERED_BY
+from protocol.headers import LEFT_OUT, ORDERED_BY
 from protocol.limits import CANCEL_COMMITS_MAX, EARLY_CANCELS_MAX
 
 if TYPE_CHECKING:
@@ -93,6 +93,11 @@ def mark_of(host: AgentHost, message: Envelope) -> FinishedStep | None:
     """None: no order has named this message, or it is an undo, which other agents may have followed already."""
     mark = host.journals.get(message.turn_id, {}).get(MARK) if host.journals else None
     return None if mark is None or message.type.startswith(UNDO_PREFIX) else mark
+
+
+def why_left_out(message: Envelope) -> str:
+    """Which restore has left an input out (`participant.logs.later_input`), in words; "": none has."""
+    return message.headers[0][1] if message.headers and message.headers[0][0] == LEFT_OUT else ""
 
 
 def is_due(host: AgentHost, message: Envelope) -> bool:

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from participant.agents.messages import MessageRegistry
+    from participant.logs.segment import Batch
     from protocol.envelope import Envelope
     from protocol.ids import ClusterIdentity
     from protocol.restore.ancestry import Ancestry
@@ -602,6 +603,12 @@ class HadInputs:
     def blocks(self) -> tuple[bytes, ...]:
         """All blocks. Each is an encoded array of pairs."""
         return (*self._full, encode_record(self._last)) if self._last else tuple(self._full)
+
+
+def numbered(batches: Iterable[Batch], where: str) -> Iterator[tuple[int, LogRecord]]:
+    """The records of these batches, with their numbers. Raises as `decode_records`."""
+    for batch in batches:
+        yield from enumerate(decode_records(bytes(batch.body), where), batch.first)
 
 
 def inputs_of(first: int, records: Iterable[LogRecord]) -> list[tuple[int, InputRecord]]:

@@ -33,8 +33,8 @@ from protocol.epochs.suspension import SuspendedPart
 from protocol.errors import MalformedFrame, printable
 from protocol.limits import CONTROL_BYTES_MAX
 from protocol.members import Member
-from protocol.restore.ancestry import Ancestry
-from protocol.restore.plan import AgentCode, Outside
+from protocol.restore.ancestry import Ancestry, LeftOut
+from protocol.restore.plan import AgentCode, LaterInputs, Outside
 from protocol.shards import NO_SHARDS, Shards, Stay
 
 # --- participant to coordinator -------------------------------------------------------------------------------------
@@ -291,6 +291,8 @@ class Inspected(Control, frozen=True, kw_only=True, tag="inspected"):
     """Agents whose states the code here cannot take, each with the reason; None: they were not decoded."""
     undecodable: tuple[tuple[str, str], ...] = ()
     """Agents with messages that wait for them and that the code here cannot decode."""
+    inputs: LaterInputs | str = "it was not asked"
+    """A text says why the log was not read."""
 
 
 class Consulted(Control, frozen=True, kw_only=True, tag="consulted"):
@@ -592,6 +594,8 @@ class Inspect(Control, frozen=True, kw_only=True, tag="inspect"):
     """The same for agents on demand."""
     samples: bool = False
     """Of the agents in sleeper files, only samples are decoded."""
+    left_out: tuple[LeftOut, ...] | None = None
+    """If set, only the later input is asked for, as it fares under these rules."""
 
 
 class Consult(Control, frozen=True, kw_only=True, tag="consult"):

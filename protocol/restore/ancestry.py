@@ -31,6 +31,16 @@ class Named(msgspec.Struct, frozen=True, array_like=True):
     """Agents whose name has changed: (name in the incarnation before, name in this one)."""
 
 
+class LeftOut(msgspec.Struct, frozen=True, array_like=True):
+    """Input that a restore has left out. It stays so in all later incarnations, whichever epoch they begin from."""
+
+    incarnation: int
+    """The one that the restore began."""
+    epoch: int
+    named: tuple[str, ...] = ()
+    """Digests of tokens (`protocol.restore.leaving_out.short`). Empty: all that was taken between the epoch and the restore."""
+
+
 class Ancestry(msgspec.Struct, frozen=True, kw_only=True):
     """What one incarnation began from, as far as the ledger remembers."""
 
@@ -45,6 +55,7 @@ class Ancestry(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster's identity; "": a build without identities began it."""
     replies_unknown: bool = False
     """It goes back behind a `cleancut recover`. So no coordinator knows which of the calls that come again were answered."""
+    left_out: tuple[LeftOut, ...] = ()
 
     def undone(self, incarnation: int, epoch: int) -> bool:
         """Whether rollbacks have undone a membership as a whole; False also if that is not known.

@@ -104,6 +104,32 @@ class Outside(msgspec.Struct, frozen=True, kw_only=True):
     detail: str = ""
 
 
+class LaterInput(msgspec.Struct, frozen=True, kw_only=True):
+    """An input that came after the epoch."""
+
+    token: str
+    """Without one, the id of its message."""
+    agent: str
+    """Its target."""
+    type: str
+    """Of its message."""
+    left_out: bool
+    """This restore or an earlier one leaves it out. Otherwise it is handled again."""
+
+
+class LaterInputs(msgspec.Struct, frozen=True, kw_only=True):
+    """The input that came after the epoch."""
+
+    count: int = 0
+    """All of it."""
+    left_out: int = 0
+    """So many of them are not handled again."""
+    listed: tuple[LaterInput, ...] = ()
+    """At most 200: those that are named, then the oldest of each participant."""
+    unknown: tuple[str, ...] = ()
+    """Tokens that are named, and that no such input has."""
+
+
 class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
     """What a restore would do."""
 
@@ -121,6 +147,8 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
     """Sleeping agents that could not wake afterwards; at most `LISTED_MAX`."""
     unread: dict[str, int] = {}
     """Kind -> sleeping agents that have no line, because only samples of them were read."""
+    inputs: LaterInputs | None = None
+    """None: nobody was asked."""
 
     def with_damage(self, damage: Damage) -> RestorePlan:
         """The plan with what a check of the epoch's packs has found."""
@@ -140,6 +168,8 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
         found = [f"{line.agent}: {line.reason}" for line in self.of("refused")]
         if not allow_unclaimed:
             found += [f"{line.agent}: {line.reason}" for line in self.of("unclaimed")]
+        for token in () if self.inputs is None else self.inputs.unknown:
+            found.append(f"no input with the token {token!r:.300} came after it")
         return tuple(found)
 
     def demand(self, *, allow_unclaimed: bool = False) -> None:

@@ -54,6 +54,7 @@ def simulate() -> None:
             "rules",
             "rota",
             "waiters",
+            "left-out",
         ]
     ),
     help="What the agents do.",

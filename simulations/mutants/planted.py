@@ -28,6 +28,7 @@ from simulations.mutants import handovers as at_handovers
 from simulations.mutants import history as at_history
 from simulations.mutants import layers as at_layers
 from simulations.mutants import leases as at_leases
+from simulations.mutants import left_out as at_left_out
 from simulations.mutants import long_turns as at_long_turns
 from simulations.mutants import markers as at_markers
 from simulations.mutants import new_code, one_turn
@@ -1456,6 +1457,10 @@ MUTANTS: Final[dict[str, Mutant]] = {
     **{
         name: Mutant(what=what, patch=patch, blind=False, recovery=True, workload=workload, world={"history": True})
         for name, (what, patch, workload) in at_history.BUGS.items()
+    },
+    **{
+        name: Mutant(what=what, patch=patch, blind=False, workload="left-out")
+        for name, (what, patch) in at_left_out.BUGS.items()
     },
     "history-not-replayed": Mutant(
         what="a restart from the log loses the records of its turns",

@@ -306,6 +306,8 @@ LISTED: Final[dict[type, dict[str, Callable[[Case], bool]]]] = {
         "not-committed": lambda case: bool(case.request.epoch) and case.fate() != "committed",
         "corrupt": Case.is_damaged,
         "bad-map": Case.is_map_wrong,
+        "no-later-input": lambda _: False,  # the route says that, before it asks the leader
+        "left-out-full": lambda _: False,  # no world leaves out so much
         "not-placed": lambda case: case.is_move_wrong() or case.lacks_host(),
         "busy": lambda case: case.another(RestoreRequested),
     },

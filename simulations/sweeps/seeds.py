@@ -18,6 +18,7 @@ from simulations.faults.blocked_loops import add_blocked_loop
 from simulations.faults.checkpoints import add_checkpoints
 from simulations.faults.cut_off import CUT_OFF_ONE_OF, draw_cut_off
 from simulations.faults.fleet import draw_fleet
+from simulations.faults.left_out import draw_left_out
 from simulations.faults.mixed import draw_mixed
 from simulations.faults.operators.asking import ASKS_ONE_OF, add_asks
 from simulations.faults.ruled import draw_ruled
@@ -50,6 +51,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "rules": draw_ruled,
     "rota": draw_rota,
     "waiters": draw_waiters,
+    "left-out": draw_left_out,
 }
 
 

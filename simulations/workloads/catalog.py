@@ -14,6 +14,7 @@ from simulations.workloads.failing import Failing
 from simulations.workloads.growth import Growth
 from simulations.workloads.guests import Guests
 from simulations.workloads.hot_spot import HotSpot
+from simulations.workloads.left_out import LeavingOut
 from simulations.workloads.mixed.workload import Mixed
 from simulations.workloads.orders import Orders
 from simulations.workloads.pipeline import Pipeline
@@ -66,4 +67,5 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "rules": Ruled,
     "rota": Rota,
     "waiters": Waiters,
+    "left-out": LeavingOut,
 }

@@ -198,3 +198,25 @@ def test_on_a_phone_all_fits_and_one_folder_is_not_told_of_clusters(desk, open_t
         for node in tab.page.locator(".node").all():
             box = node.bounding_box()
             assert 0 < box["x"] < 360 - box["width"]
+
+
+@pytest.mark.thorough
+def test_going_back_leaves_out_the_input_that_is_ticked(desk, tab):
+    before = desk.epoch()
+    for name in ("kept", "bad"):
+        desk.file(name, 7000)
+    restore = f"/v1/epochs/{before}/restore"
+    assert desk.ask(restore, {"leave_out": ["claim-bat"]})[1]["error"]["code"] == "no-later-input"
+    assert desk.ask(restore, {"leave_out": [7]})[1]["error"]["code"] == "bad-leave-out"
+    tab.open(f"epochs/{before}/restore")
+    tab.page.get_by_label("claim-bad").check()
+    tab.press(f"Go back to epoch {before}")
+    tab.shows("without 1 input?", tab.page.locator("dialog"))
+    tab.confirm("Go back")
+    tab.shows(f"The team is back at epoch {before}, without 1 input.")
+    error = block_until(lambda: desk.ask("/v1/inputs/claim-bad?wait=5s")[1].get("error"))
+    assert (error["code"], "left out by the restore" in error["message"]) == ("call-cancelled", True)
+    block_until(lambda: desk.api("questions?agent=claim/kept")["questions"])
+    assert desk.api("questions?agent=claim/bad")["questions"] == []
+    tab.open(f"epochs/{before}/restore")
+    tab.shows("left out by an earlier restore", tab.card("Input since"))

@@ -267,6 +267,10 @@ def on_a_store(function: Callable[..., None]) -> Callable[..., None]:
 )
 @click.option("--allow-unclaimed", is_flag=True, help="Agents that nobody takes are given up.")
 @click.option(
+    "--leave-out", multiple=True, metavar="TOKEN", help="Do not handle this later input again. May be repeated."
+)
+@click.option("--leave-out-all", is_flag=True, help="Handle no input again that came after the epoch.")
+@click.option(
     "--app", multiple=True, metavar="MODULE:AGENTS", help="With --check and a store alone: the code; it is imported."
 )
 @on_a_store
@@ -281,6 +285,8 @@ def restore(
     check: bool,
     renames: tuple[tuple[str, str], ...],
     allow_unclaimed: bool,
+    leave_out: tuple[str, ...],
+    leave_out_all: bool,
     app: tuple[str, ...],
     store: str | None,
     cluster: str | None,
@@ -290,14 +296,26 @@ def restore(
 
     EPOCH is a number, the name of a savepoint, `latest` (the epoch of the next automatic rollback), or `start`. Everything since
     then is undone. Outputs and steps that have reached the world stay: they are listed first, and are not repeated.
+    Later input is handled again, unless you leave it out. A program with one folder that does not run goes back at its next start.
 
     \b
     Look, then do it:
       cleancut epoch restore 41 --check
       cleancut epoch restore 41
+    Without the input that did the harm:
+      cleancut epoch restore 41 --leave-out m7
     The agents of a host that was renamed, one by one:
       cleancut epoch restore latest --map worker/old=worker/new --yes
     """  # noqa: D301 - click wants the character itself
+    from protocol.errors import LimitExceeded
+    from protocol.restore.leaving_out import Choice
+
+    try:
+        choice = Choice.of({"leave_out": [*leave_out], "leave_out_all": leave_out_all})
+    except LimitExceeded as error:
+        raise click.UsageError(str(error)) from None
+    if choice and (store or offline):
+        raise click.UsageError("a store does not have the later input: give --dir in place of --store or --offline")
     mapped = dict(renames)
     if len(mapped) < len(renames):
         raise click.UsageError("--map names an agent twice")
@@ -315,6 +333,7 @@ def restore(
             offline=offline,
             allow_unclaimed=allow_unclaimed,
             renames=mapped,
+            choice=choice,
         )
         return
     if app or store or cluster or offline:
@@ -324,7 +343,13 @@ def restore(
     restoring.restore(
         session,
         restoring.Wanted(
-            number=number, reason=reason, renames=mapped, allow_unclaimed=allow_unclaimed, wait=wait, yes=yes
+            number=number,
+            reason=reason,
+            renames=mapped,
+            allow_unclaimed=allow_unclaimed,
+            wait=wait,
+            yes=yes,
+            choice=choice,
         ),
     )
 
@@ -343,7 +368,11 @@ def restore(
 )
 @click.option("--from-store", metavar="STORE", help="The original's store, if neither --dir nor CLEANCUT_DIR names it.")
 @click.option("--from-cluster", metavar="NAME", help="Its name there; not needed where the store holds only one.")
-@click.option("--do-repeatable", is_flag=True, help="Do steps with repeatable=True for real, such as a model's calls.")
+@click.option(
+    "--do-repeatable",
+    is_flag=True,
+    help="Do steps with repeatable=True for real, such as a model's calls. Tools are not confined to the fork.",
+)
 @looks_at_cluster
 def fork(
     session: Session,

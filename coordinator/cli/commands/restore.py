@@ -8,7 +8,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
-from coordinator.cli.commands.restore_check import CHECK_SECONDS, demand_ok, tell_outside
+from coordinator.cli.commands.restore_check import (
+    CHECK_SECONDS,
+    demand_ok,
+    folder_plan,
+    place_of,
+    tell_inputs,
+    tell_outside,
+)
 from coordinator.cli.commands.savepoints import number_of
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.kinds import named
@@ -18,6 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from coordinator.cli.settings import Session
+    from protocol.restore.leaving_out import Choice
 
 BEGIN_SECONDS: Final = 60.0
 """Until a restore is under way. Sealed epochs commit first, and it must be clear who is lost."""
@@ -37,6 +45,7 @@ class Wanted(NamedTuple):
     allow_unclaimed: bool
     wait: bool
     yes: bool
+    choice: Choice
 
 
 def restore(session: Session, wanted: Wanted) -> None:
@@ -45,6 +54,11 @@ def restore(session: Session, wanted: Wanted) -> None:
     Raises:
         Failure: There is no such epoch, it cannot be restored, the user said no, or the incarnation did not begin.
     """
+    # Only a program that runs can say which agents it has now.
+    folder = None if wanted.renames or wanted.allow_unclaimed else session.one_folder
+    stopped = folder is not None and not folder.runs
+    if folder is not None:
+        folder.lead()
     number = _resolved(session, wanted.number)
     # Without a terminal nobody can be asked, so nothing need be looked up.
     asks = not wanted.yes
@@ -55,7 +69,7 @@ def restore(session: Session, wanted: Wanted) -> None:
             f"see what it would do: `cleancut epoch restore {wanted.number} --check`" if number else "",
             code="not-confirmed",
         )
-    _tell_consequences(session, wanted, number)
+    _tell_consequences(session, wanted, number, stopped=stopped)
     if asks and not click.confirm(
         "Take all agents back?" if session.one_folder else "Take the whole cluster back?", default=False, err=True
     ):
@@ -64,17 +78,20 @@ def restore(session: Session, wanted: Wanted) -> None:
         "POST",
         "epochs",
         # A name may stand for another epoch by now. The user agreed to the one that was shown.
-        number if named(wanted.number) else wanted.number,
+        (number or "start") if named(wanted.number) or wanted.choice else wanted.number,
         "restore",
         body={
             "reason": wanted.reason,
             "wait": False,
+            **wanted.choice.body(),
             **({"map": dict(wanted.renames)} if wanted.renames else {}),
             **({"allow_unclaimed": True} if wanted.allow_unclaimed else {}),
         },
         repeatable=False,
         timeout=session.given.timeout or BEGIN_SECONDS,
     )
+    if stopped:
+        begun["state"] = "at-next-start"
     document = _end_of(session, begun) if wanted.wait else begun
     if session.as_json:
         print_json(document)
@@ -91,7 +108,7 @@ def _resolved(session: Session, number: int | str) -> int:
     return number_of(session, number)
 
 
-def _tell_consequences(session: Session, wanted: Wanted, number: int) -> None:
+def _tell_consequences(session: Session, wanted: Wanted, number: int, *, stopped: bool) -> None:
     """Print what has happened since the epoch, if a person looks on. Check that the restore would succeed.
 
     Raises:
@@ -110,19 +127,16 @@ def _tell_consequences(session: Session, wanted: Wanted, number: int) -> None:
         note("every agent begins anew")
         if horizon := field(session.client.read("status"), "retention", "horizon"):
             note(f"steps and outputs from before epoch {horizon} are forgotten by retention: they may happen again")
-        return
+        if not wanted.choice:
+            return
+    body = {"allow_unclaimed": wanted.allow_unclaimed, **wanted.choice.body()}
+    body |= {"map": dict(wanted.renames)} if wanted.renames else {}
     try:
-        plan = session.client.call(
-            "POST",
-            "epochs",
-            number,
-            "check",
-            body={
-                "allow_unclaimed": wanted.allow_unclaimed,
-                **({"map": dict(wanted.renames)} if wanted.renames else {}),
-            },
-            timeout=session.given.timeout or CHECK_SECONDS,
-        )
+        if stopped:
+            plan = folder_plan(session, number, wanted.choice).document()
+        else:
+            timeout = session.given.timeout or CHECK_SECONDS
+            plan = session.client.call("POST", "epochs", number or "start", "check", body=body, timeout=timeout)
     except Failure as failure:
         # If this epoch is damaged, `latest` may go further back. The policy says so, and the coordinators decide.
         if wanted.number != "latest" or failure.exit is not Exit.INCONSISTENT:
@@ -132,6 +146,7 @@ def _tell_consequences(session: Session, wanted: Wanted, number: int) -> None:
     demand_ok(session, plan)
     for kind in ("output", "effect"):
         tell_outside(plan, kind, tell=note)
+    tell_inputs(plan, tell=note)
     dropped = [field(each, "agent") for each in items(plan, "agents") if field(each, "fate") == "unclaimed"]
     if dropped:
         note(f"given up, nobody takes them: {', '.join(map(str, dropped))}")
@@ -184,7 +199,7 @@ def _look(session: Session) -> str:
 
 def _tell_end(session: Session, document: Any) -> None:  # noqa: ANN401 - JSON
     incarnation, state = field(document, "incarnation"), field(document, "state")
-    place = f"epoch {field(document, 'epoch')}" if field(document, "epoch") else "the start"
+    place = place_of(document)
     if state in {"failed", "superseded"}:
         failure = field(document, "failure")
         why_not = f"{field(failure, 'participant')}: {field(failure, 'cause')}" if isinstance(failure, dict) else state
@@ -197,6 +212,9 @@ def _tell_end(session: Session, document: Any) -> None:  # noqa: ANN401 - JSON
             shown=session.as_json,
         )
     if session.as_json:
+        return
+    if state == "at-next-start":
+        say(f"all agents and their workspaces go back to {place} when the program starts")
         return
     members = plural(int(field(document, "members_count") or 0), "participant")
     took = f" in {span(field(document, 'took_ms'))}" if state == "done" else f", {state}"

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.output import field, items, plural, print_json, print_table, safe, say
 from coordinator.cli.user_code import agents_of, load
+from protocol.restore.leaving_out import UNKNOWN_HINT, Choice
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -35,6 +36,7 @@ def check(
     offline: bool = False,
     allow_unclaimed: bool = False,
     renames: Mapping[str, str] | None = None,
+    choice: Choice,
 ) -> None:
     """Print the plan of a restore.
 
@@ -47,17 +49,21 @@ def check(
         offline: Read the store that the session names.
         allow_unclaimed: Agents that nobody takes do not stand in the way.
         renames: Agent of the epoch -> its name from then on.
+        choice: The input to leave out.
 
     Raises:
         Failure: The restore would be refused, or the epoch is not there.
         ConfigError: `app` cannot be loaded.
     """
-    if number == "start":
+    if number == "start" and not choice:
         raise Failure(Exit.USAGE, "the start has nothing to check: every agent begins anew", "name an epoch")
     of_folder = not store and not offline and session.one_folder is not None and (app or not session.one_folder.runs)
+    if number == "latest" and choice:
+        number = field(session.client.read("status"), "recovery", "epoch") or "start"
     if of_folder:
-        number = field(session.client.read("epochs", number), "epoch")  # the ledger knows savepoints
-    if store or offline or of_folder:
+        epoch = 0 if number == "start" else field(session.client.read("epochs", number), "epoch")
+        document = folder_plan(session, epoch, choice, app, renames).document(allow_unclaimed=allow_unclaimed)
+    elif store or offline:
         plan = offline_plan(session, number, app, store, cluster, renames or {})
         document = plan.document(allow_unclaimed=allow_unclaimed)
     elif app:
@@ -72,7 +78,11 @@ def check(
             "epochs",
             number,
             "check",
-            body={"allow_unclaimed": allow_unclaimed, **({"map": dict(renames)} if renames else {})},
+            body={
+                "allow_unclaimed": allow_unclaimed,
+                **choice.body(),
+                **({"map": dict(renames)} if renames else {}),
+            },
             timeout=session.given.timeout or CHECK_SECONDS,
         )
     if session.as_json:
@@ -88,7 +98,12 @@ def check(
             shown=session.as_json,
         )
     if not session.as_json:
-        say(f"epoch {field(document, 'epoch')} can be restored")
+        say(f"{place_of(document)} can be restored")
+
+
+def place_of(document: Any) -> str:  # noqa: ANN401 - JSON
+    """Where a plan or a rollback goes, in words."""
+    return f"epoch {field(document, 'epoch')}" if field(document, "epoch") else "the start"
 
 
 def demand_ok(session: Session, document: Any) -> None:  # noqa: ANN401 - JSON
@@ -103,8 +118,10 @@ def demand_ok(session: Session, document: Any) -> None:  # noqa: ANN401 - JSON
         more = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
         raise Failure(
             Exit.REFUSED,
-            f"epoch {field(document, 'epoch')} would not be restored: {first}{more}",
-            "nothing was touched; start participants with the right code, or see --allow-unclaimed",
+            f"{place_of(document)} would not be restored: {first}{more}",
+            f"nothing was touched; {UNKNOWN_HINT}"
+            if field(document, "inputs", "unknown")
+            else "nothing was touched; start participants with the right code, or see --allow-unclaimed",
             code="restore-refused",
             shown=session.as_json,
         )
@@ -151,6 +168,34 @@ def _found(place: str) -> list[Any]:
 
 def _is_many(value: object) -> bool:
     return isinstance(value, list | tuple | set | frozenset)
+
+
+def folder_plan(
+    session: Session,
+    epoch: int,
+    choice: Choice,
+    app: Sequence[str] = (),
+    renames: Mapping[str, str] | None = None,
+    *,
+    samples: bool = False,
+) -> RestorePlan:
+    """As `offline_plan`, for a program with one folder, whose files also have the later input. Epoch 0 is the start."""
+    from contextlib import closing
+
+    from coordinator.cli.local import reader
+    from coordinator.runtime.embedded.journal import LedgerJournal
+    from protocol.restore.plan import RestorePlan
+    from protocol.system.folder import LOCAL_NAME, local_root
+
+    assert session.one_folder is not None, "only its ledger is in a journal"
+    plan = RestorePlan(epoch=0, agents=())
+    if epoch:
+        plan = offline_plan(session, epoch, app, None, None, renames or {}, samples=samples)
+    folder, cluster = session.one_folder.path, field(session.client.read("status"), "cluster")
+    with closing(LedgerJournal(folder, cluster, writable=False)) as journal:
+        state = journal.ledger.state
+    rules = (*state.left_out, *choice.rules(epoch, state.next_incarnation))
+    return choice.preview(plan, reader().later_input(local_root(folder / LOCAL_NAME, cluster), epoch, rules))
 
 
 def offline_plan(
@@ -206,6 +251,7 @@ def _tell(document: Any) -> None:  # noqa: ANN401 - JSON
         say(", ".join(f"{count} {fate}" for fate, count in counts.items() if count) or "no agents")
     for kind in ("output", "effect"):
         tell_outside(document, kind)
+    tell_inputs(document)
     for line in items(document, "notes"):
         say(f"note: {line}")
 
@@ -242,3 +288,18 @@ def tell_outside(document: Any, kind: str, *, tell: Callable[[str], None] = say)
         tell(f"  {field(each, 'place')} of {field(each, 'agent')}: {field(each, 'detail')} ({field(each, 'token')})")
     if count > LISTED:
         tell(f"  and {count - LISTED} more")
+
+
+def tell_inputs(document: Any, *, tell: Callable[[str], None] = say) -> None:  # noqa: ANN401 - JSON
+    """The input that came after the epoch, in words."""
+    inputs = field(document, "inputs")
+    count, out = field(inputs, "count"), field(inputs, "left_out")
+    if not count:
+        return
+    fate = f"{out} left out, {count - out} handled again" if out else "handled again, unless you give --leave-out"
+    tell(f"{plural(count, 'input')} after the epoch: {fate}")
+    shown = [each for each in items(inputs, "listed") if field(each, "left_out")]
+    for each in shown:
+        tell(safe(f"  left out: {field(each, 'token')} ({field(each, 'type')} for {field(each, 'agent')})"))
+    if out > len(shown):
+        tell(f"  and {out - len(shown)} more")

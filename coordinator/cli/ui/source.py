@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from coordinator.cli.client import Client, Place
-from coordinator.cli.commands.restore_check import offline_plan
+from coordinator.cli.commands.restore_check import folder_plan
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.one_folder import OneFolder, serve_here
 from coordinator.cli.own_data import first_listening, stopped_ledger
@@ -25,6 +25,7 @@ from coordinator.cli.stopped import Stopped
 from coordinator.runtime.embedded import api_socket
 from protocol.control.operator_requests import ListAgents
 from protocol.ids import cluster_name
+from protocol.restore.leaving_out import Choice
 from protocol.system.folder import COORDINATOR_NAME, LOCAL_NAME, local_root
 
 if TYPE_CHECKING:
@@ -194,7 +195,7 @@ class _Files:
                 return stopped.agents(client.get("agents", query=query), what)
             case "POST", "epochs", epoch, "check" if self._session.one_folder is not None:
                 number, samples = client.get("epochs", epoch)["epoch"], bool((body or {}).get("samples"))
-                plan = offline_plan(self._session, number, (), None, None, {}, samples=samples)
+                plan = folder_plan(self._session, number, Choice.of(body or {}), samples=samples)
                 return plan.document(allow_unclaimed=bool((body or {}).get("allow_unclaimed")), brief=True)
             case _:
                 return client.call(method, *path, query=query, body=body, timeout=ANSWER_SECONDS_MAX)

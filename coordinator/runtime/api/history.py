@@ -181,6 +181,7 @@ class HistoryRoutes:
                     cluster=config.cluster,
                     epoch=service.ledger.lineage.recovery_epoch,
                     incarnation=service.ledger.state.incarnation,
+                    left_out=service.ledger.state.left_out,
                     origin=what.origin,
                 )
             return find(lookup)

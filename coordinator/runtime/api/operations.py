@@ -12,11 +12,14 @@ from typing import TYPE_CHECKING, Any, Final
 from coordinator.policy import PolicySettings
 from coordinator.retention import DEFAULT
 from coordinator.runtime.api import views
+from coordinator.runtime.api.later_input import read_choice, with_later_input
 from coordinator.runtime.api.ledger_reader import no_savepoint
 from coordinator.runtime.http.errors import ApiError, json_answer, read_object
 from protocol.errors import IllegalName
 from protocol.ids import agent_id, participant_id, savepoint_name
 from protocol.limits import RENAMES_MAX
+from protocol.restore.leaving_out import UNKNOWN_HINT
+from protocol.restore.plan import RestorePlan
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -223,6 +226,8 @@ class Operations:
             moves: Agent -> participant: agents that get another host with it.
             map: Agent of the epoch -> its name from now on.
             allow_unclaimed: true: agents that nobody takes are given up.
+            leave_out: Tokens of inputs after the epoch that are not handled again; at most 200.
+            leave_out_all: true: no input after the epoch is handled again.
 
         Returns:
             201 and `views.rollback`.
@@ -231,13 +236,25 @@ class Operations:
             not-placed: No participant that is there hosts or takes an agent, or a move names one that cannot have it.
             not-committed: The epoch is not committed.
             bad-map: The map names an agent that is not in the epoch, or a name that is taken.
+            no-later-input: No input after the epoch has one of the tokens.
+            left-out-full: The ledger cannot remember more tokens as left out.
             corrupt: The epoch is damaged.
             busy: Another restore that somebody has asked for has not begun yet.
             epoch-committed: The epoch is one of a backup, and a newer one has committed into the store meanwhile.
         """
         body = await read_object(
-            request, {"reason": str, "wait": bool, "moves": dict, "map": dict, "allow_unclaimed": bool}
+            request,
+            {
+                "reason": str,
+                "wait": bool,
+                "moves": dict,
+                "map": dict,
+                "allow_unclaimed": bool,
+                "leave_out": list,
+                "leave_out_all": bool,
+            },
         )
+        choice = read_choice(body)
         moves = _moves(body.get("moves", {}))
         renames = read_renames(body.get("map", {}))
         wait = body.get("wait", False)
@@ -249,6 +266,14 @@ class Operations:
             if (command := await self._reader.readmission(request)) is not None:
                 demand(await self._service.driver.readmit(command))
             epoch = None if name == "latest" else 0 if name == "start" else self._reader.record(request).epoch
+            if choice.tokens:
+                ledger = self._service.ledger
+                plan = RestorePlan(epoch=ledger.lineage.recovery_epoch if epoch is None else epoch, agents=())
+                # An epoch that commits meanwhile would have the input. But a restore by number takes renames back.
+                if not any(each.renames or each.dropped for each in ledger.lineage.rollbacks_since(plan.epoch)):
+                    epoch = plan.epoch
+                if problems := (await with_later_input(self._service, plan, choice)).problems():
+                    raise ApiError(409, "no-later-input", f"epoch {plan.epoch}: {problems[0]}", UNKNOWN_HINT)
             result = demand(
                 await self._service.driver.restore(
                     epoch,
@@ -256,6 +281,7 @@ class Operations:
                     moves,
                     renames=tuple(sorted(renames.items())),
                     allow_unclaimed=body.get("allow_unclaimed", False),
+                    leave_out=choice.named,
                 )
             )
             if result.get("outcome") != "begun":

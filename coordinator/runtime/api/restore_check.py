@@ -15,6 +15,7 @@ import msgspec
 
 from coordinator.ledger.records import EpochRecord
 from coordinator.ledger.shards import placed_shards
+from coordinator.runtime.api.later_input import INPUT_SECONDS_MAX, read_choice, with_later_input
 from coordinator.runtime.api.operations import read_renames
 from coordinator.runtime.http.errors import ApiError, json_answer, read_object
 from protocol.control.messages import Inspect, Inspected
@@ -46,7 +47,7 @@ ANSWER_SECONDS_MAX: Final = 40.0
 READ_SECONDS_MAX: Final = 60.0
 SAMPLES_PACKS_SECONDS: Final = 0.5
 """Somebody waits for a check by samples, so it reads only the newest packs."""
-CHECK_SECONDS_MAX: Final = ANSWER_SECONDS_MAX + READ_SECONDS_MAX + 5
+CHECK_SECONDS_MAX: Final = ANSWER_SECONDS_MAX + READ_SECONDS_MAX + INPUT_SECONDS_MAX + 5
 
 
 class RestoreChecks:
@@ -65,18 +66,34 @@ class RestoreChecks:
             map: Agent of the epoch -> its name from now on.
             brief: true: list no agent that simply comes back, and at most 100 of the others.
             samples: true: read only some sleeping agents of each kind, state version and set of fields, as a restore does.
+            inputs: true: list the input that came after the epoch. The next two imply it.
+            leave_out: Tokens of inputs after the epoch that are not handled again; at most 200.
+            leave_out_all: true: no input after the epoch is handled again.
 
         Returns:
             `protocol.restore.plan.RestorePlan`, ``counts`` by fate, ``problems``: a list of sentences, and ``ok``.
         """
         body = await read_object(
-            request, {"allow_unclaimed": bool, "messages": bool, "map": dict, "brief": bool, "samples": bool}
+            request,
+            {
+                "allow_unclaimed": bool,
+                "messages": bool,
+                "map": dict,
+                "brief": bool,
+                "samples": bool,
+                "inputs": bool,
+                "leave_out": list,
+                "leave_out_all": bool,
+            },
         )
+        choice = read_choice(body)
         samples = body.get("samples", False)
         renames = read_renames(body.get("map", {}))
         service = self._service
         if not service.leads:
             return await service.forward.pass_on(request, body=body, seconds_max=CHECK_SECONDS_MAX)
+        if choice and request.match_info["epoch"] == "start":
+            return json_answer((await with_later_input(service, RestorePlan(epoch=0, agents=()), choice)).document())
         record = await self._reader.readmission(request) or self._reader.record(request)
         if isinstance(record, EpochRecord) and not record.kept:
             raise ApiError(409, "not-committed", f"epoch {record.epoch} is {record.fate}: nothing can go back to it")
@@ -132,6 +149,8 @@ class RestoreChecks:
         plan = _without_suspended(
             msgspec.structs.replace(plan, unread=unread), stay - gathered.here.keys(), samples=samples
         )
+        if choice or body.get("inputs"):
+            plan = await with_later_input(service, plan, choice)
         return json_answer(
             plan.document(allow_unclaimed=body.get("allow_unclaimed", False), brief=body.get("brief", False))
         )

@@ -66,7 +66,7 @@ class FolderService:
     Args:
         folder: The program's folder.
         writable: This process has the folder's lock.
-        cleaning: A command leads, only to clean the store. The disk may be full, so it writes as little as it can.
+        cleaning: A command leads, to clean the store or to order a restore. The disk may be full, so it writes as little as it can.
         ledger: That of a cluster which does not run, if the folder is a cluster's. It is only read.
     """
 
@@ -118,6 +118,7 @@ class FolderService:
             collects=Pace(by_itself=not cleaning),
         )
         self.driver: Driver = self.coordinator
+        self.driver.defers_restores = cleaning
         self.clock = self.coordinator.clock
         self.changes = self.coordinator.changes
         self._copies = None if cleaning else LedgerCopies(self.ledger, self.driver, self.store, self.keys)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from protocol.control.messages import Consult, Ingest, Inspect
+from protocol.control.messages import Consult, Ingest, Inspect, Inspected
 from protocol.control.operator_requests import (
     AnswerQuestion,
     DecideLetters,
@@ -16,6 +16,8 @@ from protocol.control.operator_requests import (
     ResumeAgent,
     SettleEffect,
 )
+from protocol.errors import SnapshotError
+from protocol.restore.plan import LaterInputs
 
 if TYPE_CHECKING:
     from participant.runtime.control.connection import Control
@@ -26,7 +28,7 @@ if TYPE_CHECKING:
     from participant.runtime.outside.input_gate import InputGate
     from participant.runtime.outside.replies import Replies
     from participant.runtime.outside.streams import Streams
-    from protocol.control.messages import Consulted, Ingested, Inspected
+    from protocol.control.messages import Consulted, Ingested
 
 
 class Requests:
@@ -80,6 +82,15 @@ class Requests:
             self._send(answer, connection)
 
     async def _inspect(self, asked: Inspect, connection: int) -> None:
+        if asked.left_out is not None:
+            inputs: LaterInputs | str
+            try:
+                log = self._gate.log
+                inputs = LaterInputs() if log is None else await log.later(asked.epoch, asked.left_out)
+            except SnapshotError as error:
+                inputs = str(error)
+            self._send(Inspected(session=asked.session, request=asked.request, inputs=inputs), connection)
+            return
         answer = await self._inspection.inspect(asked)
         missing = "" if self._gate.log is None else await self._gate.log.missing(asked.epoch)
         if missing:

@@ -10,11 +10,13 @@ import os
 from contextlib import closing, contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from participant.agents.host import decode_envelope
 from participant.agents.steps.courses import errors_of_doubts
 from participant.effects.entries import Kind, State, plain_name
 from participant.effects.ledger import EffectLedger, decode_changes
 from participant.effects.shown import cursor, shown_effect, shown_question, standing
 from participant.logs import inputs
+from participant.logs.later_input import Sieve, cuts_in, later_inputs
 from participant.logs.parts import PartName
 from participant.logs.segment import CorruptLog
 from participant.logs.turns.history import agent_history
@@ -33,11 +35,14 @@ from protocol.system.files import FolderFiles
 from protocol.system.folder import LOG_NAME, OLD_LOG_NAMES
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Sequence
     from pathlib import Path
 
     from participant.logs.segment import Batch
     from participant.logs.turns.records import Record
+    from protocol.envelope import Envelope
+    from protocol.restore.ancestry import LeftOut
+    from protocol.restore.plan import LaterInputs
 
 TRIES: Final = 20
 """After so many readings that were disturbed, reading the log is given up."""
@@ -256,14 +261,29 @@ def records_after(participant: Path, position: int, *, turns: bool = False) -> l
     return _read(participant, TURNS, read)
 
 
-def inputs_after(participant: Path, position: int) -> list[bytes]:
-    """The encoded messages in a participant's input log after this position. Raises as `history_page`."""
+def later_input(folder: Path, epoch: int, rules: Sequence[LeftOut]) -> dict[str, LaterInputs | str]:
+    """For the preview of a restore: what the participants under a folder have taken after an epoch. Raises as `history_page`."""
 
-    def read(files: _Records) -> list[bytes]:
+    def read(files: _Records) -> LaterInputs:
+        return later_inputs(lambda: inputs.numbered(files.batches(), files.where), epoch, rules)
+
+    return {
+        each.name: "its log is not in this folder" if elsewhere_of(each) else _read(each, PartName.INPUTS, read)
+        for each in (participants_in(folder) if folder.is_dir() else ())
+    }
+
+
+def inputs_after(participant: Path, position: int, rules: Sequence[LeftOut] = ()) -> list[Envelope]:
+    """The messages in a participant's input log after this position, as they would enter. Raises as `history_page`."""
+
+    def read(files: _Records) -> list[Envelope]:
+        def records() -> Iterator[tuple[int, inputs.LogRecord]]:
+            return inputs.numbered(files.batches(), files.where)
+
+        sieve = Sieve(rules, cuts_in(records, {rule.epoch for rule in rules}))
         return [
-            record.envelope
-            for batch in files.batches()
-            for number, record in enumerate(inputs.decode_records(bytes(batch.body), files.where), batch.first)
+            sieve.marked(number, (decode_envelope(record.envelope), record.envelope))[0]
+            for number, record in records()
             if number > position and isinstance(record, inputs.InputRecord)
         ]
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
+from participant.agents.cancelling import why_left_out
 from participant.agents.history import RECORD_BYTES_MAX, shortened, without_values
 from participant.agents.steps.rules import finished_of
 from participant.agents.trail import decode_traits, mishaps_in
@@ -22,7 +23,7 @@ from participant.logs.turns import records as logged
 from participant.runtime.disk.folder import elsewhere_of
 from participant.runtime.operators import folder_reader
 from participant.runtime.operators.stored_dead_letters import base_of
-from protocol.calls import ANSWER_TYPE, CALL, decode_answer, noted
+from protocol.calls import ANSWER_TYPE, CALL, CANCELLED, decode_answer, noted
 from protocol.envelope import Envelope
 from protocol.epochs import contents, layers
 from protocol.epochs.course import IN_DOUBT, Course
@@ -39,7 +40,7 @@ from protocol.system.folder import LOCAL_NAME, local_root
 from protocol.system.uptime import read_clocks
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
     from pathlib import Path
 
     from participant.effects.entries import Entry
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
     from protocol.epochs.manifest import AgentSnapshot
     from protocol.offline.history import Lookup
     from protocol.ports import ObjectStore
+    from protocol.restore.ancestry import LeftOut
 
 _decode: Final = msgspec.msgpack.Decoder(Envelope).decode
 
@@ -60,6 +62,7 @@ def add_open_turns(
     epoch: int,
     incarnation: int,
     origin: str = "",
+    left_out: Sequence[LeftOut] = (),
 ) -> None:
     """Give a lookup the open turns, and tell it what could not be read. Blocks.
 
@@ -71,12 +74,13 @@ def add_open_turns(
         epoch: The newest epoch of this incarnation, or the one that it began from; 0: none.
         incarnation: Logs of other incarnations do not count.
         origin: Only those of this task; "": of all tasks.
+        left_out: What restores have left out.
     """
     local = folder and local_root(folder / LOCAL_NAME, cluster)
     work = _Work(store, origin)
     try:
         here = folder_reader.participants_in(local) if local and local.is_dir() else []
-        work.read({each.name: each for each in here if elsewhere_of(each) is None}, epoch, incarnation)
+        work.read({each.name: each for each in here if elsewhere_of(each) is None}, epoch, incarnation, left_out)
         lookup.unanswered += unseen(local, store, epoch=epoch, steps=True)
     except StoreError as error:
         lookup.unanswered.append(Unanswered("open work", f"it cannot be read: {error}"))
@@ -123,7 +127,7 @@ class _Work:
         self._pages: defaultdict[bytes, list[Entry]] = defaultdict(list)
         self._entries: defaultdict[bytes, list[Entry]] = defaultdict(list)
 
-    def read(self, folders: Mapping[str, Path], epoch: int, incarnation: int) -> None:
+    def read(self, folders: Mapping[str, Path], epoch: int, incarnation: int, left_out: Sequence[LeftOut]) -> None:
         """Read the epoch and these participants' folders."""
         newest = StoredEpoch(self._store, read_outline(self._store, epoch)) if epoch else None
         rows = {} if newest is None else newest.rows
@@ -145,7 +149,7 @@ class _Work:
                     self._logged(record)
             if name in inputs:
                 entered = max(inputs[name], 0 if base is None else base.input_from)
-                self._add(map(_decode, folder_reader.inputs_after(own, entered)))
+                self._add(folder_reader.inputs_after(own, entered, left_out))
             for entry in folder_reader.read_effects(own).entries.values():
                 if entry.kind is Kind.TRAIL:
                     self._pages[entry.message_id].append(entry)
@@ -233,6 +237,8 @@ class _Work:
             since = min((each.began for each in steps if each.began), default=since)  # noqa: PLW2901 - known better
             took = max(0, number * 1000 - since)
             turn = Turn(number, took, incarnation, epoch, message, "open", reason, failed + 1, steps=steps)
+            if why := why_left_out(message):
+                turn = Turn(number, 0, incarnation, epoch, message, CANCELLED, why, 1)
             turn = turn if whole else without_values(turn)
             yield turn if len(encode_turn(turn)) <= RECORD_BYTES_MAX else shortened(turn)[0]
 

@@ -40,6 +40,7 @@ from participant.logs.inputs import (
     digests_as_sent,
     encode_record,
     inputs_of,
+    numbered,
     token_hash,
     token_message_id,
 )
@@ -61,10 +62,11 @@ from protocol.limits import INPUT_LOG_BYTES_MAX, MESSAGE_BYTES_MAX, MIB
 from protocol.system.failpoints import fp
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from participant.agents.cancelling import Named
-    from participant.logs.inputs import InputDigests
+    from participant.logs.inputs import InputDigests, LogRecord
+    from participant.logs.later_input import Sieve
     from participant.logs.parts import Extent
     from participant.machine.events import Delivery
     from participant.runtime.disk.folder import Life, LocalFolder
@@ -72,7 +74,8 @@ if TYPE_CHECKING:
     from protocol.errors import FencedError, SnapshotError, StoreError
     from protocol.headers import Headers
     from protocol.ids import AgentId, ClusterIdentity, MessageId
-    from protocol.restore.ancestry import Ancestry
+    from protocol.restore.ancestry import Ancestry, LeftOut
+    from protocol.restore.plan import LaterInputs
 
 log = logging.getLogger("cleancut.participant.inputs")
 
@@ -187,6 +190,8 @@ class InputLog(Part):
         self._open = asyncio.Event()
         """Set when all older input has entered, so that new input can be taken."""
         self._ticket = 0
+        self._left_out: tuple[LeftOut, ...] = ()
+        self._sieve: Sieve | None = None
         self.position = 0
         """Position of the newest input that has entered."""
         self._goes_on = False
@@ -269,11 +274,13 @@ class InputLog(Part):
         elif stored:
             # If the log has lost records, this summary would seem to fit once it has grown again.
             self._folder.replace(SUMMARY_NAME, b"")
-        for batch in self._log.read(after):
-            for number, record in enumerate(decode_records(bytes(batch.body), self._log.where), batch.first):
-                if number > after:
-                    index.apply(number, record)
+        for number, record in self._records(after):
+            if number > after:
+                index.apply(number, record)
         return index
+
+    def _records(self, after: int | None = None) -> Iterator[tuple[int, LogRecord]]:
+        return numbered(self._log.read(after), self._log.where)
 
     def halt(self) -> None:
         """Let nothing enter until `restore`. The agents are halted, so input would belong to neither incarnation."""
@@ -316,6 +323,7 @@ class InputLog(Part):
             position = None
         self.position = self._begins_at(epoch, ancestry) if position is None else position
         self._goes_on = began is not None
+        self._left_out, self._sieve = () if ancestry is None else ancestry.left_out, None
         self._membership_from = self.position if began is None else began
         self._entering = True
         return self._ticket
@@ -357,6 +365,12 @@ class InputLog(Part):
             else "this participant will refuse to go back there (allow_lost_input)"
         )
         return f"some of the input that was acknowledged behind epoch {epoch} is not in the log any more: {rest}"
+
+    async def later(self, epoch: int, rules: Sequence[LeftOut]) -> LaterInputs:
+        """The input that came after an epoch, for the preview of a restore. Raises `StoreError`."""
+        from participant.logs.later_input import later_inputs
+
+        return await asyncio.to_thread(later_inputs, self._records, epoch, rules)
 
     async def restore(self, life: Life, ticket: int, *, newest_epoch: int = 0) -> int:
         """Let input enter again that came after the position of `hold`, then take new input.
@@ -419,9 +433,20 @@ class InputLog(Part):
             self._demand(ticket)
         await self._write_unpassed(first, ticket)
         self._writable.set()
+        if self._left_out:
+            await self._make_sieve(ticket)
         count = await self._replay(ticket)
         self._let_go(ticket)
         return count
+
+    async def _make_sieve(self, ticket: int) -> None:
+        from participant.logs.later_input import Sieve, cuts_in
+
+        oldest = self._index.taken_in(self.position + 1)
+        epochs = {rule.epoch for rule in self._left_out if not rule.named and rule.incarnation > oldest}
+        cuts = await asyncio.to_thread(cuts_in, self._records, epochs)
+        self._demand(ticket)
+        self._sieve = Sieve(self._left_out, cuts)
 
     async def _write_unpassed(self, first: int, ticket: int) -> None:
         """Write input again that an earlier process without agents may not have passed on. It then enters like any other."""
@@ -655,6 +680,8 @@ class InputLog(Part):
         self.position = position
         if position in self._ordering:
             self._ordering[position]()
+        if self._sieve is not None:
+            delivery = self._sieve.marked(position, delivery)
         self._enters(delivery, self._index.taken_in(position))
 
     # --- epochs -------------------------------------------------------------------------------------------------------

@@ -26,6 +26,7 @@ from protocol.control.answered import AnsweredCall, AnsweredCalls, undone_lines
 from protocol.control.messages import CALLER_WAITS, Consulted
 from protocol.envelope import OUTSIDE
 from protocol.errors import SnapshotError
+from protocol.headers import LEFT_OUT
 from protocol.limits import ANSWERED_CALLS_MAX, FORGOTTEN_REPLY_NS, REPLIES_BYTES_MAX, REPLIES_MAX
 
 if TYPE_CHECKING:
@@ -437,6 +438,8 @@ class Replies(Part):
 def _outcome(agent: str, answer: Answer) -> Outcome:
     if answer.reason == CANCELLED:
         return Outcome(CANCELLED, reason=failure_sentence(agent, answer.request, CANCELLED))
+    if answer.reason.startswith(LEFT_OUT):
+        return Outcome(CANCELLED, reason=f"the call of {agent} was {answer.reason}")
     return Outcome(ANSWERED, answer)
 
 

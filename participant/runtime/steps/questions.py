@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.agents.steps.rules import AskCall, TurnSteps
     from participant.effects.entries import Entry
+    from participant.effects.undone import History
     from participant.runtime.base.clock import Clock
     from participant.runtime.steps.ledger_client import LedgerClient
     from participant.runtime.steps.running import Runner
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
 
 _CHECK_SECONDS: Final = 5.0
 _CHECKED_AT_ONCE: Final = 16
+_WITHDRAWN_AT_ONCE: Final = 256
 _REWORDED_MAX: Final = 16
 
 
@@ -300,17 +302,26 @@ class Questions:
 
     def withdraw(self, host: AgentHost, token: str) -> None:
         """Withdraw a question, unless it has an end."""
-        ledger = self._ledger
-
-        async def end() -> None:
-            with suppress(Refused):  # it was not asked yet
-                ended = await ledger.ask(
-                    lambda: ledger.backend.end(token, ledger.fence(), b"", State.EXPIRED, reason=WITHDRAWN)
-                )
-                await self.resting.release(ended.entry)
-
         host.questions.pop(token, None)
-        self._runner.spawn(end())
+        self._runner.spawn(self._end_as_withdrawn(token))
+
+    async def withdraw_left_out(self, history: History) -> None:
+        """Withdraw the questions of undone turns that may have come of left-out input. A turn that does come again asks anew."""
+        from participant.effects.left_out import orphaned_questions
+
+        entries = await self._ledger.ask(lambda: self._ledger.backend.entries((State.CLAIMED,)))
+        listed = {*self.awaited, *(token for host in self._hosts for token in host.questions)}
+        tokens = [token for token in orphaned_questions(entries, history) if token not in listed]
+        for at in range(0, len(tokens), _WITHDRAWN_AT_ONCE):
+            await asyncio.gather(*map(self._end_as_withdrawn, tokens[at : at + _WITHDRAWN_AT_ONCE]))
+
+    async def _end_as_withdrawn(self, token: str) -> None:
+        ledger = self._ledger
+        with suppress(Refused):  # it was not asked yet
+            ended = await ledger.ask(
+                lambda: ledger.backend.end(token, ledger.fence(), b"", State.EXPIRED, reason=WITHDRAWN)
+            )
+            await self.resting.release(ended.entry)
 
 
 def _unlist(host: AgentHost, token: str) -> None:

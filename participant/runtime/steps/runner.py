@@ -514,6 +514,8 @@ class StepRunner(Part):
         await self._reopen()
         # A step of an undone turn goes on, even if the ledger has not yet answered its claim.
         await self._caller.wait_claimed()
+        if history.ancestry.left_out:
+            await self.questions.withdraw_left_out(history)
         await self._places.learn(history, undone)
         for host in undone.hosts:
             self.questions.withdraw_orphans(host)

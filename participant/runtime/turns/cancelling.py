@@ -12,7 +12,7 @@ import logging
 from typing import TYPE_CHECKING, cast
 
 from participant.agents.calls.answers import rejection, rejection_in, signal
-from participant.agents.cancelling import has_tidied_up, is_due, later_turns, mark_of
+from participant.agents.cancelling import has_tidied_up, is_due, later_turns, mark_of, why_left_out
 from participant.agents.host import TurnResult
 from participant.logs.turns.writer import Committed
 from participant.runtime.replay.run import run_of
@@ -123,7 +123,7 @@ class Cancelling:
         return bool(own) or any(earlier(host, later) for later in later_turns(host, message))
 
     def drop(self, host: AgentHost, messages: list[Delivery]) -> None:
-        """End marked messages that no turn runs for."""
+        """End messages that are marked or left out, and that no turn runs for."""
         gone = {message.id for message, _ in messages}
         if first := len(gone) == 1 and bool(host.mailbox) and host.mailbox[0][0].id in gone:
             host.mailbox.popleft()
@@ -133,7 +133,7 @@ class Cancelling:
             host.mailbox.extend(others)
             host.retries.discard(gone)
         for each in messages:
-            self._end(host, each, tuple(host.journals[each[0].turn_id].values()), first=first)
+            self._end(host, each, tuple(host.journals.get(each[0].turn_id, {}).values()), first=first)
 
     def ends(self, turn: Turn, error: BaseException | None) -> bool:
         """Undo a cancelled turn whose handler has raised this, or has returned (None).
@@ -206,18 +206,20 @@ class Cancelling:
         host.touch()
         if host.undone is not None:
             host.undone.turn_over(message.turn_id)
-        sends = []
+        sends, why = [], why_left_out(message)
         if message.is_call:
             target, to = (host.id, "") if message.source == OUTSIDE else (message.source, message.type)
-            answer = Answer(message.id, to, reason=CANCELLED) if rejected is None else rejection(message, rejected)
+            answer = (
+                Answer(message.id, to, reason=why or CANCELLED) if rejected is None else rejection(message, rejected)
+            )
             sends.append(signal(host.id, target, ANSWER_TYPE, answer))
         if rejected is None:
             self.count += 1
-            log.info("agent %s: a message of type %a is cancelled", host.id, message.type)
+            log.info("agent %s: a message of type %a is %s", host.id, message.type, why or CANCELLED)
         else:
             self.rejected += 1
         if host.history is not None:
-            outcome, reason = (CANCELLED, "") if rejected is None else (REJECTED, describe(rejected))
+            outcome, reason = (CANCELLED, why) if rejected is None else (REJECTED, describe(rejected))
             host.history.ended(host, message, outcome, reason, message.attempts + 1, steps)
         result = TurnResult(sends, None, (), steps=steps, past=host.past, version=host.agent.state_version)
         if host.undo is not None and first:

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from msgspec.structs import replace
 
-from participant.agents.cancelling import MARK, mark_of, put_mark, tidied_mark
+from participant.agents.cancelling import MARK, mark_of, put_mark, tidied_mark, why_left_out
 from participant.agents.commits import begin_next
 from participant.agents.failures.deaths import verdict
 from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
@@ -631,6 +631,9 @@ class TurnScheduler(Part):
                 host.retries.keep_order(mailbox, now)
             if not mailbox or host.turn is not None or host.dead or host.wait_until > now or host.parked is not None:
                 break
+            if mailbox[0][0].headers and why_left_out(mailbox[0][0]):
+                self._cancelling.drop(host, [mailbox[0]])
+                continue
             if host.journals and mark_of(host, mailbox[0][0]) is not None:
                 has_run = self._cancelling.has_run(host, mailbox[0][0])
                 if has_run is None:

@@ -12,12 +12,14 @@ import sys
 import threading
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import msgspec
 from blake3 import blake3
 
 from participant.agents.agent import Agent, Handler
+from participant.agents.cancelling import why_left_out
 from participant.agents.inner import InnerContext, top_of
 from participant.agents.reading import ReadContext
 from participant.agents.steps.arguments import respelled
@@ -201,9 +203,9 @@ class Desk:
         host, kind = self.files.host, type(self.files.host.agent)
         # The first message of an agent on demand follows at once, and its sender should learn if the folder is refused.
         starts = host.mailbox[0][0].type == START_TYPE and host.on_demand and kind.on_start is Agent.on_start
-        if host.migrating or starts:
+        if host.migrating or (starts and self._turn_follows()):
             return handler
-        only_tidies = host.restoring and kind.on_restored is Agent.on_restored
+        only_tidies = starts or (host.restoring and kind.on_restored is Agent.on_restored)
 
         async def run(agent: Agent, _: Context, message: object) -> None:
             async def handle() -> None:
@@ -214,15 +216,24 @@ class Desk:
                 await self._turn(context, handle)
                 return
             await handle()
-            try:
-                if len(host.mailbox) == 1 and await asyncio.shield(self._do(self._is_out_of_line)):
-                    await self._begin(b"", b"")
-            except (SnapshotError, OSError) as error:
-                log.warning("agent %s: its files are put back with its next message: %s", host.id, describe(error))
+            if not self._turn_follows():
+                await self.undo_files()
 
         # A cancellation must reach the handler at one of its own waits.
         run_of(context).order.paused = not only_tidies
         return Handler(handler.name, run)
+
+    def _turn_follows(self) -> bool:
+        return not all(why_left_out(message) for message, _ in islice(self.files.host.mailbox, 1, None))
+
+    async def undo_files(self) -> None:
+        """Put the folders back if they have what a rollback has undone."""
+        files = self.files
+        try:
+            if await asyncio.shield(self._do(self._is_out_of_line)) and self.files is files:
+                await self._begin(b"", b"")
+        except (SnapshotError, OSError) as error:
+            log.warning("agent %s: its files are put back with its next message: %s", self._agent, describe(error))
 
     def _is_out_of_line(self) -> bool:
         notes = [(read_note(self.path(name)), cell.committed) for name, cell in self.files.cells.items()]

@@ -82,6 +82,7 @@ class Keeper(Site, Part):
         elif not self.is_trial:
             log.warning("%s is a fork, and has its own copies of the workspaces in %s", core.cluster, self.root())
         self._stands_in = bool(program.stands_in)
+        self._make = program.make
         self._fields: dict[str, list[WorkspaceField]] = {}
         for cls in program.classes:
             fields = [each for each in cls.__cleancut_fields__.values() if isinstance(each, WorkspaceField)]
@@ -186,9 +187,27 @@ class Keeper(Site, Part):
             return [self.pages.head(page).agent for page in last.values() if page.incarnation < incarnation]
 
         with suppress(SnapshotError):  # their next turns put the files back, or say why they cannot
-            for agent in await in_thread(undone):
+            for agent in (agents := await in_thread(undone)):
                 if incarnation == self._incarnation and agent in self._sleepers.asleep:
                     self._sleepers.wake(agent)
+            ancestry = self._core.machine.ancestry
+            if ancestry is not None and any(each.epoch >= base for each in ancestry.left_out):
+                for agent in sorted(agents, key=lambda each: each in self._desks):
+                    await self._undo_unbegun(agent, incarnation)
+
+    async def _undo_unbegun(self, agent: str, incarnation: int) -> None:
+        """Put back the folders of an agent that the epoch lacks. If what began it is left out, it has no turn for that."""
+
+        def is_unbegun() -> bool:
+            here = incarnation == self._incarnation and agent in self._core.machine.router.shards
+            return here and self._core.roster.get(agent) is None and agent not in self._sleepers.asleep
+
+        while is_unbegun() and agent in self._desks:  # noqa: ASYNC110 - `_let_go` waits so for its undone steps, too
+            await asyncio.sleep(0.1)
+        if is_unbegun() and (files := self._make(agent, new=True).files) is not None:
+            desk = self._desks[agent] = Desk(self, files)
+            await desk.undo_files()
+            self._let_go(agent)
 
     def halt(self) -> None:
         """See `Part`."""

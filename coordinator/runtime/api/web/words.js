@@ -49,3 +49,6 @@ export function ago(ms) {
 export function usage({ input_tokens: read = 0, output_tokens: written = 0, cost = 0, model = "" } = {}) {
   return [model, read + written && `${number(read)} in, ${number(written)} out`, cost && `cost ${+cost.toPrecision(4)}`].filter(Boolean).join(" · ");
 }
+
+/** As one word of a shell. */
+export const quoted = (text) => /^[\w./=-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;

@@ -22,7 +22,7 @@ from coordinator.ledger import (
 from coordinator.policy import PolicySettings
 from coordinator.runtime.api import health, views
 from protocol.epochs.digests import digest
-from protocol.limits import RENAMES_MAX, ROLLBACKS_REMEMBERED_MAX
+from protocol.limits import LEFT_OUT_KEPT_MAX, RENAMES_MAX, ROLLBACKS_REMEMBERED_MAX
 from protocol.restore.ancestry import Ancestry
 from tests.unit.coordinator.ledger.test_ledger import MANIFEST, OTHER, Log, cluster
 
@@ -665,3 +665,22 @@ def test_names_of_many_restores_are_carried_on_by_one_rollback():
     renames = tuple((f"w/{number}", f"w/{number}-new") for number in range(3 * RENAMES_MAX))
     assert roll_back(log, renames=renames)["ok"]
     assert log.ledger.lineage.names_since(0, ()) == dict(renames)
+
+
+def test_what_is_left_out_is_remembered_while_an_earlier_epoch_is_kept():
+    log, named = recovering("a"), tuple(f"{each:016x}" for each in range(128))
+    for _ in range(LEFT_OUT_KEPT_MAX // len(named)):
+        assert roll_back(log, automatic=False, leave_out=named)["ok"]
+    assert roll_back(log, automatic=False, leave_out=())["code"] == "left-out-full"
+    assert roll_back(log, automatic=False)["ok"]
+    again = Ledger(log.ledger.state.cluster)
+    again.load(log.ledger.dump())
+    assert again.lineage.ancestry.left_out == log.ledger.state.left_out
+    assert again.state.left_out[0].incarnation == 2
+
+    fence(log)
+    restored(log, "a")
+    commit(log, 2, OTHER, MANIFEST)
+    log.ledger.state.epochs[1].retired = True
+    assert roll_back(log, automatic=False, leave_out=())["ok"]
+    assert log.ledger.state.left_out[0].incarnation == 3

@@ -2,11 +2,9 @@
 import { ask, known, useApi, v1 } from "../api.js";
 import { Act, Card, Commands, Facts, Heading, html, isOperator, Loaded, Note, Savepoints, Time, to, Undone } from "../parts.js";
 import { useState } from "../vendor/hooks.js";
-import { number, plural, size } from "../words.js";
+import { number, plural, quoted, size } from "../words.js";
 
 export const path = "epochs/:epoch/fork", under = "epochs";
-
-const quoted = (text) => /^[\w./=-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
 
 export function View({ epoch }) {
   const found = useApi(v1(["epochs", epoch]), { every: 0 }), { cluster, policy } = known.status, original = known.me.ui?.folder;
@@ -29,7 +27,7 @@ export function View({ epoch }) {
           ${" "}unless the fork shares its effect ledger. Open questions are asked again.</p>
         ${!original && html`<label class="short"><span>Folder of ${cluster}, with its secret</span><input value=${source} onInput=${(event) => setSource(event.target.value)} /></label>`}
         <label class="short"><span>Name of the fork</span><input value=${name} onInput=${(event) => setName(event.target.value)} /></label>
-        <label class="check"><input type="checkbox" checked=${repeatable} onChange=${() => setRepeatable(!repeatable)} /><span>Do repeatable steps for real, such as a model's calls</span></label>
+        <label class="check"><input type="checkbox" checked=${repeatable} onChange=${() => setRepeatable(!repeatable)} /><span>Do repeatable steps for real, such as a model's calls. Tools are not confined to the fork.</span></label>
         ${original && isOperator() ? html`<div class="row"><${Act} label="Make the fork" kind="primary" offline
           does=${async () => setMade(await ask("/ui/fork", { body: { epoch: record.epoch, name, do_repeatable: repeatable } }))} /></div>`
         : html`<p class="dim">Run this on a machine that has that folder and reaches the store:</p><${Commands} lines=${[

@@ -1,0 +1,195 @@
+"""Workload `left-out`: users call scribes and repeat their calls, while an operator goes back and leaves input out.
+
+`simulations.oracles.recovery.left_out` judges it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, ClassVar, Final, cast
+
+import msgspec
+
+from coordinator.leader.events import RestoreRequested
+from participant import Agent, Context, QuestionExpired, handler, keyed
+from participant.logs.inputs import token_hash, token_message_id
+from protocol.errors import SnapshotError
+from protocol.restore.leaving_out import Choice
+from simulations.faults.operators.operator import REASON
+from simulations.oracles.recovery.left_out import Given, Order, check_left_out
+from simulations.workloads.awaited import WorkloadWithoutTotal
+from simulations.world.event_queue import MS, SECOND
+from simulations.world.prng import log_uniform, stream
+from simulations.world.topologies import names_of
+from simulations.world.violations import LivenessViolation, Violation
+
+if TYPE_CHECKING:
+    from participant.sinks.base import Sink
+    from protocol.offline.reader import EpochReader
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
+
+_DONE_NS: Final = 60 * SECOND
+
+
+class Entry(msgspec.Struct, frozen=True):
+    """An input. Its name is its token."""
+
+    name: str
+
+
+async def _look_up(name: str) -> None:
+    await asyncio.sleep(0.15 if name.endswith("0") else 0.005)
+
+
+class Scribe(Agent, kind="scribe"):
+    """Counts its inputs."""
+
+    counts = keyed(str, int)
+
+    def __init__(self, name: str, workload: LeavingOut) -> None:
+        super().__init__(name)
+        self._workload = workload
+        self.life: ParticipantLife
+
+    @handler
+    async def on_entry(self, ctx: Context, entry: Entry) -> None:
+        """Make a step, and sometimes ask, so that an undone turn leaves something in the effect ledger."""
+        given = self._workload.given[entry.name]
+        given.last_run_in = max(given.last_run_in, self.life.machine.incarnation)
+        await ctx.step(_look_up, entry.name, repeatable=True)
+        if entry.name[-1] in "147":
+            with suppress(QuestionExpired):
+                await ctx.ask(entry.name, timeout=0.3)
+        self.counts[entry.name] = self.counts.get(entry.name, 0) + 1
+
+
+class LeavingOut(WorkloadWithoutTotal):
+    """The workload: a scribe and a user at each participant."""
+
+    messages: ClassVar[tuple[type, ...]] = (Entry,)
+    outside_world: ClassVar[bool] = True
+    kinds: ClassVar[tuple[type[Agent], ...]] = (Scribe,)
+
+    def connected(self, cluster: SimulatedCluster) -> None:
+        """See `Workload`."""
+        self._cluster, self._random = cluster, stream(self.options.seed, "leaving out")
+        self.given: dict[str, Given] = {}
+        self._held: dict[int, set[str]] = {}
+        self._orders: dict[str, Order] = {}
+        self._asking: set[ParticipantLife] = set()
+        self._last = ""
+        self._open: list[str] = []
+        cluster.world.after(2 * SECOND, self._random, self._go_back)
+
+    def agents(self, participant: str) -> list[Agent]:
+        """See `Workload`."""
+        return [Scribe(participant, self)]
+
+    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+        """See `Workload`."""
+        life.loop.in_order = True
+        cast("Scribe", life.agents[0]).life = life
+
+    def begin(self, life: ParticipantLife) -> None:
+        """See `Workload`."""
+        if not life.visited:
+            life.visited = True
+            life.run(self._use(life), name="user")
+
+    async def _use(self, life: ParticipantLife) -> None:
+        assert life.driver is not None, "it is a member"
+        random = self._random
+        while life.now < self.options.faults_ns and not life.driver.lifetime.ended.is_set():
+            own = [name for name, each in self.given.items() if each.taker == life.name]
+            name = random.pick(own) if own and random.chance(1, 3) else f"entry {len(self.given)}"
+            agent = f"scribe/{random.pick(names_of(self.options))}"
+            given = self.given.setdefault(name, Given(life.name, agent, life.machine.incarnation))
+            self._asking.add(life)
+            with suppress(SnapshotError):
+                await life.driver.input.take(given.agent, Entry(name), name, call=True)
+                given.acknowledged_in = given.acknowledged_in or life.machine.incarnation
+            self._asking.discard(life)
+            await asyncio.sleep(log_uniform(random, 30, 500) / 1000)
+
+    # --- the operator -------------------------------------------------------------------------------------------------
+
+    def _go_back(self) -> None:
+        cluster, random = self._cluster, self._random
+        if cluster.world.now >= self.options.faults_ns:
+            return
+        cluster.world.after(random.between(200 * MS, 1500 * MS), random, self._go_back)
+        there = [each for each in cluster.operator.there() if each in self._held][-3:]
+        if not there or (self._last and self._last not in cluster.answers):
+            return
+        epoch = random.pick(there)
+        later = [name for name in self.given if name not in self._held[epoch] and random.chance(1, 3)]
+        choice = random.pick((Choice(), Choice(tuple(later)), Choice(everything=True)))
+        if choice and random.chance(1, 3):  # somebody else has just asked for the same epoch
+            self._ask(epoch, Choice())
+        cluster.world.after(log_uniform(random, MS, 50 * MS), random, self._ask, epoch, choice)
+
+    def _ask(self, epoch: int, choice: Choice) -> None:
+        cluster, leader = self._cluster, self._cluster.log.leader
+        if leader is not None and leader.alive and leader.machine.leading:
+            self._last = name = f"{REASON} at {cluster.world.now}"
+            cluster.operator.asked_for[epoch] = None
+            if choice:
+                self._orders[name] = Order(self._held[epoch], choice.tokens)
+            leader.enter(leader.feed, RestoreRequested(request=name, epoch=epoch, reason=name, leave_out=choice.named))
+
+    # --- judging ------------------------------------------------------------------------------------------------------
+
+    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+        """Note which inputs an epoch has."""
+        held = self._held[reader.manifest.epoch] = set()
+        for agent in reader.agents():
+            held.update(reader.state(agent).fields["counts"], (each.token for each in reader.mailbox(agent)))
+        for name in (member.participant for member in reader.manifest.members):
+            held.update(each.token for each in reader.unrouted(name))
+            for channel in reader.snapshot(name).incoming:
+                held.update(each.token for each in reader.channel(channel.source, name))
+
+    def demand(self, cluster: SimulatedCluster) -> None:
+        """All input comes to its end, and each caller asks for it.
+
+        Raises:
+            Violation: I70.
+        """
+        self._wait_for_rest()
+        lives = list(cluster.lives.values())
+        for life in lives:
+            self._asking.add(life)
+            life.run(self._fetch(life), name="callers")
+        self._wait_for_rest()
+        assert cluster.log.leader is not None, "the world is healed"
+        begun = {each.cause: each.incarnation for each in cluster.log.leader.ledger.state.rollbacks.values()}
+        for name, order in self._orders.items():
+            order.incarnation = begun.get(name) or cluster.answers.get(name, {}).get("incarnation", 0)
+            if any(order.hits(token, each.acknowledged_in) for token, each in self.given.items()):
+                cluster.probes.hit("left_out.by_token" if order.tokens else "left_out.all")
+        handled = {name: count for life in lives for name, count in cast("Scribe", life.agents[0]).counts.items()}
+        check_left_out(self.given, self._orders.values(), handled)
+        if self._open:
+            raise Violation("I70", f"all turns have ended, and the questions of {self._open} are open")
+
+    def _wait_for_rest(self) -> None:
+        cluster = self._cluster
+
+        def at_work() -> list[str]:
+            lives = cluster.lives.values()
+            return [life.name for life in lives if life in self._asking or any(x.unhandled() for x in life.hosts)]
+
+        if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not at_work() and cluster.idle()):
+            raise LivenessViolation("I70", f"the input of {at_work()} comes to no end")
+
+    async def _fetch(self, life: ParticipantLife) -> None:
+        assert life.driver is not None, "it is a member"
+        for name, given in self.given.items():
+            if given.acknowledged_in and given.agent == life.agents[0].id:
+                message = token_message_id(token_hash(life.driver.core.cluster_identity(), name))
+                outcome = await life.driver.replies.wait(given.agent, message, 20)
+                given.told = outcome.reason or outcome.state
+        self._open += [entry.origin for entry in await life.participant.effects() if entry.payload]
+        self._asking.discard(life)

@@ -1,0 +1,55 @@
+"""Editors that write files. Each line of input is a call, `TOKEN EDITOR FILE TEXT`, and gets a line with its end.
+
+The text `@EDITOR:TEXT` is passed on, and each question mark asks a person.
+Arguments are the folder, and settings of the participant as NAME=VALUE. The file `runs` lists each run of the handler.
+"""
+
+import asyncio
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+from cleancut import Agent, CallCancelled, Context, Participant, handler, value, workspace
+
+
+@dataclass
+class Append:
+    file: str
+    text: str
+
+
+def append(path, text):
+    with Path(path).open("a") as file:
+        print(text, file=file)
+
+
+class Editor(Agent, kind="editor"):
+    files = workspace("./projects/{name}")
+    texts = value(list[str], default=[])
+
+    @handler
+    async def on_append(self, ctx: Context, order: Append) -> str:
+        append("runs", order.text)
+        await ctx.step(append, self.files.path / order.file, order.text, repeatable=True)
+        if order.text.startswith("@"):
+            other, text = order.text[1:].split(":")
+            await ctx.call(f"editor/{other}", Append(order.file, text))
+        for number in range(order.text.count("?")):
+            await ctx.ask(f"{number}?")
+        self.texts.append(order.text)
+        return " ".join(self.texts)
+
+
+async def main():
+    settings = dict(each.split("=", 1) for each in sys.argv[2:])
+    async with Participant(folder=sys.argv[1], hosts=[Editor], **settings) as team:
+        print("ready", flush=True)
+        while line := await asyncio.to_thread(sys.stdin.readline):
+            token, name, file, text = line.split()
+            try:
+                print(await team.call(f"editor/{name}", Append(file, text), token=token, timeout=120), flush=True)
+            except CallCancelled as error:
+                print(error, flush=True)
+
+
+asyncio.run(main())

@@ -1,0 +1,71 @@
+"""Which input of a log is later than an epoch, and what a restore leaves out of it (I70)."""
+
+import pytest
+
+from participant.agents.cancelling import why_left_out
+from participant.agents.context import encode_envelope
+from participant.logs.inputs import InputRecord, JoinRecord, MarkRecord, TokensRecord
+from participant.logs.later_input import Sieve, cuts_in, later_inputs
+from protocol.calls import SIGNAL
+from protocol.envelope import OUTSIDE, Envelope
+from protocol.errors import LimitExceeded
+from protocol.headers import LEFT_OUT, checked_headers
+from protocol.limits import LEAVE_OUT_TOKENS_MAX, MESSAGE_BYTES_MAX
+from protocol.restore.ancestry import LeftOut
+from protocol.restore.leaving_out import Choice
+from protocol.restore.plan import RestorePlan
+
+
+def message(token="", version=1, body=b""):
+    return Envelope(bytes(16), OUTSIDE, "till/main", "Sale", version, body, 1, token=token)
+
+
+def taken(token=""):
+    return InputRecord(b"", b"digest", encode_envelope(message(token)))
+
+
+def cut(epoch, position):
+    return TokensRecord((), (epoch, position))
+
+
+@pytest.mark.parametrize(
+    ("log", "position"),
+    [
+        pytest.param([JoinRecord(0, 0), taken(), taken(), cut(5, 2), MarkRecord(4, 1), JoinRecord(6, 2)], 2, id="cut"),
+        pytest.param([taken(), cut(3, 1), JoinRecord(5, 2), taken(), cut(6, 4), JoinRecord(7, 4)], 3, id="was away"),
+        pytest.param([JoinRecord(0, 0), taken(), cut(3, 2)], 3, id="is still away"),
+        pytest.param([taken(), JoinRecord(6, 0), cut(7, 1)], 0, id="its cut is deleted"),
+        pytest.param([JoinRecord(0, 0), cut(5, 1), taken(), JoinRecord(5, 3, 1, "new")], 4, id="another cluster"),
+    ],
+)
+def test_the_log_says_where_the_input_after_epoch_5_begins(log, position):
+    assert cuts_in(lambda: enumerate(log, 1), {5}) == {5: position}
+
+
+def test_the_preview_finds_what_is_named_among_more_than_it_lists():
+    log = [*(taken(f"m{each}") for each in range(2000)), taken()]
+    choice, plan = Choice(("m1999", "00" * 16, "m2000")), RestorePlan(epoch=0, agents=())
+    found = later_inputs(lambda: enumerate(log, 1), 0, choice.rules(0, 2))
+    inputs = choice.preview(plan, {"a": found}).inputs
+    assert (inputs.count, inputs.left_out, len(inputs.listed)) == (2001, 2, LEAVE_OUT_TOKENS_MAX)
+    assert (*(each.token for each in inputs.listed if each.left_out), *inputs.unknown) == choice.tokens
+    unsure = choice.preview(plan, {"a": found, "b": "it does not run"})
+    assert (unsure.problems(), "m2000" in unsure.notes[-1]) == ((), True)
+
+
+def test_an_order_to_cancel_holds_and_the_largest_input_still_fits_a_channel():
+    sieve = Sieve([LeftOut(2, 5)], {})
+    assert sieve.rule_for(1, message(version=SIGNAL)) is None
+    marked, data = sieve.marked(1, (message(body=bytes(MESSAGE_BYTES_MAX - 70)), b""))
+    assert (why_left_out(marked), len(data) <= MESSAGE_BYTES_MAX) == ("left out by the restore to epoch 5", True)
+
+
+def test_no_caller_can_give_the_mark():
+    with pytest.raises(LimitExceeded):
+        checked_headers({LEFT_OUT: "by me"})
+
+
+@pytest.mark.parametrize(("tokens", "everything"), [([""], False), (["a"], True), ([*map(str, range(201))], False)])
+def test_a_choice_that_is_unclear_or_too_long_is_refused(tokens, everything):
+    with pytest.raises(LimitExceeded):
+        Choice.of({"leave_out": tokens, "leave_out_all": everything})
