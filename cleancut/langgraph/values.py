@@ -12,7 +12,6 @@ from __future__ import annotations
 import marshal
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from operator import attrgetter, is_
 from types import NoneType
 from typing import Any, Final
 
@@ -30,7 +29,6 @@ _MESSAGES: Final = {cls: set(cls.model_fields) for cls in (AIMessage, HumanMessa
 """With their fields. A message that was loaded has set them all, so all such messages share that set."""
 _EMPTY: Final[dict[type, object]] = {dict: {}, list: []}
 _MEMO_BYTES: Final = 64 << 20
-_EXTRA: Final = attrgetter("__pydantic_extra__")
 
 
 class _Memo:
@@ -101,27 +99,28 @@ class Recent:
         """The lowest level of its tree."""
         self._by_id: dict[str, Any] = {}
         self._fields: list[Any] = []
+        self._extras: list[Any] = []
 
     def add(self, message: Any, ref: bytes) -> None:
         """The list has grown."""
         self.messages.append(message)
         self.refs.append(ref)
         self._fields.append(_MEMO.by_ref.get(ref, (None, None))[1])
+        self._extras.append(getattr(message, "__pydantic_extra__", None))
         self._by_id.update(self.by_id([message]))
 
     def by_id(self, messages: list[Any]) -> Mapping[str, Any]:
         """Those that have an id. For this list, none is looked at."""
-        if len(messages) == len(self.messages) > _RUN and all(map(is_, messages, self.messages)):
-            return self._by_id
+        with suppress(ValueError):  # a message has got an array
+            if len(messages) > _RUN and messages == self.messages:
+                return self._by_id
         return {each.id: each for each in messages if getattr(each, "id", None)}
 
     def begins(self, messages: list[Any]) -> bool:
         """Whether they begin with this list as it was saved. All loops here run in C."""
-        own = self.messages
-        if len(messages) < len(own) or not all(map(is_, messages, own)):
-            return False
         with suppress(ValueError, TypeError):  # a message has got an array, or an item is no message
-            return self.untouched or ([*map(vars, own)] == self._fields and not any(map(_EXTRA, own)))
+            if messages[: len(self.messages)] == self.messages:
+                return self.untouched or ([*map(vars, self.messages)] == self._fields and not any(self._extras))
         return False
 
 
