@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from cleancut import Agent, Context, Participant, Rejected, handler, workspace
+from cleancut import Agent, Context, Participant, Rejected, handler, value, workspace
 
 fuse = [0]
 """The process kills itself when it has passed so many more points."""
@@ -62,8 +62,19 @@ class Task(msgspec.Struct):
     fails: bool = False
 
 
-class Coder(Agent, kind="coder"):
+class Delegate(msgspec.Struct):
+    to: str
+
+
+class Coder(Agent, kind="coder", undo=50):
     files = workspace("./projects/{name}")
+    helper = value(str, default="")
+
+    @handler
+    async def on_delegate(self, ctx: Context, order: Delegate) -> None:
+        self.helper = order.to
+        ctx.after(3600, Task([]), key="reminder")
+        await ctx.call(order.to, Task([(True, "write", "help", "")]))
 
     @handler
     async def on_task(self, ctx: Context, task: Task) -> None:
@@ -86,7 +97,7 @@ async def serve(durability):
                 if order == "task":
                     await team.call("coder/ann", msgspec.convert(given[1], Task), token=given[0])
                 elif order != "rest":
-                    await getattr(team, order)("coder/ann", *given)
+                    await getattr(team, order)("coder/ann", *given[1:], token=given[0], when_busy="wait")
             except Rejected:
                 answer = "rejected"
             await team.wait_idle()

@@ -93,6 +93,9 @@ def test_what_was_replaced_can_be_had_again(cleancut):
         ("up --since first", ["up"]),
         ("src --since nobody --epoch first", ["src/main.py", "src/run"]),
         ("--since last", []),
+        ("--input m2", ["src/main.py"]),
+        ("--input m4", ["up"]),
+        ("--before m2", ["notes", "src/main.py", "up"]),
     ],
 )
 def test_a_difference_has_the_changed_files(cleancut, words, paths):
@@ -143,3 +146,41 @@ def test_the_page_shows_changed_lines_as_text(cleancut, tab):
         tab.page.reload()
         tab.expect(tab.card("Workspace files").locator("pre .good")).to_have_text(["+a person's", f"+{MARKUP}"])
         assert tab.page.evaluate("window.hit") is None
+
+
+@pytest.mark.thorough
+def test_the_page_undoes_only_what_its_preview_has_shown_and_redoes_it(program, tab):
+    present = read(program.work)
+    tab.open("tasks/m2")
+    tab.follow("Undo")
+    tab.shows(f"-{MARKUP}", tab.card("Workspace files of coder/ann"))
+    tab.shows("step change", tab.card("What has reached the world, and stays"))
+    program.order("task", "m5", {"changes": []})
+    tab.press("Undo")
+    tab.confirm("Undo")
+    tab.shows("m4, m5", tab.card("What would happen"))
+    assert read(program.work) == present
+    tab.press("Undo")
+    tab.confirm("Undo")
+    tab.follow("Redo")
+    assert read(program.work) == FIRST
+    tab.press("Redo")
+    tab.confirm("Redo")
+    tab.shows("Undo…")
+    assert read(program.work) == present
+
+
+@pytest.mark.thorough
+def test_the_page_undoes_a_task_that_is_tied_to_another_agent_only_alone(program, shop, tab):
+    shop.give("coder/cy", "Delegate", "c1", wait=True, to="coder/di")
+    shop.give("coder/di", "Task", "d1", wait=True, changes=[])
+    tab.open("tasks/c1/undo")
+    tab.shows("coder/di", tab.card("What would happen").locator(".note"))
+    tab.lacks(tab.page.get_by_role("button", name="Undo"))
+    tab.page.get_by_label("Change only coder/cy").click()
+    tab.shows("helper", tab.card("State"))
+    tab.shows("reminder", tab.card("Timers"))
+    tab.press("Undo")
+    tab.confirm("Undo")
+    tab.shows("Undone at coder/cy.")
+    assert (shop.field("coder/cy", "helper"), read(program.root / "projects/di")) == ("", {"help": b""})

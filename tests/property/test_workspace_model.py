@@ -16,7 +16,7 @@ from tests.folders import FOLDER, read
 
 PATHS = ["a", "b", "d", "d/a", "d/é x", "d/e", "d/e/a"]
 CHANGES = ["append", "append", "append", "flip", "write", "large", "remove", "link", "folder"]
-MOVES = {"task": 6, "edit": 2, "epoch": 2, "kill": 1, "lose_folder": 0.5, "run_again": 1}
+MOVES = {"task": 6, "edit": 2, "epoch": 2, "kill": 1, "lose_folder": 0.5, "run_again": 1, "undo": 3, "redo": 2}
 
 
 def changed(files, how, path, text):
@@ -65,8 +65,8 @@ class Play:
         changes = [(self.draw.random() < 0.7, *self.change()) for _ in range(0 if empty else self.draw.randint(1, 4))]
         token, fails = f"m{len(self.moves)}", not empty and self.draw.random() < 0.15
         assert self.order("task", token, {"changes": changes, "fails": fails}) == ("rejected" if fails else "done")
+        self.inputs, self.undone = [*self.inputs, (token, self.files)], []
         if not fails:
-            self.inputs, self.undone = [*self.inputs, (token, self.files)], []
             for _, *what in changes:
                 self.files = changed(self.files, *what)
             self.committed = self.files
@@ -112,6 +112,30 @@ class Play:
         self.command("epoch", "restore", self.epochs[-1][0], "--yes")
         self.task(empty=True)
 
+    def restore(self):
+        """One that leaves later input out comes to the files of its epoch."""
+        self.take_in()
+        del self.epochs[self.draw.randrange(len(self.epochs)) + 1 :]
+        number, self.files, self.inputs, self.undone = self.epochs[-1]
+        self.command("epoch", "restore", number, "--leave-out-all", "--yes")
+        self.task(empty=True)
+
+    def undo(self):
+        if not self.inputs:
+            self.task(empty=True)
+        at = self.draw.randrange(len(self.inputs))
+        self.order("undo", f"u{len(self.moves)}", self.inputs[at][0], kills=0.5)
+        self.undone = [*self.undone, (self.files, self.inputs)]
+        self.committed = self.files = self.inputs[at][1]
+        self.inputs = self.inputs[:at]
+
+    def redo(self):
+        if not self.undone:
+            self.undo()
+        self.order("redo", f"r{len(self.moves)}", kills=0.5)
+        *self.undone, (self.files, self.inputs) = self.undone
+        self.committed = self.files
+
 
 @pytest.mark.timeout(600)
 @pytest.mark.thorough(but=["0"])
@@ -126,6 +150,7 @@ def test_the_folder_and_each_epoch_hold_what_the_model_says(tmp_path, seed, caps
         for move in ("epoch", *moves, "epoch"):
             getattr(play, move)()
             assert on_disk(play.program.work) == play.files | play.ignored
+        assert play.program.deaths or seed, "the seed that CI runs must kill in the middle of some work"
     finally:
         play.program.kill()
         print(*play.moves, sep="\n")

@@ -13,6 +13,7 @@ const VIEWS = await Promise.all([
   "agents",
   "agent",
   "task",
+  "undo",
   "team",
   "epochs",
   "epoch",

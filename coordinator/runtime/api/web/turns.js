@@ -45,7 +45,7 @@ function Step(step) {
 }
 
 export const TurnDetail = ({ turn }) => html`<div class="stack">
-  ${turn.undone && html`<${Note} tone="warn">A rollback has undone this turn. Its steps stay done.<//>`}
+  ${turn.undone && html`<${Note} tone="warn">${turn.taken_back ? "An undo has taken this turn back" : "A rollback has undone this turn"}. Its steps stay done.<//>`}
   ${turn.reason && html`<${Note} tone=${toneOf(turn.outcome) === "bad" ? "bad" : "warn"}><${Said} text=${turn.reason} /><//>`}
   <${Part} title="Message" rows=${[turn.message]}>${(each) => html`<${Tree} value=${each.body} />`}<//>
   <${Part} title="Steps" rows=${turn.steps}>${Step}<//>

@@ -1,6 +1,6 @@
 // All that came of one input, as a tree on a time axis.
 import { useApi, v1 } from "../api.js";
-import { Agent, Badge, Card, changed, Empty, Facts, Heading, html, Loaded, Note, Said, Time, to, toneOf } from "../parts.js";
+import { Agent, Badge, Card, changed, Empty, Facts, Heading, html, isOperator, Loaded, Note, Said, Time, to, toneOf } from "../parts.js";
 import { End, endOf, Outcome, stepName, TurnDetail } from "../turns.js";
 import { Waiting } from "../waiting.js";
 import { number, plural, sentence, span } from "../words.js";
@@ -66,7 +66,7 @@ function Tree({ task, chosen }) {
 const LEGEND = [["accent", "turn"], ["good", "step"], ["plain", "call or record"], ["warn", "question or doubt"], ["bad", "failure"]];
 
 export function View({ token, query }) {
-  const found = useApi(v1(["tasks", token])), first = found.data?.turns[0];
+  const found = useApi(v1(["tasks", token])), first = found.data?.turns[0], undone = found.data?.state === "undone";
   const troubled = found.data?.turns.filter((each) => ["open", "dead-letter"].includes(each.outcome) || each.steps.some((step) => step.how === "in-doubt")) ?? [];
   // Those who need a person come first: the others may only wait for them.
   const needs = (turn) => Number(turn.outcome !== "open" || Boolean(turn.reason) || turn.steps.some((step) => step.kind === "question" && step.state === "open"));
@@ -76,7 +76,8 @@ export function View({ token, query }) {
     : troubled.some((each) => each.agent === row.agent && (each.outcome === "open" || each.message.id === row.message)) && !row.id;
   const about = first && html`${first.message.type} to <${Agent} id=${first.agent} />, <${Time} ms=${found.data.began_ms} exact />`;
   return html`<${Heading} title="Task ${token}" up=${["Tasks", to("tasks")]} about=${about}
-      badges=${found.data?.state && html`<${Badge} word=${found.data.state} /><${Labels} of=${found.data.labels} />`} />
+      badges=${found.data?.state && html`<${Badge} word=${found.data.state} /><${Labels} of=${found.data.labels} />`}>
+      ${first && isOperator() && html`<a class="button" href=${to(["tasks", token, "undo"], undone ? { redo: 1 } : {})}>${undone ? "Redo" : "Undo"}…</a>`}<//>
     ${found.error?.status === 404 ? html`<${Card}><${Empty} title="This task was not found"><${Said} text="${sentence(found.error.message)}. ${sentence(found.error.hint)}." /><//><//>`
     : html`<${Loaded} from=${found}>${(task) => {
       const { input_tokens: read = 0, output_tokens: written = 0, cost = 0 } = task.usage ?? {};
