@@ -59,6 +59,7 @@ ASKED_FOR: Final = (
     "rules",
     "rota",
     "waiters",
+    "undo",
     "left-out",
 )
 """Workloads that no seed draws by itself. They draw their own worlds."""

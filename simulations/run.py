@@ -200,6 +200,9 @@ def _phases(cluster: SimulatedCluster, injector: Injector, what: Run) -> None:
     cluster.heal()
     cluster.workload.healed(cluster)
     demand_all_members(cluster)
+    if cluster.workload.brief:
+        cluster.workload.demand(cluster)
+        return
     demand_ends(cluster)
     if commits_at_work(cluster):
         # Where agents come to rest, one more commit is demanded after that.

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from protocol.calls import UNDO_PREFIX
 from protocol.envelope import OUTSIDE
 from protocol.errors import Refused, SnapshotError
 from protocol.limits import UNDO_AGENTS_MAX, UNDO_ROWS_MAX
@@ -156,4 +157,6 @@ async def preview(agent: str, order: Undo | Redo, ask: Ask) -> UndoReport:
 
 async def demand_possible(agent: str, order: Undo | Redo, ask: Ask) -> None:
     """Raise `Refused` before a mistyped order cancels a turn, or begins an agent."""
-    start_of(agent, read_answer(await ask(agent, Look(waiting=isinstance(order, Undo))), View), order)
+    view = read_answer(await ask(agent, Look(waiting=isinstance(order, Undo))), View)
+    if not view.busy.startswith(UNDO_PREFIX):  # else the other order may make this one possible
+        start_of(agent, view, order)

@@ -32,6 +32,8 @@ class InTheWorld(msgspec.Struct):
     """The beginning of its arguments; empty if the kind redacts anything or has no history."""
     origin: str
     """The token of its task."""
+    ended: bool = True
+    """False: the step has raised, was given up or still runs, so it may have happened."""
 
 
 class AgentChange(msgspec.Struct):
@@ -97,7 +99,10 @@ class UndoReport(msgspec.Struct):
                 yield f"  {row['change']:8} {path}: {values}"
             yield from (f"  {each['change']:8} timer for {each['type']}" for each in one.timers)
             yield from (f"  {line}" for found in one.files.values() for line in difference_lines(found))
-            yield from (f"  stays    {each.kind} {each.name} {each.detail}".rstrip() for each in one.world)
+            for each in one.world:
+                yield f"  stays    {each.kind} {each.name} {each.detail}".rstrip() + ", if it has happened" * (
+                    not each.ended
+                )
             if one.more:
                 yield f"  and {one.more} more"
         yield from (f"tied: {each.why}" for each in self.ties)

@@ -54,6 +54,7 @@ def simulate() -> None:
             "rules",
             "rota",
             "waiters",
+            "undo",
             "left-out",
         ]
     ),

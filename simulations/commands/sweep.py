@@ -66,12 +66,13 @@ class SeedRange(click.ParamType[range]):
             "rules",
             "rota",
             "waiters",
+            "undo",
             "left-out",
             ALL,
         ]
     ),
     help="Run only worlds with this workload. No seed has it otherwise. "
-    "With `all`, half of the seeds have one of those that are not mixed, waiters or left-out, and most others a world with recovery.",
+    "With `all`, half of the seeds have one of those that are not mixed, waiters, undo or left-out, and most others a world with recovery.",
 )
 @click.option("--runtimes", is_flag=True, expose_value=False, help="Has no effect: the real drivers always run.")
 @click.option("--probes/--no-probes", default=False, help="Fail, with 1, if a rare state was not reached.")

@@ -24,6 +24,7 @@ from simulations.faults.operators.asking import ASKS_ONE_OF, add_asks
 from simulations.faults.ruled import draw_ruled
 from simulations.faults.same_way import draw_same_way
 from simulations.faults.swarm import draw_faults, draw_rota, draw_run
+from simulations.faults.undo import draw_undo
 from simulations.faults.waiters import draw_waiters
 from simulations.mutants.planted import MUTANTS
 from simulations.options import ASKED_FOR
@@ -51,6 +52,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "rules": draw_ruled,
     "rota": draw_rota,
     "waiters": draw_waiters,
+    "undo": draw_undo,
     "left-out": draw_left_out,
 }
 

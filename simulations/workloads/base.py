@@ -60,6 +60,8 @@ class Workload(ABC):
     """Seconds after which agents on demand fall asleep."""
     comes_to_rest: ClassVar[bool] = True
     """Whether agents begin no new work once the switch is off."""
+    brief = False
+    """The run ends with `demand`. The general demands on a healed world would take as long as all the rest."""
     real_threads: ClassVar[bool] = False
     """Whether handlers start threads that use ``ctx.blocking`` (`simulations.cluster.lockstep`)."""
     item_bytes: ClassVar[int] = 1000

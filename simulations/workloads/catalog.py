@@ -23,6 +23,7 @@ from simulations.workloads.rota import Rota
 from simulations.workloads.ruled import Ruled
 from simulations.workloads.same_way.long_turns import LongTurns
 from simulations.workloads.same_way.workload import SameWay
+from simulations.workloads.undo import Undoing
 from simulations.workloads.waiters import Waiters
 
 if TYPE_CHECKING:
@@ -67,5 +68,6 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "rules": Ruled,
     "rota": Rota,
     "waiters": Waiters,
+    "undo": Undoing,
     "left-out": LeavingOut,
 }

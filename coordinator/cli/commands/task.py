@@ -35,7 +35,7 @@ def task() -> None:
 @task.command(name="list")
 @click.option(
     "--state",
-    type=click.Choice(("running", "waiting", "failed", "cancelled", "done")),
+    type=click.Choice(("running", "waiting", "failed", "cancelled", "undone", "done")),
     help="Only these. A task is waiting if it needs a person's answer or decision.",
 )
 @click.option("--kind", metavar="KIND", help="Only those that have reached an agent of this kind.")

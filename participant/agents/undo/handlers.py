@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from protocol.undo.records import Timers
 
 _ORDERS: Final = {cls.__cleancut_message__[0]: cls for cls in (Undo, Redo, Copy, Move)}
+_OUTDATED: Final = "outdated"
 _COPY_SECONDS: Final = 600
 """A copy of files waits for an epoch."""
 
@@ -57,7 +58,7 @@ async def _obey(_agent: object, ctx: Context, order: Undo | Redo | Copy | Move) 
         if isinstance(order, Copy):
             changes = await turn.copy(order)
         else:
-            changes = await turn.move(order if isinstance(order, Move) else await turn.plan(order))
+            changes = await (turn.move(order) if isinstance(order, Move) else turn.lead(order))
     except Refused as error:
         return refusal(error)
     return msgspec.to_builtins(UndoReport(done=True, agents=changes))
@@ -73,16 +74,22 @@ class _Order:
     def _ask(self, agent: str, look: Look, seconds: float = UNDO_LOOK_SECONDS) -> Awaitable[Any]:
         return self._ctx.call(agent, look, answer=Any, timeout=seconds, diverged="anew")
 
-    async def plan(self, order: Undo | Redo) -> Move:
+    async def lead(self, order: Undo | Redo) -> list[AgentChange]:
         view = self._past.view()
         for attempt, pause in enumerate((*UNDO_PAUSES, None)):
             places, ties = await Domino(self._host.id, view, self._ask, Look(attempt=attempt)).plan(order)
-            if not ties:
-                return Move(bytes(self._ctx.message_id), places)
+            why = "; ".join(each.why for each in ties[:3])
+            try:
+                if not ties:
+                    return await self.move(Move(bytes(self._ctx.message_id), places))
+            except Refused as error:
+                # After a rollback the first looks are the recorded ones, and messages may have come in another order.
+                if error.code != _OUTDATED:
+                    raise
+                why = str(error)
             if pause is None or not all(each.passing for each in ties):
                 break
             await self._ctx.sleep(pause)
-        why = "; ".join(each.why for each in ties[:3])
         raise Refused("tied", f"nothing has changed: {why}. With alone, only {self._host.id} goes")
 
     def _is_outdated(self, stamp: bytes) -> bool:
@@ -92,7 +99,7 @@ class _Order:
         host, past, files = self._host, self._past, self._host.files
         at = next((at for at, each in enumerate(move.places) if each.agent == host.id), None)
         if at is None or (at and self._is_outdated(move.places[at].stamp)):
-            raise Refused("tied", f"nothing has changed: {host.id} has just got other work. Try again")
+            raise Refused(_OUTDATED, f"{host.id} has just got other work")
         with self._or_refused():
             goal = past.goal(move.places[at].first)
             writes = goal.state.writes()

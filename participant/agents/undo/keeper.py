@@ -11,6 +11,7 @@ from participant.agents import timers as timing
 from participant.agents.history import redactor_of
 from participant.agents.logged_state import committed_state
 from participant.agents.message_types import RESERVED_PREFIX
+from participant.agents.trail import mishaps_in
 from participant.agents.undo.past import Past
 from participant.agents.undo.values import way_back
 from protocol.calls import CALL, MOVE_TYPE, UNDO_PREFIX, decode_note, encode
@@ -21,11 +22,12 @@ from protocol.undo.records import Handled, Record, Sent, Timers
 from protocol.undo.report import InTheWorld
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Collection, Iterable, Sequence
 
     from participant.agents.context import Context
     from participant.agents.host import AgentHost, Turn, TurnResult
-    from protocol.epochs.journal import FinishedStep
+    from protocol.epochs.journal import FinishedStep, Position
+    from protocol.history.records import Step
 
 log = logging.getLogger("cleancut.participant.turns")
 
@@ -54,6 +56,7 @@ class Keeper:
         self._tells = cls.__cleancut_history__ is True and redactor_of(cls) is None
         self.moved: tuple[Context, Past | None, str, Sequence[Handled]] | None = None
         """An order has changed the state: its turn, its draft (None for a copy), and what the history is to say of which messages."""
+        self._closing: dict[Position, Step] = {}
         self._trees: tuple[object, set[str]] = None, set()
         if host.files is not None:
             host.files.also = self._kept_trees
@@ -96,12 +99,30 @@ class Keeper:
                 found[timing.key_of(message)] = due, message
         return found
 
-    def _record(self, message: Envelope, steps: Iterable[FinishedStep], context: Context | None = None) -> Record:
+    def closing(self, context: Context) -> None:
+        """A turn is about to end as cancelled or rejected."""
+        self._closing = {} if context.run is None else context.run.mishaps(over=False)
+
+    def _unended(self, message: Envelope, journal: Collection[FinishedStep]) -> dict[Position, Step]:
+        """Steps that have raised, were given up or still run are not in the journal, and may have happened."""
+        turn = self._host.turn
+        if turn is not None and turn.envelope.id == message.id and turn.context.run is not None:
+            return turn.context.run.mishaps(over=False)
+        return mishaps_in(journal)
+
+    def _record(
+        self,
+        message: Envelope,
+        steps: Collection[FinishedStep],
+        context: Context | None = None,
+        unended: dict[Position, Step] | None = None,
+    ) -> Record:
         """Without a context the turn has not committed, so only its steps and calls have happened."""
         origin, key = message.origin, timing.key_of(message)
         handled = Handled(0, message.id, message.source, message.type, origin, self._wall(), False, key, [], [])  # noqa: FBT003 - `Past.add` decides
-        record = Record(handled)
+        record, unended = Record(handled), unended or self._unended(message, steps)
         for step in steps:
+            unended.pop(step.position, None)
             if step.kind == CALL:
                 note = decode_note(step.result)
                 if not (note.read or (note.answer and note.answer.read)):
@@ -109,6 +130,9 @@ class Keeper:
                     handled.sent.append(Sent(note.target, step.key, step.name, note.since if failed else 0))
             elif (kind := step.kind.removeprefix(ROUND)) in {"step", "question"}:
                 record.world.append(InTheWorld(kind, step.name, step.shown[: _DETAIL_CHARS * self._tells], origin))
+        for each in (each for each in unended.values() if each.kind == "step"):
+            detail = each.arguments[: _DETAIL_CHARS * self._tells]
+            record.world.append(InTheWorld("step", each.name, detail, origin, ended=each.state == "done"))
         if context is not None:
             handled.sent += (Sent(each.target, each.id, each.type) for each, _ in context.sends if each.version)
             record.world += (InTheWorld("output", sink, "", origin) for _, sink, _ in context.outputs)
@@ -120,12 +144,18 @@ class Keeper:
             record.timers[key] = handled.at, message
         return record
 
-    def add_unfinished(self, past: Past, message: Envelope, steps: Iterable[FinishedStep]) -> None:
+    def add_unfinished(
+        self,
+        past: Past,
+        message: Envelope,
+        steps: Collection[FinishedStep],
+        unended: dict[Position, Step] | None = None,
+    ) -> None:
         """Add a turn that has not committed."""
         if message.type.startswith(UNDO_PREFIX):
             past.stamp(message.id)
         elif not self._host.only_reads(message):
-            past.add(self._record(message, steps), goes_on=bool(message.commits))
+            past.add(self._record(message, steps, unended=unended), goes_on=bool(message.commits))
 
     def commits(self, turn: Turn) -> None:
         """A turn is about to commit. Raises `Unsavable`."""
@@ -169,8 +199,9 @@ class Keeper:
 
     def ends(self, message: Envelope, result: TurnResult) -> TurnResult:
         """Commit the record of a cancelled or rejected message. Returns what the log of turns is to get."""
-        host, state, past = self._host, self._host.state, self.past()
-        self.add_unfinished(past, message, result.steps)
+        host, state, unended, self._closing = self._host, self._host.state, self._closing, {}
+        past = self.past()
+        self.add_unfinished(past, message, result.steps, unended)
         made_on = committed_state(host.agent) if state.logged and not host.state_is_logged else b""
         state.begin()
         past.save()

@@ -778,7 +778,7 @@ class Run:
     @property
     def keeps_history(self) -> bool:
         """Whether mishaps are still noted."""
-        return self._host.history is not None and not self._over
+        return (self._host.history or self._host.undo) is not None and not self._over
 
     def ended_late(self, call: Call, task: asyncio.Task[Known]) -> None:
         """See `mishaps.ended_late`."""

@@ -186,6 +186,8 @@ class Cancelling:
 
     def _end_turn(self, host: AgentHost, turn: Turn, rejected: Rejected | None = None) -> None:
         context, steps = turn.context, turn.steps_for_log()
+        if host.undo is not None:
+            host.undo.closing(context)
         context.closed, host.turn = True, None
         if context.run is not None:
             self._withdraw(host, context.turn_id)

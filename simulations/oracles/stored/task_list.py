@@ -19,7 +19,9 @@ _STATE_OF: Final = {
     "waiting": "waiting",
     **dict.fromkeys(("running", "retried", "settled"), "running"),
     "cancelled": "cancelled",
+    "undone": "undone",
     "committed": "done",
+    "redone": "done",
 }
 _RANKS: Final = list(dict.fromkeys(_STATE_OF.values()))
 
@@ -27,7 +29,7 @@ _RANKS: Final = list(dict.fromkeys(_STATE_OF.values()))
 def check_task_list(store: ObjectStore, links: Links, standing: list[Turn]) -> None:
     """Compare all pages with the records that are neither undone nor forgotten. Raises `Violation`."""
     last = {
-        (each.first_name or each.message.target, each.message.turn_id): each
+        (each.first_name or each.message.target, each.message.turn_id, each.outcome.endswith("done")): each
         for each in sorted(standing, key=lambda each: each.order)
         if each.message.origin
     }

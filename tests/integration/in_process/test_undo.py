@@ -12,14 +12,17 @@ from cleancut import (
     CallFailed,
     Context,
     DeadLetter,
+    Participant,
     Refused,
     Rejected,
     handler,
     keyed,
+    migration,
     testing,
     value,
     workspace,
 )
+from participant.agents.undo.past import Past
 from protocol.calls import UNDO_FIELD
 from tests.folders import read, write
 from tests.waiting import until
@@ -86,6 +89,12 @@ async def refused(order):
     return raised.value.code
 
 
+async def come_back(team, durability):
+    """From the log, or by handling all inputs and orders once more."""
+    await (team.resume() if durability == "turn" else team.restore())
+    await team.wait_quiet()
+
+
 def notes(cluster, *agents):
     return ["".join(cluster[each].notes) for each in agents]
 
@@ -146,6 +155,42 @@ async def test_an_input_that_has_not_ended_well_is_undone_with_its_calls(then, d
         assert [each.agent for each in (await team.undo(ANN, "m2", check=True)).agents] == [ANN, BOB]
         await team.undo(ANN, "m2", when_busy="cancel")
         assert notes(team, ANN, BOB) == ["a", ""]
+
+
+async def test_a_step_that_is_under_way_is_listed_as_one_that_may_have_happened():
+    begun, ends = asyncio.Event(), asyncio.Event()
+
+    async def slow() -> None:
+        begun.set()
+        await ends.wait()
+
+    class Payer(Agent, kind="desk", undo=1, history=False):
+        @handler
+        async def on_note(self, ctx: Context, note: Note) -> None:
+            await ctx.step(slow)
+
+    async with Cluster(Payer("ann"), durability="turn") as team:
+        await team.send(ANN, Note("a"))
+        await begun.wait()
+        reports = [await team.undo(ANN, check=check, when_busy="cancel") for check in (True, False)]
+        ends.set()
+        assert all("slow, if it has happened" in str(each) for each in reports)
+
+
+class Sleepy(Desk, kind="desk", sleeps_while_waiting=True):
+    pass
+
+
+async def test_a_turn_that_sleeps_at_a_question_is_cancelled_and_undone():
+    async with Cluster(hosts=[Sleepy], durability="turn") as team:
+        await team.send(ANN, Note("a", [BOB], "commit ask"), token="m1")
+        await until(team.questions)
+        for _ in range(4):
+            await team.advance(3600)
+            await team.epoch()
+        assert not team.participant_of(ANN).agents
+        await team.undo(ANN, "m1", when_busy="cancel")
+        assert (notes(team, ANN, BOB), team.questions()) == (["", ""], ())
 
 
 async def test_timers_come_back_and_go():
@@ -235,7 +280,7 @@ async def test_each_shape_of_state_comes_back_through_crashes(serializer, durabi
             await team.undo(ANN, stack[at][0])
             if number % 3 == 0:
                 await team.crash(team.participant_of(ANN).id)
-                await (team.resume() if durability == "turn" else team.restore())
+                await come_back(team, durability)
             assert state_of(team[ANN]) == state_of(team[f"desk/{number}"]) == stack[at][1]
             if number % 5 == 4:
                 del stack[at:]
@@ -286,14 +331,60 @@ async def test_files_go_back_and_are_copied_also_of_sleepers(tmp_path, durabilit
         after = read(ann), read(bob)
         assert "-two\n    +one" in str(await team.undo("coder/ann", "m2", check=True))
         await team.copy("coder/ann", "coder/second", before="m2")
-        assert await refused(team.copy("coder/ann", "coder/bob")) == "agent-exists"
         assert await refused(team.copy("coder/nobody", "coder/new")) == "no-agent"
         await team.undo("coder/ann", "m2")
         assert (read(ann), read(second), read(bob)) == (before, before, {})
         await team.crash(team.participant_of("coder/ann").id)
-        await (team.resume() if durability == "turn" else team.restore())
+        await come_back(team, durability)
         await team.redo("coder/ann")
         assert (read(ann), read(bob)) == after
+        assert await refused(team.copy("coder/ann", "coder/bob")) == "agent-exists"
         await team.call("coder/ann", Note("three\n"))
         await asyncio.wait_for(team.copy("coder/ann", "coder/new"), 20)
         assert read(tmp_path / "projects" / "new") == read(ann)
+
+
+class Second(Desk, kind="desk", state_version=2):
+    @staticmethod
+    @migration(1)
+    def _upper(state):
+        return {name: [text.upper() for text in each] for name, each in state.items()}
+
+
+class Without(Desk, kind="desk", undo=0):
+    pass
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+@pytest.mark.parametrize(("new", "code", "kept"), [(Second, "not-kept", "A"), (Without, "no-undo", "a")])
+async def test_new_code_leaves_the_past_behind(new, code, kept, crashes):
+    async with Participant(Desk("ann"), folder="data") as team:
+        await team.call(ANN, Note("a"), token="m1")
+        if crashes:
+            await team.abort()
+    async with Participant(new("ann"), folder="data") as team:
+        assert await refused(team.undo(ANN, "m1")) == code
+        if new is Second:
+            await team.call(ANN, Note("b"))
+            await team.undo(ANN)
+        assert team.agents[0].notes == [kept]
+
+
+async def test_an_order_that_another_agent_has_followed_is_neither_cancelled_nor_given_up(monkeypatch):
+    go, failures = Past.go, []
+
+    def failing(past, *arguments):
+        if past._state.agent_id == ANN and not failures:
+            failures.append(OSError())
+            raise failures[0]
+        go(past, *arguments)
+
+    monkeypatch.setattr(Past, "go", failing)
+    async with Cluster(hosts=[Desk], durability="turn") as team:
+        await team.call(ANN, Note("a", [BOB]))
+        order = asyncio.ensure_future(team.participant_of(ANN).undo(ANN))
+        await until(lambda: failures)
+        assert not await team.cancel(ANN)
+        await team.call(ANN, Note("b"), when_busy="cancel")
+        assert (await order).done
+        assert notes(team, ANN, BOB) == ["b", ""]

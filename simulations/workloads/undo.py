@@ -1,0 +1,157 @@
+"""Workload `undo`: users give jobs to desks, which pass them on, and undo, redo and copy all the while.
+
+`simulations.oracles.recovery.undo` judges it. All of a desk's fields and timers follow from the list of what it has seen.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, ClassVar, Final
+
+import msgspec
+
+from participant import Agent, CallFailed, Context, Restoration, handler, keyed, value
+from protocol.errors import SnapshotError
+from protocol.undo.orders import Copy, Redo, Undo
+from simulations.oracles.recovery.undo import ALARM, PASSED, RANG, UndoJudge
+from simulations.workloads.awaited import WorkloadWithoutTotal
+from simulations.world.event_queue import SECOND
+from simulations.world.prng import log_uniform, stream
+from simulations.world.topologies import names_of
+from simulations.world.violations import LivenessViolation
+
+if TYPE_CHECKING:
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
+    from simulations.options import Options
+
+_DONE_NS: Final = 120 * SECOND
+
+
+class Job(msgspec.Struct, frozen=True):
+    """Work for one desk after the other."""
+
+    name: str
+    route: tuple[str, ...] = ()
+    calls: bool = False
+    commits: bool = False
+
+
+class Desk(Agent, kind="desk", undo=4):
+    """Notes each job."""
+
+    seen = value(list[str], default=[])
+    places = keyed(str, int)
+    last = value(str)
+    restores = value(list[str], default=[])
+    """It is long, so that it is kept as edits, which need each change before them."""
+
+    def __init__(self, name: str, judge: UndoJudge) -> None:
+        super().__init__(name)
+        self._judge, self.restores = judge, ["-" * 600]
+
+    async def on_restored(self, ctx: Context, what: Restoration) -> None:
+        """Change the state between two inputs."""
+        self.restores.insert(0, "")
+
+    def on_undone(self) -> None:
+        """See `Agent`."""
+        self._judge.moved(self)
+
+    @handler
+    async def on_job(self, ctx: Context, job: Job) -> None:
+        """Note it, and pass it on."""
+        if not ctx.committed:
+            self.places[job.name], self.last = len(self.seen), job.name
+            self.seen.append(job.name)
+            self.restores.append(job.name)
+            if job.name.endswith(ALARM):
+                ctx.after(0.5, Job(job.name + RANG))
+            if job.commits:
+                await ctx.commit()
+        following = Job(job.name + PASSED, job.route[1:], job.calls, job.commits)
+        if job.route and job.calls:
+            with suppress(CallFailed):  # in a circle of calls, the request is handled later
+                await ctx.call(job.route[0], following, timeout=None)
+        elif job.route:
+            ctx.send(job.route[0], following)
+
+
+class Undoing(WorkloadWithoutTotal):
+    """The workload: at each participant a user, two desks, and one for copies."""
+
+    messages: ClassVar[tuple[type, ...]] = (Job,)
+    outside_world: ClassVar[bool] = True
+    kinds: ClassVar[tuple[type[Agent], ...]] = (Desk,)
+
+    def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
+        super().__init__(options, targets)
+        self._random = stream(options.seed, "undo users")
+        self.forms = self._judge = UndoJudge(cancels=bool(self._random.chance(1, 4)))
+        self._given: dict[str, list[str]] = {}
+        self._count = 0
+        self.brief = not options.history
+        self._undid: dict[str, str] = {}
+        self._asking: set[ParticipantLife] = set()
+
+    def connected(self, cluster: SimulatedCluster) -> None:
+        """See `Workload`."""
+        self._judge.probes = cluster.probes
+
+    def agents(self, participant: str) -> list[Agent]:
+        """See `Workload`."""
+        return [Desk(participant + end, self._judge) for end in ("", "-aide", "-copy")]
+
+    def begin(self, life: ParticipantLife) -> None:
+        """See `Workload`."""
+        if not life.visited:
+            life.visited = True
+            life.run(self._use(life), name="user")
+
+    async def _use(self, life: ParticipantLife) -> None:
+        assert life.driver is not None, "it is a member"
+        self._asking.add(life)
+        while life.now < self.options.faults_ns and not life.driver.lifetime.ended.is_set():
+            self._count += 1
+            agent, message, token = self._draw(f"desk/{life.name}", f"m{self._count}")
+            cancels = self._judge.cancels and self._random.chance(1, 2)
+            with suppress(SnapshotError):
+                await life.driver.input.take(
+                    agent, message, token, call=True, when_busy="cancel" if cancels else "wait"
+                )
+            await asyncio.sleep(log_uniform(self._random, 10, 600) / 1000)
+        self._asking.discard(life)
+
+    def _draw(self, agent: str, token: str) -> tuple[str, object, str]:
+        random, given = self._random, self._given.setdefault(agent, [])
+        what = random.below(12) if given else 11
+        if what < 3:
+            self._undid[agent] = token
+            return agent, Undo(random.pick(["", "", *given[-2:]])), token
+        if what < 6 and self._undid.pop(agent, None):
+            return agent, Redo(), token
+        if what == 6:
+            return f"{agent}-copy", Copy(agent, given[-1]), token
+        others = [f"desk/{name}{end}" for name in names_of(self.options) for end in ("", "-aide", "-aide")]
+        route = tuple(each for each in dict.fromkeys(random.pick(others) for _ in range(2)) if each != agent)
+        token += ALARM * bool(random.chance(1, 4))
+        given.append(token)
+        self._judge.routes[token] = agent, *route
+        return (
+            agent,
+            Job(token, route, bool(random.chance(2, 3)), self._judge.cancels or bool(random.chance(1, 3))),
+            token,
+        )
+
+    def demand(self, cluster: SimulatedCluster) -> None:
+        """All turns and timers end. Raises `Violation`."""
+
+        def at_work() -> list[str]:
+            hosts = [host for life in cluster.lives.values() for host in life.hosts]
+            users = [f"the user of {life.name}" for life in cluster.lives.values() if life in self._asking]
+            return users + [host.id for host in hosts if host.unhandled() or host.timers]
+
+        if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not at_work() and cluster.idle()):
+            raise LivenessViolation("I63", f"turns of {at_work()} do not end")
+        self._judge.check_end([host.agent for life in cluster.lives.values() for host in life.hosts])
