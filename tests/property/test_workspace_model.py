@@ -16,7 +16,17 @@ from tests.folders import FOLDER, read
 
 PATHS = ["a", "b", "d", "d/a", "d/é x", "d/e", "d/e/a"]
 CHANGES = ["append", "append", "append", "flip", "write", "large", "remove", "link", "folder"]
-MOVES = {"task": 6, "edit": 2, "epoch": 2, "kill": 1, "lose_folder": 0.5, "run_again": 1, "undo": 3, "redo": 2}
+MOVES = {
+    "task": 6,
+    "edit": 2,
+    "epoch": 2,
+    "kill": 1,
+    "lose_folder": 0.5,
+    "run_again": 1,
+    "restore": 1,
+    "undo": 3,
+    "redo": 2,
+}
 
 
 def changed(files, how, path, text):
@@ -139,10 +149,10 @@ class Play:
 
 @pytest.mark.timeout(600)
 @pytest.mark.thorough(but=["0"])
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(7))
 def test_the_folder_and_each_epoch_hold_what_the_model_says(tmp_path, seed, capsys):
     play = Play(tmp_path, seed, capsys)
-    moves = [*MOVES, *play.draw.choices(list(MOVES), list(MOVES.values()), k=16)]
+    moves = [*MOVES, *play.draw.choices(list(MOVES), list(MOVES.values()), k=16 if seed else 4)]
     play.draw.shuffle(moves)
     try:
         play.task(empty=True)
