@@ -15,12 +15,15 @@ if TYPE_CHECKING:
 
 
 def orphaned_questions(entries: Iterable[Entry], history: History) -> Iterator[str]:
-    """Their tokens. Where all later input is left out, only its taker knows which that is: then each later question counts."""
+    """Their tokens.
+
+    Where all later input is left out, only its taker knows which that is. So each undone question from before the restore
+    counts. It may even be older than the epoch, if that was cut before the input had entered again.
+    """
     rules = history.ancestry.left_out
     named = {name for rule in rules for name in rule.named}
+    before = max((rule.incarnation for rule in rules if not rule.named), default=0)
     for entry in entries:
-        if entry.kind is Kind.QUESTION and history.place(entry) is None:
-            last = entry.had_by[-1]
-            later = (last.after >= x.epoch and last.incarnation < x.incarnation for x in rules if not x.named)
-            if short(entry.origin) in named or any(later):
-                yield entry.token
+        undone = entry.kind is Kind.QUESTION and history.place(entry) is None
+        if undone and (entry.had_by[-1].incarnation < before or short(entry.origin) in named):
+            yield entry.token
