@@ -18,7 +18,7 @@ from participant.agents.which_tree import Note
 from participant.runtime.folders.folder import Folder
 from protocol.ids import Digest
 from protocol.system.files import write_durably
-from protocol.system.fsync import sync
+from protocol.system.fsync import sync, sync_file
 from protocol.trees.nodes import below, listing
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ class NotedFolder(Folder):
             with suppress(OSError):  # somebody has changed it since
                 descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
                 try:
-                    os.fsync(descriptor)
+                    sync_file(descriptor)
                 finally:
                     os.close(descriptor)
 

@@ -85,7 +85,7 @@ class Space:
         self._outlast(found)
         present = self.look()
         start = which_tree.at_start(committed, found, present)
-        self.committed, self._synced = start.tree, present
+        self.committed = start.tree
         try:
             if start.tree != present:
                 self._book.secure(start.tree)
@@ -109,6 +109,7 @@ class Space:
         target = self._with_edits(self.committed)
         self._write(rests=False, wait=b"", steps=(), durably=True)
         self._put_back(target, "the agent's saved state")
+        self._synced = target
         if not turn:
             self._write(rests=True, tree=self.committed, durably=True)
 
