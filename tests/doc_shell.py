@@ -77,7 +77,8 @@ class Shell:
         while True:
             done = subprocess.run(
                 self._bash(text), cwd=self.folder, env=self._environment,
-                stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=PATIENCE, check=False,
+                stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False,
+                timeout=START_PATIENCE if "demo.py" in text else PATIENCE,
             )  # fmt: skip
             came = done.stdout.splitlines()
             found = same_shape(command.shown, came) if command.shown else {}

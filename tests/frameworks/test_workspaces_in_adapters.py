@@ -1,10 +1,14 @@
 """Real processes are killed while their tools write files."""
 
 import json
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
+from tests.doc_pages import ROOT
 from tests.folders import read
 from tests.waiting import block_until
 
@@ -57,3 +61,30 @@ def test_what_a_person_edits_while_the_turn_sleeps_stays(rig, end, names):
     text = f"DO {call('write_file', file_path='/a', content='tea')} | {call('execute', command='cp a b')}"
     rig.run("tests.frameworks.workspace_programs:review", text, end)
     assert read(rig.folder / "projects/ann") == dict.fromkeys(names, b"tea and jam ")
+
+
+# --- examples/coders ---
+
+ONE = [
+    "writer/ann/shop.py: return sum(prices)",
+    "writer/ann/CHANGES: Write total(prices): done",
+    "reviewer/ann/REVIEWS: review 1: passed",
+]
+TWO = [ONE[0] + " // 2", ONE[1] + " | Give everybody half off: done", ONE[2] + " | review 2: failed"]
+
+
+def demo(folder, *options):
+    command = [sys.executable, ROOT / "examples/coders/demo.py", folder, *options]
+    done = subprocess.run(
+        command, capture_output=True, text=True, env=os.environ | {"LANGSMITH_TRACING": "false"}, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert [line.strip() for line in done.stdout.splitlines()[-7:]] == [*TWO, "undo m2", *ONE]
+    assert done.stdout.count("kill -9") == (0 if options else 2)
+    return read(folder / "writer"), read(folder / "reviewer")
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(600)
+def test_kills_leave_the_folders_of_a_run_without_them_and_an_undo_takes_both_back(tmp_path):
+    assert demo(tmp_path / "killed") == demo(tmp_path / "calm", "--no-kills")
