@@ -37,6 +37,7 @@ SECTIONS: Final = {
     "Errors": ("protocol.errors", "participant.agents.calls.errors"),
     "Stores and stored epochs": ("protocol.offline", "protocol.storage", "protocol.ports.ObjectStore"),
     "Frameworks": ("cleancut.adapters",),
+    "Undo": ("protocol.undo",),
     "Simulation": ("simulations",),
 }
 """Title -> where its names are defined. The longest prefix that fits a name decides."""

@@ -78,7 +78,7 @@ class UndoReport(msgspec.Struct):
     done: bool
     """False: this is a preview."""
     agents: list[AgentChange]
-    """[What changes](docs/reference/undo.md#the-preview) at each agent, the named one first."""
+    """What changes at each agent, the named one first."""
     ties: list[Tie] = []
     """Agents that cannot go along. With any of these, the order needs ``alone``."""
 

@@ -92,7 +92,7 @@ class Undoing(WorkloadWithoutTotal):
         self._given: dict[str, list[str]] = {}
         self._count = 0
         self.brief = not options.history
-        self._undid: dict[str, str] = {}
+        self._undid: dict[str, bool] = {}
         self._asking: set[ParticipantLife] = set()
 
     def connected(self, cluster: SimulatedCluster) -> None:
@@ -127,9 +127,9 @@ class Undoing(WorkloadWithoutTotal):
         random, given = self._random, self._given.setdefault(agent, [])
         what = random.below(12) if given else 11
         if what < 3:
-            self._undid[agent] = token
+            self._undid[agent] = True
             return agent, Undo(random.pick(["", "", *given[-2:]])), token
-        if what < 6 and self._undid.pop(agent, None):
+        if what < 6 and self._undid.pop(agent, False):
             return agent, Redo(), token
         if what == 6:
             return f"{agent}-copy", Copy(agent, given[-1]), token

@@ -75,7 +75,7 @@ class _Order:
         return self._ctx.call(agent, look, answer=Any, timeout=seconds, diverged="anew")
 
     async def lead(self, order: Undo | Redo) -> list[AgentChange]:
-        view = self._past.view()
+        view, why = self._past.view(), ""
         for attempt, pause in enumerate((*UNDO_PAUSES, None)):
             places, ties = await Domino(self._host.id, view, self._ask, Look(attempt=attempt)).plan(order)
             why = "; ".join(each.why for each in ties[:3])

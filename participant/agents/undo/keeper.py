@@ -176,7 +176,9 @@ class Keeper:
             past.stamp(message.id)
         else:
             record, files = self._record(message, host.journals.get(context.turn_id, {}).values(), context), host.files
-            trees = files and (files.at_start, {name: cell.current for name, cell in files.cells.items()})
+            trees = (
+                None if files is None else (files.at_start, {name: cell.current for name, cell in files.cells.items()})
+            )
             idle = not (record.changes or record.timers or context.calls or context.sends or context.outputs)
             if idle and message.timer is not None and (trees is None or trees[0] == trees[1]):
                 return  # a schedule has found nothing to do
