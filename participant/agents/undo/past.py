@@ -104,7 +104,8 @@ class Past:
         head, handled = self.head, record.handled
         assert handled is not None, "hooks have `add_hook`"
         self._end_redos()
-        self.stamp(handled.id, *(each.id for each in handled.sent))
+        # A plan names records by their numbers. After a rollback, those of `on_restored` may have shifted them.
+        self.stamp(encode(head.end), handled.id, *(each.id for each in handled.sent))
         head.fresh, handled.number = False, head.end
         known = handled.source != OUTSIDE and handled.origin and self._has(TASK + handled.origin)
         handled.begins = not (goes_on or handled.timer or known)
