@@ -49,6 +49,7 @@ from simulations.mutants import sleep as at_sleep
 from simulations.mutants import stand_ins as at_stand_ins
 from simulations.mutants import stores as at_store
 from simulations.mutants import turns as at_turns
+from simulations.mutants import undo as at_undo
 from simulations.mutants import waiting as at_waiting
 from simulations.options import PATIENT_NS, Fault
 from simulations.world.event_queue import MS, SECOND
@@ -1461,6 +1462,10 @@ MUTANTS: Final[dict[str, Mutant]] = {
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="left-out")
         for name, (what, patch) in at_left_out.BUGS.items()
+    },
+    **{
+        name: Mutant(what=what, patch=patch, blind=False, workload="undo")
+        for name, (what, patch) in at_undo.BUGS.items()
     },
     "history-not-replayed": Mutant(
         what="a restart from the log loses the records of its turns",
