@@ -101,7 +101,7 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
                 case "node":
                     await ctx.step(self._node, name, repeatable=True)
                 case "tool":
-                    await ctx.step(self._tool, name, resolve=cast("Any", WithSteps(lambda _: True)))
+                    await ctx.step(self._tool, name, resolve=cast("Any", WithSteps(lambda _: True, self._find)))
                 case "limit":
                     async with asyncio.timeout(1.5):
                         await ctx.sleep(3600)

@@ -2,6 +2,7 @@
 
 import agents
 import langchain.agents
+import openai.resources.responses  # noqa: F401 - or the first request would import it, while a test waits
 import pydantic_ai
 import pytest
 from langchain.agents.middleware import HumanInTheLoopMiddleware

@@ -560,6 +560,8 @@ class Replay:
 
     def _signals(self, record: SignalsRecord) -> None:
         host = self._agent(record.agent, loaded=False).host
+        if host.stored is not None and host.stored.waits is not None:
+            self._agent(record.agent)  # it was still in memory after its epoch, and these belong to its journal
         signals = call_journal.pop_signals(host, record.count)
         if missing := record.count - len(signals):
             signals[:0] = self._early.pop(record.agent, [])[-missing:]

@@ -207,6 +207,19 @@ async def test_caller_and_called_sleep_and_the_stream_and_the_reply_reach_the_on
     assert RUNS == {ANN: 2, BOB: 2}
 
 
+@pytest.mark.parametrize("desk", [("turn", False)], indirect=True)
+async def test_a_replay_gives_an_answer_to_a_turn_that_was_put_away_and_had_not_left_memory(desk):
+    await desk.do(ANN, "call sleep")
+    await desk.advance(10)
+    driver = desk.host._driver
+    driver.scheduler.put_away([driver.roster.get(ANN)])
+    await desk.epoch()
+    await desk.says(3)
+    await desk.restart()
+    await desk.advance(5100)
+    assert desk[ANN].did == ["call sleep", "None"]
+
+
 async def test_a_circle_through_sleeping_turns_is_broken(desk):
     await desk.asleep("round")
     await desk.says(1)
