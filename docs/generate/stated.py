@@ -103,6 +103,7 @@ STATED: Final[dict[str, dict[str, Any]]] = {
     "/v1/savepoints": {"epoch": int},
     "/v1/store/gc": {"give_up": list[int]},
     "/v1/whoami": {"role": str},
+    "AgentChange": {"state": list[object], "files": dict[str, object]},
     "AgentInAListOfAnEpoch": {
         **dict.fromkeys(("agent", "participant"), str),
         **dict.fromkeys(("running", "dead"), bool),
