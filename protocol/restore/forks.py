@@ -31,6 +31,8 @@ from protocol.epochs.documents import (
 from protocol.epochs.layers import encode_alone, whole_records
 from protocol.epochs.manifest import LAYERED, Count, DigestText, LocalSnapshot, Name, Number, Text
 from protocol.epochs.outlines import member_table, sign_outline
+from protocol.epochs.packs import ChunkReader
+from protocol.epochs.sleeper_files import with_sleepers
 from protocol.epochs.stored import StoredEpoch, read_objects, records_of, snapshot_of
 from protocol.errors import ConfigError, ObjectConflict, ObjectCorrupt, ObjectMissing, UnsupportedVersion, printable
 from protocol.limits import FORK_BYTES_MAX, MANIFEST_BYTES_MAX, PACK_OBJECT_BYTES_MAX
@@ -167,7 +169,7 @@ def make_fork(
     members = []
     listed = frozenset(manifest.packs)
     for member in manifest.members:
-        snapshot = _understood(source, member.snapshot)
+        snapshot = _with_turns_awake(source, _understood(source, member.snapshot))
         # A leader of an older build does not list the packs of dead letters.
         for pack in sorted(set(packs_of((snapshot,))) - listed):
             tally.put(pack_key(pack), _verified(source, pack_key(pack), pack, PACK_OBJECT_BYTES_MAX))
@@ -214,6 +216,15 @@ def _understood(store: ObjectStore, named: str) -> LocalSnapshot:
     if whole_records(snapshot) != records_of(objects) if layered else encode_local_snapshot(snapshot) != data:
         raise UnsupportedVersion(f"{key} has parts that this build does not know; fork it with the newer build")
     return snapshot
+
+
+def _with_turns_awake(store: ObjectStore, snapshot: LocalSnapshot) -> LocalSnapshot:
+    """A fork asks its questions under tokens of its own, so each sleeping turn has to run once."""
+    turns = [each for each in with_sleepers(snapshot, ChunkReader(store)).agents if each.waits is not None]
+    if not turns:
+        return snapshot
+    agents = {each.id: msgspec.structs.replace(each, waits=None) for each in (*snapshot.agents, *turns)}
+    return msgspec.structs.replace(snapshot, agents=tuple(agents[agent] for agent in sorted(agents)))
 
 
 def _without_ledger(snapshot: LocalSnapshot) -> LocalSnapshot:

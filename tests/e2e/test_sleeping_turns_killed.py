@@ -72,4 +72,9 @@ def test_check_tries_filed_turns_and_a_copy_asks_their_questions_anew(start, cle
     asked = listed(cleancut, "copy")
     assert len(asked) == count
     cleancut(f"questions answer {asked[0][1]} 7", "copy")
-    block_until(lambda: lines("done")[count:] == [f"pay-{asked[0][0]}-7"])
+    # As for any open turn, the original may have gone on after the epoch.
+    block_until(
+        lambda: [row["agent"] for row in cleancut("effects list --in-doubt", "copy")["effects"]] == [asked[0][0]]
+    )
+    assert len(lines("done")) == count
+    cleancut("epoch verify latest", "copy")

@@ -606,10 +606,6 @@ class EpochLoader:
         agents = (*(agent for agent in part.agents if not is_tombstone(agent)), *more)
         return msgspec.structs.replace(part, agents=agents), filed if self._sleeps else Filed()
 
-    def _is_fork(self, order: Restore, manifest: Manifest, part: LocalSnapshot) -> bool:
-        identity = manifest.identity or manifest.cluster
-        return part.cluster != self._cluster or identity != identity_of(order.ancestry, self._cluster)
-
     def _read_sources(self, order: Restore) -> _Sources:
         stored, manifest, allowed = None, None, None
         if order.epoch:
@@ -640,11 +636,10 @@ class EpochLoader:
         filed: dict[str, Filed] = {}
         for source, found in snapshots.items():
             here = Placed(frozenset(wanted.agents.get(source, ())), wanted.shards.get(source, NO_SHARDS))
-            # A fork asks its questions under new tokens, and a turn may have called an agent that is renamed.
-            anew = stored is not None and (renames or self._is_fork(order, stored.outline, found))
-            turns = (each.agent for each in stored.sleeping(source)) if stored is not None and anew else ()
+            # A sleeping turn may have called an agent that is renamed.
+            turns = (each.agent for each in stored.sleeping(source)) if stored is not None and renames else ()
             snapshot, filed[source] = self._open(found, here.shards, chain(own.named, _targets(found, reader), turns))
-            if anew:
+            if renames:
                 awake = tuple(msgspec.structs.replace(each, waits=None) for each in snapshot.agents)
                 snapshot = msgspec.structs.replace(snapshot, agents=awake)
             snapshots[source] = snapshot

@@ -124,7 +124,10 @@ class Questions:
     async def wake_answered(self, closed_from: int | None) -> None:
         """Let the turns go on that are put away although their questions have ended. See `RestingEntries.ended_questions`."""
         for entry in await self.resting.ended_questions(closed_from):
-            self.sleeping.answered(entry.had_by[-1].agent, entry.token)
+            agent = entry.had_by[-1].agent
+            if (turn := self.sleeping.of(agent)) is not None and turn.question(entry.token) is not None:
+                await self.resting.reopen(entry)  # a cut may still have the turn asleep
+                self.sleeping.answered(agent, entry.token)
 
     def has_news(self, host: AgentHost, tokens: Iterable[str]) -> bool:
         """Whether a turn with these tokens has a question whose end it has not seen, or one that it has not asked again."""
@@ -196,6 +199,13 @@ class Questions:
         entry.payload = call.question
         if host.questions and (original := getattr(self._ledger.backend, "original_token", None)):
             _inherit(host, _last_wording(host, original(entry)), token)
+        elif host.may_have_slept and token not in host.questions:
+            # A live fork does not know the original's tokens, and a question that stayed behind would keep the turn awake.
+            old = {
+                (each.message_id, each.ordinal, each.question): each for each in host.questions.values() if each.unsure
+            }
+            if same := old.get((context.turn_id, call.ordinal, call.question)):
+                _inherit(host, same.token, token)
         if (shown := host.questions.get(token)) is not None and shown.question != call.question:
             # People have seen this token with another text, perhaps at a participant with another ledger.
             entry.payload, entry.intent = shown.question, intent_digest(shown.question)

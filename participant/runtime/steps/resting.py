@@ -6,6 +6,8 @@ Rules:
     * A shared ledger spares the open questions, since any participant may take their answers.
     * An entry is opened again before anything more happens to it. So an answer that its turn has not seen is among the
       few entries that a start reads.
+    * In a shared ledger a question may be answered just before it is closed, so it is read once more. No epoch is reported
+      until then. After a crash it is thus among the entries that were closed since the epoch, which a start reads, too.
 """
 
 from __future__ import annotations
@@ -15,7 +17,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from participant.effects.entries import Kind, State
-from protocol.errors import Refused
+from protocol.errors import Refused, StoreError
+from protocol.limits import ROLLBACK_TOLD_SECONDS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -33,6 +36,7 @@ class RestingEntries:
         self._runner = runner
         self._closing: dict[str, asyncio.Task[None]] = {}
         """By agent."""
+        self._checks: set[asyncio.Task[None]] = set()
         self.decided: set[str] = set()
         """Tokens of entries with a person's decision. No journal has that, so they stay open."""
 
@@ -67,6 +71,20 @@ class RestingEntries:
 
         if (task := self._runner.spawn(close())) is not None:
             self._closing[agent] = task
+            if questions:
+                self.holds_epochs(task)
+
+    def holds_epochs(self, task: asyncio.Task[None] | None) -> None:
+        """This task may find a closed question with an answer."""
+        if task is not None and self._ledger.backend.shared:
+            self._checks.add(task)
+            task.add_done_callback(self._checks.discard)
+
+    async def wait_checked(self) -> None:
+        """Return when an epoch may be reported. Raises `StoreError` if the ledger does not answer."""
+        if self._checks and (await asyncio.wait(self._checks, timeout=ROLLBACK_TOLD_SECONDS))[1]:
+            why = "it has not said yet whether the questions of sleeping turns are answered"
+            raise StoreError("get", "effect ledger", why)
 
     async def use(self, agent: str, token: str, *, ended_too: bool = False) -> None:
         """A turn that may have slept goes on with this entry, which must not be deleted meanwhile."""

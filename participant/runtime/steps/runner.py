@@ -276,6 +276,7 @@ class StepRunner(Part):
         Raises:
             StoreError: The ledger does not answer.
         """
+        await self.questions.resting.wait_checked()
         if self._unheard is None:
             return
         try:
@@ -343,7 +344,9 @@ class StepRunner(Part):
             await self.questions.wake_answered(lost_from)
 
         self._lost_from = None
-        self.questions.checks(self.spawn(look()))
+        task = self.spawn(look())
+        self.questions.checks(task)
+        self.questions.resting.holds_epochs(task)
         self.look()
 
     def turn_parked(self) -> None:
