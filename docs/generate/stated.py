@@ -91,6 +91,7 @@ STATED: Final[dict[str, dict[str, Any]]] = {
         "outcome": str,
         "counts": dict[str, int],
         "problems": list[str],
+        "leave_out": list[str],
         "ok": bool,
         "map": dict[str, str],
         "moves": dict[str, str],

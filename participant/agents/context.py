@@ -287,7 +287,7 @@ def _from_anywhere(method: F) -> F:
 
     @wraps(method)
     def anywhere(self: Context, /, *arguments: object, **keywords: object) -> Awaitable[Any]:
-        caller = self._host.caller
+        caller = self.host.caller
         if caller is not None and caller.threads.is_other():
             return caller.threads.later(self, lambda: anywhere(self, *arguments, **keywords))
         return method(self.acting(), *arguments, **keywords)
@@ -300,7 +300,6 @@ class Context:
 
     __slots__ = (
         "_blocking",
-        "_host",
         "_lane",
         "_lanes",
         "_message",
@@ -313,6 +312,7 @@ class Context:
         "committed",
         "epoch_requests",
         "forgets",
+        "host",
         "input_token",
         "outputs",
         "run",
@@ -338,7 +338,8 @@ class Context:
         taken_in: int = 0,
         message: Envelope = _NO_MESSAGE,
     ) -> None:
-        self._host = host
+        self.host = host
+        """For the participant, not for handlers."""
         self._message = message
         self.taken_in = taken_in
         """See `Envelope.taken_in`."""
@@ -402,11 +403,6 @@ class Context:
         timer = self._message.timer
         return _1970 + timedelta(microseconds=timer.at // 1000) if timer is not None and timer.at else None
 
-    @property
-    def host(self) -> ContextHost:
-        """For the participant, not for handlers."""
-        return self._host
-
     def __cleancut_parts__(self) -> tuple[()]:
         """It tells no step from another (`participant.agents.steps.objects`)."""
         return ()
@@ -419,7 +415,7 @@ class Context:
     @property
     def self_id(self) -> AgentId:
         """This agent."""
-        return self._host.id
+        return self.host.id
 
     @property
     def cancelled(self) -> bool:
@@ -446,7 +442,7 @@ class Context:
             Unsavable: A part of the message cannot be saved.
             LimitExceeded: Too long, or too many in one turn.
         """
-        host = self._host
+        host = self.host
         try:
             known = host.targets.get(target)
         except TypeError:
@@ -515,7 +511,7 @@ class Context:
             SnapshotError: As for `send`.
         """
         self.check_open()
-        host, known = self._host, agent_id(target)
+        host, known = self.host, agent_id(target)
         assert host.caller is not None, "calls need a scheduler"
         refuse_in_step(host.id, "a call")
         if diverged not in {"refuse", "replay", "anew"}:
@@ -539,7 +535,7 @@ class Context:
             Unsavable: As for `send`.
         """
         delay, timer = duration_ns("after", seconds), None if key is None else Timer(self._own_key(key))
-        self.set_timer(delay, self._host.registry.encode(message, self._host.id), timer)
+        self.set_timer(delay, self.host.registry.encode(message, self.host.id), timer)
 
     def at(self, when: datetime, message: object, *, key: str | None = None) -> None:
         """As `after`, for a moment. If that is over, the message comes at once.
@@ -548,7 +544,7 @@ class Context:
             ValueError: `when` has no time zone, or is more than a century away.
         """
         timer = Timer("" if key is None else self._own_key(key), moment_ns(when, self.wall()))
-        self.set_timer(0, self._host.registry.encode(message, self._host.id), timer)
+        self.set_timer(0, self.host.registry.encode(message, self.host.id), timer)
 
     def every(
         self, schedule: float | str | timedelta, message: object, *, zone: str | tzinfo = "UTC", key: str | None = None
@@ -569,11 +565,11 @@ class Context:
         Raises:
             ValueError: The schedule or the zone is none.
         """
-        rule, content = read_schedule(schedule, zone), self._host.registry.encode(message, self._host.id)
+        rule, content = read_schedule(schedule, zone), self.host.registry.encode(message, self.host.id)
         if key is None:
             key = f"every {blake3(msgspec.msgpack.encode((rule, content))).hexdigest(length=8)}"
         now, at_start = self.wall(), self._message.type == START_TYPE
-        cls: type = type(self._host.agent)
+        cls: type = type(self.host.agent)
         by = BY_START + start_digest(cls) if at_start else BY_HANDLER
         self.set_timer(0, content, Timer(self._own_key(key), next_time(rule, now, now), rule, set_by=by))
         return key
@@ -586,7 +582,7 @@ class Context:
         self.set_timer(0, (CANCEL_TIMER_TYPE, 1, b"\xc0"), Timer(self._own_key(key)))
 
     def _own_key(self, key: object) -> str:
-        cls = type(self._host.agent)
+        cls = type(self.host.agent)
         if (checked := checked_key(key)) in cls.__cleancut_schedules__:
             raise ValueError(
                 f"{cls.__name__} declares the schedule {checked!r}, so the next start would undo a change of it: use another key, "
@@ -596,14 +592,14 @@ class Context:
 
     def set_timer(self, delay: int, content: tuple[str, int, bytes], timer: Timer | None) -> None:
         """For the participant, not for handlers. `content`: type, version and body of the message."""
-        made = self._envelope(self._host.id, content, timer)
+        made = self._envelope(self.host.id, content, timer)
         timers = self.timers = self.timers or []
         timers.append((delay, *made))
 
     def wall(self) -> int:
         """For the participant, not for handlers: see `Caller.time_of_day`."""
-        assert self._host.caller is not None, "turns have a scheduler"
-        return self._host.caller.time_of_day()
+        assert self.host.caller is not None, "turns have a scheduler"
+        return self.host.caller.time_of_day()
 
     def emit(self, sink: SinkName | str, payload: object) -> None:
         """Give something to the world outside. It reaches the sink once, when it cannot be rolled back any more.
@@ -626,7 +622,7 @@ class Context:
         """
         if self.closed or self.calls is not None:
             self._check_place("ctx.emit")
-        host = self._host
+        host = self.host
         name = sink if isinstance(sink, str) else sink.name
         if name not in host.sinks:
             raise ConfigError(
@@ -653,7 +649,7 @@ class Context:
         Raises:
             Unsavable: A handler could not return this either.
         """
-        if (caller := self._host.caller) is not None and caller.streams is not None:
+        if (caller := self.host.caller) is not None and caller.streams is not None:
             caller.streams.stream(self, item)
 
     @with_checked_arguments
@@ -729,7 +725,7 @@ class Context:
         """
         calls, steps = self._calls_begun()
         call = step_call(
-            self._host.id,
+            self.host.id,
             calls,
             function,
             arguments,
@@ -744,7 +740,7 @@ class Context:
             intent=intent,
             diverged=diverged,
             timeout=timeout,
-            fixtures=self._host.fixtures,
+            fixtures=self.host.fixtures,
         )
         return steps.step(self, calls, call)
 
@@ -803,7 +799,7 @@ class Context:
         """
         calls, steps = self._calls_begun()
         call = ask_call(
-            self._host.id, calls, question, answer=answer, key=key, timeout=timeout, intent=intent, diverged=diverged
+            self.host.id, calls, question, answer=answer, key=key, timeout=timeout, intent=intent, diverged=diverged
         )
         return steps.step(self, calls, call)
 
@@ -881,7 +877,7 @@ class Context:
     def acting(self) -> Context:
         """For the participant, not for handlers: this context, or that of the step in whose function the code runs."""
         inner = self if self.within else INNER.get()
-        if inner is None or self.closed or inner.host is not self._host:
+        if inner is None or self.closed or inner.host is not self.host:
             return self
         return cast("Any", INNER.get() or inner).use()  # type: ignore[no-any-return]
 
@@ -919,13 +915,13 @@ class Context:
     def blocking(self) -> BlockingContext:
         """This context for any thread below the turn: ``ctx.blocking.step(...)`` returns its result, without ``await``."""
         if self._blocking is None:
-            caller = self._host.caller
+            caller = self.host.caller
             assert caller is not None, "turns have a scheduler"
             self._blocking = BlockingContext(self, lambda call: caller.threads.wait(self, call), on_loop=True)
         return self._blocking
 
     def _seed(self, what: str, lane: str) -> bytes:
-        parts = ("cleancut chance", self.within or self.turn_id, self._host.id_bytes, lane, what)
+        parts = ("cleancut chance", self.within or self.turn_id, self.host.id_bytes, lane, what)
         return blake3(msgspec.msgpack.encode(parts)).digest(length=16)
 
     def _caller_for(self, what: str) -> Caller:
@@ -934,8 +930,8 @@ class Context:
             raise LocalProtocolError(
                 f"agent {self.self_id}: ctx.{what} inside of step {step}, which does not run again; use Python's own there"
             )
-        assert self._host.caller is not None, "turns have a scheduler"
-        return self._host.caller
+        assert self.host.caller is not None, "turns have a scheduler"
+        return self.host.caller
 
     async def in_doubt(self) -> tuple[DoubtfulStep, ...]:
         """Steps of this agent that were begun and have no recorded end. `on_restored` can look into them.
@@ -948,16 +944,16 @@ class Context:
             LocalProtocolError: After the turn.
         """
         self.check_open()
-        host = self._host
+        host = self.host
         steps = host.steps
         return () if steps is None else await steps.in_doubt((host.id, host.id_bytes.decode()))
 
     def _calls_begun(self) -> tuple[TurnSteps, Steps]:
         self.check_open()
-        steps = self._host.steps
+        steps = self.host.steps
         if steps is None:
             raise LocalProtocolError(
-                f"agent {self._host.id}: its participant has no effect ledger, which steps and questions need: give it "
+                f"agent {self.host.id}: its participant has no effect ledger, which steps and questions need: give it "
                 "local=..., or effects=..."
             )
         if self.calls is None:
@@ -973,7 +969,7 @@ class Context:
             LocalProtocolError: The agent has not begun on demand, or this is its ``on_start``.
         """
         self._check_place("ctx.forget")
-        if why := self._host.forget_refused():
+        if why := self.host.forget_refused():
             raise LocalProtocolError(f"agent {self.self_id} cannot be forgotten: {why}")
         self.forgets = True
 
@@ -1005,7 +1001,7 @@ class Context:
     ) -> tuple[Envelope, bytes]:
         if self.closed or self.calls is not None:
             self._check_place("ctx.send or ctx.after")
-        host = self._host
+        host = self.host
         name, version, body = content
         ordinal = self._ordinal
         if ordinal >= SENDS_MAX:

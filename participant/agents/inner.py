@@ -43,7 +43,7 @@ class InnerContext(Context):
     __slots__ = ("_begins", "goes_on", "held", "outer", "repeats", "step_name", "top", "within")
 
     def __init__(self, outer: Context, step: str, within: str, begins: Callable[[], None]) -> None:
-        host, message_id, message = outer._host, outer._message_id, outer._message  # noqa: SLF001 - of this class
+        host, message_id, message = outer.host, outer._message_id, outer._message  # noqa: SLF001 - of this class
         super().__init__(host, bytes(message_id), outer.source, outer.attempt, outer.taken_in, message)
         self.turn_id, self.committed, self.carried = outer.turn_id, outer.committed, outer.carried
         self.outer, self.step_name, self.within = outer, step, within

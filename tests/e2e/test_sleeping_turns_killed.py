@@ -30,9 +30,8 @@ def fill(program, command, count):
     command("epoch trigger")
 
 
-@pytest.mark.parametrize(
-    ("durability", "count"), [("turn", 3), pytest.param("epoch", SLEEPERS_FILED_AT + 8, marks=pytest.mark.thorough)]
-)
+@pytest.mark.thorough(but=["turn-3"])
+@pytest.mark.parametrize(("durability", "count"), [("turn", 3), ("epoch", SLEEPERS_FILED_AT + 8)])
 def test_they_are_listed_and_answered_through_kills(start, cleancut, durability, count):  # noqa: F811
     program = start(durability, program=PROGRAM)
     fill(program, cleancut, count)

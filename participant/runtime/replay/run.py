@@ -765,7 +765,7 @@ class Run:
     @property
     def top(self) -> Run:
         """The handler's run: this one, unless it is that of a step's function."""
-        return run_of(top_of(self._context))
+        return run_of(top_of(self._context)) if self._context.within else self
 
     @property
     def calls(self) -> TurnSteps:

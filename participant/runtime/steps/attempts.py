@@ -294,9 +294,9 @@ class StepCaller:
                 claim_id = found
 
     def _begins(self, lease: LeaseKeeper | None, step: RunningStep) -> None:
-        """Count a call of a step's function, unless it may not begin after all."""
-        if lease is not None:
-            self._check_begin(lease, step)
+        """Count a call of a step's function, after a last look in its own thread: it may have waited long for one."""
+        if lease is not None and (not lease.holds() or step.elsewhere):
+            raise _NotBegun("the participant's lease has run out, or the agent has moved, so the call was not made")
         if (course := step.call.course) is not None:
             course.how, course.runs, course.claim = "", course.runs + 1, b""
 
@@ -307,12 +307,6 @@ class StepCaller:
             return notes
         course.how, course.incarnation, course.claim = how, call.begun_by.incarnation, claim_id
         return course.after(notes)
-
-    @staticmethod
-    def _check_begin(lease: LeaseKeeper, step: RunningStep) -> None:
-        """The last look before a function begins, in its own thread: it may have waited long for one, or for the event loop."""
-        if not lease.holds() or step.elsewhere:
-            raise _NotBegun("the participant's lease has run out, or the agent has moved, so the call was not made")
 
     async def _confirm(self, step: RunningStep, context: Context, claim_id: bytes, asked_at: int) -> Known | bytes:
         """Check before a call that the claim is still ours. Returns its id, or the end that somebody else has given the step.

@@ -54,7 +54,7 @@ from participant.runtime.replay.run import Run, run_of
 from participant.runtime.steps.inner import misses_calls
 from participant.runtime.steps.running import RunningStep
 from protocol.control.gaps import NO_GAPS
-from protocol.epochs.course import IN_DOUBT, RAN, without_course
+from protocol.epochs.course import IN_DOUBT, RAN, Course, without_course
 from protocol.errors import LimitExceeded
 from protocol.limits import TURN_RESULTS_BYTES_MAX
 
@@ -343,7 +343,12 @@ class Dispatcher:
             begun = (
                 way.facts is not None and way.run.came_to(way.begun) and not round_of(way.facts.journal, call.position)
             )
-            call.course = course_so_far(way.run, call, do.token, begun=begun) if found is None else found.call.course
+            if found is not None:
+                call.course = found.call.course
+            else:
+                call.course = (
+                    course_so_far(way.run, call, do.token, begun=begun) if way.facts else Course(token=do.token)
+                )
         if found is not None and not (found.unwanted or (found.late and call.idempotent)):
             # The agent may have been renamed since the step began.
             found.agent, found.elsewhere, found.late = agent, False, False
@@ -441,6 +446,15 @@ class Dispatcher:
         if way.host.history is None:
             return end
         seen = way.call.course
+        if (
+            way.facts is None
+            and seen is not None
+            and seen.claim == entry.claim_id
+            and entry.state is State.DONE
+            and not entry.settled
+        ):
+            # The step has just run, and has written this very course as its last note.
+            return msgspec.structs.replace(end, reason=end.reason.rpartition("\n")[0], course=seen.final())
         # A fork finds the original's entry, which has another token.
         own = entry.message_id == way.context.turn_id and (seen is None or seen.token == entry.token)
         reason = without_course(end.reason) if entry.state is State.DONE else end.reason

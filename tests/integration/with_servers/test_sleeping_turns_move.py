@@ -11,10 +11,8 @@ from tests.waiting import until
 NAMES = [f"case/{number}" for number in range(8)]
 
 
-@pytest.mark.parametrize(
-    "home",
-    ["disk", pytest.param("postgres", marks=pytest.mark.thorough), pytest.param("redis", marks=pytest.mark.thorough)],
-)
+@pytest.mark.thorough(but=["disk"])
+@pytest.mark.parametrize("home", ["disk", "postgres", "redis"])
 async def test_they_move_asleep_and_a_shared_ledger_takes_their_answers_anywhere(request, tmp_path, home):
     RUNS.clear()
     PAID.clear()
