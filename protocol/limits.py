@@ -299,7 +299,7 @@ FORSAKE_REFUSALS_MIN: Final = 3
 """It is not forsaken before this many attempts in a row have found the same."""
 EFFECTS_MAX: Final = 1_000_000
 """Entries that one effect ledger has in memory: half a gigabyte. Redis has all there, a local ledger hardly any that have ended."""
-EFFECTS_RECENT: Final = 5_000
+EFFECTS_RECENT: Final = 1_000
 """With so many entries in memory, a local effect ledger moves those that have ended to its archive. A start reads only the others."""
 EFFECTS_RECENT_BYTES: Final = 32 * MIB
 """The same, by the size of its log."""

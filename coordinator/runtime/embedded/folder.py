@@ -145,7 +145,10 @@ class FolderCoordinator:
 
     async def _stop(self) -> None:
         coordinator = self._service.coordinator
-        if coordinator.failure is None and coordinator.leader.collector.behind:
+        ledger = self._service.ledger
+        # The ledger does not note a round that finds nothing, so each run would read all epochs once more.
+        may_go = len([*ledger.retirement.kept()]) > ledger.state.retention_in_force.keep_last
+        if coordinator.failure is None and coordinator.leader.collector.behind and may_go:
             # A program that only ever runs for a moment would never finish a round.
             await coordinator.ask(lambda request: CollectRequested(request=request), LAST_ROUND_SECONDS)
         for task in self._tasks:
