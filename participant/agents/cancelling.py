@@ -60,13 +60,18 @@ def take_order(host: AgentHost, order: Envelope) -> None:
         message = here.get(identity)
         # An agent's order comes behind its request. So a request that is not here has been answered.
         if message is not None or order.source == OUTSIDE:
-            mark = FinishedStep(b"", CANCEL, MARK[1], 0, "done", msgspec.msgpack.encode(commits), _ORDERED, b"", by)
-            put_mark(host, identity if message is None else message.turn_id, mark)
+            turn = identity if message is None else message.turn_id
+            put_mark(host, turn, new_mark(turn, commits, by))
     turns = {message.turn_id for message in here.values()}
     early = [turn for turn, journal in host.journals.items() if turn not in turns and MARK in journal]
     for turn in early[:-EARLY_CANCELS_MAX]:
         del host.journals[turn]
     host.touch()
+
+
+def new_mark(turn: bytes, commits: int, by: str) -> FinishedStep:
+    """The mark of a message that is known to have committed so often."""
+    return FinishedStep(turn, CANCEL, MARK[1], 0, "done", msgspec.msgpack.encode(commits), _ORDERED, b"", by)
 
 
 def put_mark(host: AgentHost, turn: bytes, mark: FinishedStep | None) -> None:

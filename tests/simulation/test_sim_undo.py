@@ -24,3 +24,8 @@ def test_each_order_is_carried_out_with_both_durabilities():
 def test_a_plan_from_before_a_rollback_hits_no_other_record(seed):
     outcome = run(drawn(seed, workload="undo"))
     assert outcome.ok, outcome.text
+
+
+def test_nobody_follows_an_order_that_was_given_up_in_a_circle_of_calls():
+    outcome = run(drawn(21388, workload="undo"))
+    assert outcome.ok, outcome.text

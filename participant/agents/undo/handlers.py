@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from participant.agents.agent import Handler
 from participant.agents.calls.errors import CallFailed
+from participant.agents.cancelling import MARK
 from participant.agents.timers import CANCEL_TIMER_TYPE
 from participant.agents.undo.looks import summary, without_declared
 from participant.agents.undo.past import messages_in
@@ -93,7 +94,10 @@ class _Order:
         raise Refused("tied", f"nothing has changed: {why}. With alone, only {self._host.id} goes")
 
     def _is_outdated(self, stamp: bytes) -> bool:
-        return (stamp != self._past.head.stamp or bool(self._host.retries)) and not self._keeper.is_bound()
+        # The stamp does not show all that has held a move up. Hooks leave it as it is, and after a rollback a plan may name
+        # the very stamp that the agent has after the turns in the way.
+        held_up = MARK in self._host.journals.get(self._ctx.turn_id, ())
+        return (held_up or stamp != self._past.head.stamp or bool(self._host.retries)) and not self._keeper.is_bound()
 
     async def move(self, move: Move) -> list[AgentChange]:
         host, past, files = self._host, self._past, self._host.files
@@ -121,7 +125,7 @@ class _Order:
         try:
             answer = await self._ctx.call(move.places[at].agent, move, answer=Any, timeout=None, diverged="replay")
         except CallFailed as error:
-            # The request may still come to its turn. But whatever has held it up changes that agent's stamp first.
+            # The request may still come to its turn. But a circle has marked it, and a dead letter has changed the stamp.
             raise Refused("tied", f"nothing has changed: {error}") from None
         return cast("UndoReport", read_answer(answer, UndoReport)).agents
 

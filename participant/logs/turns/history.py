@@ -8,6 +8,7 @@ import msgspec
 
 from participant.agents.timers import CANCEL_TIMER_TYPE, key_of
 from participant.logs.turns.records import EndedRecord, TurnRecord, decode_records
+from protocol.calls import MOVE_TYPE
 from protocol.epochs.contents import decode_envelope, decode_value
 from protocol.epochs.journal import CANCEL, TRAIL
 from protocol.errors import ObjectCorrupt
@@ -53,6 +54,7 @@ def _turn(number: int, record: TurnRecord) -> dict[str, Any]:
     """A turn that has committed. For one that did not commit, there is only a reason."""
     name = f"record {number}"
     timers = [(delay, decode_envelope(envelope, name)) for delay, envelope in record.timers]
+    cancelled = record.message_type != MOVE_TYPE and any(step.kind == CANCEL for step in record.steps)
     return {
         "number": number,  # of the record in the log
         "at_ms": record.at // 1_000_000,  # by the wall clock
@@ -60,7 +62,7 @@ def _turn(number: int, record: TurnRecord) -> dict[str, Any]:
         # that it handled
         "message": {"id": record.message.hex(), "type": record.message_type, "source": record.sender},
         # committed, cancelled, dead-letter or stopped
-        "outcome": "cancelled" if any(step.kind == CANCEL for step in record.steps) else "committed",
+        "outcome": "cancelled" if cancelled else "committed",
         "attempt": record.attempt,  # from 1
         "fields": sorted(field for field, _, _ in record.changes),  # that have changed
         "steps": [shown_step(step) for step in record.steps if step.kind not in {TRAIL, CANCEL}],  # that it did

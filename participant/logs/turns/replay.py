@@ -531,7 +531,8 @@ class Replay:
         if record.entry is not None:
             agent = self._agent(record.agent)
             call_journal.keep(agent.host, record.entry)
-            self._put_first(agent, record.entry.message_id)
+            if record.entry.position != MARK:  # a marked move still waits behind the running turn
+                self._put_first(agent, record.entry.message_id)
         for send in record.sends:
             if send[0]:
                 self._flying.setdefault(send[0], []).append(send)

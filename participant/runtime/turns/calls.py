@@ -25,6 +25,7 @@ from participant.agents.calls.answers import failure_sentence, signal, value_of
 from participant.agents.calls.circles import Probe, Prober, Wait, decode_probe, oldest_by_target, shown_circle
 from participant.agents.calls.errors import CallCancelled, CallDeadlock, CallFailed, CallTimeout
 from participant.agents.calls.journal import Places, Request
+from participant.agents.cancelling import new_mark
 from participant.agents.context import Context, too_long
 from participant.agents.host import AgentHost
 from participant.agents.inner import top_of
@@ -616,6 +617,10 @@ class CallRunner:
         # Probes for an agent that is away would pile up.
         there = [probe for probe in probes if self.around.is_there(probe.path[-1].target)]
         if there and not self.closed:
+            # These probes may make the caller of a move give up. So it is settled first that this agent does not follow.
+            for move in dict.fromkeys(x for probe in there for x in probe.path[-2:-1] if x.name == MOVE_TYPE):
+                self._write(host, new_mark(move.request, 0, move.caller), [])
+                host.touch()
             self._write(host, None, [signal(host.id, probe.path[-1].target, PROBE_TYPE, probe) for probe in there])
 
     def alerts(self) -> list[Alert]:

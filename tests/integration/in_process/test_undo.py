@@ -22,6 +22,7 @@ from cleancut import (
     value,
     workspace,
 )
+from participant.agents.undo.handlers import _Order
 from participant.agents.undo.past import Past
 from protocol.calls import UNDO_FIELD
 from tests.folders import read, write
@@ -388,3 +389,32 @@ async def test_an_order_that_another_agent_has_followed_is_neither_cancelled_nor
         await team.call(ANN, Note("b"), when_busy="cancel")
         assert (await order).done
         assert notes(team, ANN, BOB) == ["b", ""]
+
+
+@both
+async def test_an_order_that_was_given_up_in_a_circle_is_not_followed_after_a_crash(monkeypatch, durability):
+    pass_on, planned = _Order._pass_on, asyncio.Event()
+
+    async def late(turn, move, at):
+        planned.set()
+        if at == 1:
+            await turn._ctx.sleep(1)
+        return await pass_on(turn, move, at)
+
+    monkeypatch.setattr(_Order, "_pass_on", late)
+    monkeypatch.setattr(Past, "stamp", lambda *_: None)  # a hook in the way does not change it either
+    async with Cluster(hosts=[Desk], durability=durability) as team:
+        await team.call(ANN, Note("a", [BOB]))
+        order = asyncio.ensure_future(team.participant_of(ANN).undo(ANN))
+        await planned.wait()
+        await team.send(BOB, Note("b", [ANN], "ask"))
+        await team.advance(3)
+        await until(team.questions)
+        assert await refused(order) == "tied"
+        epoch = await team.epoch() if durability == "epoch" else None
+        await team.crash("p1")
+        await (team.restore(epoch) if epoch else team.resume())
+        await until(team.questions)
+        await team.answer(team.questions()[0].token, "yes")
+        await team.wait_quiet()
+        assert notes(team, ANN, BOB) == ["ab", "ab"]
