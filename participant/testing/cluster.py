@@ -96,6 +96,7 @@ class ManualClock:
         self._began = (time_ns() if began is None else round(began.timestamp() * 1e6) * 1000) - self._now
         self._ordinal = 0
         self._waiting: list[tuple[int, int, _Call]] = []
+        self._stamp = 0
 
     def now(self) -> Instant:
         """Nanoseconds."""
@@ -104,6 +105,11 @@ class ManualClock:
     def wall(self) -> int:
         """The time of day for ``ctx.now()`` and ``ctx.sleep()``. It begins at `began` or the real one, and moves with this clock."""
         return self._began + self._now
+
+    def stamp(self) -> int:
+        """The time of day, and at least a nanosecond after the last stamp."""
+        self._stamp = max(self._stamp + 1, self.wall())
+        return self._stamp
 
     stopwatch = staticmethod(monotonic_ns)
     probe_pause_ns_max = 86_400 * _NS_PER_SECOND

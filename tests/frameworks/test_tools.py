@@ -122,7 +122,9 @@ async def test_the_code_that_has_run_decides_and_not_that_of_a_later_deploy(tmp_
 
 async def test_an_act_that_a_deploy_has_added_happens_once(tmp_path, caplog):
     await Research().cut(tmp_path)
-    await (tool := Research(mails_first=True)).cut(tmp_path)
+    tool = Research(mails_first=True)
+    async with desk(tmp_path, tool.turn):
+        await until(lambda: tool.mails)  # the first process's question is listed before the tool runs again
     async with desk(tmp_path, tool.turn) as (host, _):
         await in_doubt(host, caplog)
     assert tool.mails == ["x"]

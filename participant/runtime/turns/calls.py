@@ -302,6 +302,10 @@ class CallRunner:
         """Nanoseconds since 1970. A clock that a test moves has a time of day of its own."""
         return cast("int", getattr(self._clock, "wall", self.around.wall)())
 
+    def _stamp(self) -> int:
+        """When a call begins. The newest call of a circle fails, so calls need an order while a test's clock stands still."""
+        return cast("int", getattr(self._clock, "stamp", self.time_of_day)())
+
     @staticmethod
     def _made_before(
         host: AgentHost, places: Places, request: Request, diverged: str, lane: str, *, placed: bool
@@ -326,7 +330,7 @@ class CallRunner:
             raise CallDeadlock(f"{host.id} calls itself with {request.type}: call the method, or use ctx.send")
         if problem := self.around.no_way(request.target):
             raise CallFailed(f"{host.id} cannot call {request.target}: {problem}")
-        note = encode(CallNote(request.target, self.time_of_day(), placed, lane=lane, read=read))
+        note = encode(CallNote(request.target, self._stamp(), placed, lane=lane, read=read))
         entry = FinishedStep(
             caller.context.turn_id, CALL, request.type, 0, "open", note, "", intent, within, request.id
         )
@@ -368,7 +372,7 @@ class CallRunner:
         note = decode_note(caller.entry(name, identity).result)
         if not note.error and note.answer is None:
             if not note.since:
-                note = self._note(caller, name, identity, since=self.time_of_day())
+                note = self._note(caller, name, identity, since=self._stamp())
             insists = caller.host.beginning and caller.context.attempt > 1
             wait = Wait(note.since, identity, caller.host.id, note.target, name, insists)
             if note.read:
