@@ -156,7 +156,7 @@ def cleancut(*words):
 @pytest.mark.thorough
 @pytest.mark.parametrize("declared", [False, True])
 async def test_a_programs_folder_becomes_a_fleet_whose_workers_have_other_ids(tmp_path, log_url, declared):
-    """The steps of "Take your state along" in docs/fleet.md."""
+    """The steps of "Take your state along" in docs/reference/raft-fleet.md."""
     team, grown, keys = tmp_path / "team", tmp_path / "cluster", tmp_path / "keys"
     async with (
         Participant(Counter("main"), folder=team) if declared else Participant(hosts=[Counter], folder=team) as alone
