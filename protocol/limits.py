@@ -171,6 +171,10 @@ PACK_TARGET_BYTES: Final = 64 * MIB
 DECOMPRESSED_BYTES_MAX: Final = 32 * MIB
 """No chunk unfolds into more, whatever its header says."""
 MANIFEST_BYTES_MAX: Final = 256 * MIB
+TABLE_OBJECT_BYTES_MAX: Final = 500 * MIB
+"""One object of a store in a table. pg_dump writes two characters for a byte, and cannot write a row of 1 GiB."""
+SPARE_CONNECTION_SECONDS: Final = 10.0
+"""A second connection to a database is closed when it was not needed for so long. Servers allow few of them."""
 PACK_OBJECT_BYTES_MAX: Final = 1024 * MIB
 """A pack that is read as a whole, to be copied."""
 FORK_BYTES_MAX: Final = 64 * KIB

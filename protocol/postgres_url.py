@@ -9,10 +9,12 @@ from urllib.parse import unquote
 _SCHEME: Final = re.compile(r"(?:jdbc:)?postgres(?:ql)?(?:\+\w+)?://", re.IGNORECASE)
 _KEYWORDS: Final = re.compile(r"[a-z_]+\s*=(?!\s*['\"]?[\w+:]+://)")
 """``DATABASE_URL=postgresql://...``, a whole line of an env file, is none."""
+_NO_FOLDER: Final = re.compile(r"\s[a-z_]+\s*=|^(?:host|hostaddr|dbname|service)\s*=(?:/|[^/]*$)")
 _OF_OTHER_CLIENTS: Final = frozenset({
     "connection_limit", "pool_timeout", "socket_timeout", "statement_cache_size", "prepared_statement_cache_size", "supa",
 })  # fmt: skip
 """Options that say nothing about the server, or about the safety of the way to it."""
+_SECRET: Final = r"(?i:\w*password|\w+_secret|scram_\w+)"  # noqa: S105 - the names of options
 
 
 class Pasted(NamedTuple):
@@ -27,6 +29,11 @@ class Pasted(NamedTuple):
 def names_postgres(text: str) -> bool:
     """Whether this is a URL of PostgreSQL, or libpq's ``host=... dbname=...``."""
     return bool(_SCHEME.match(text) or _KEYWORDS.match(text))
+
+
+def names_table(store: str) -> bool:
+    """As `names_postgres`, where a folder such as ``env=prod/store`` may be meant, too."""
+    return bool(_SCHEME.match(store) or (_KEYWORDS.match(store) and _NO_FOLDER.search(store)))
 
 
 def read_pasted(text: str) -> Pasted:
@@ -48,3 +55,16 @@ def read_pasted(text: str) -> Pasted:
         elif name not in _OF_OTHER_CLIENTS:
             kept.append(option)
     return Pasted(f"postgresql://{found[1]}{'?' if kept else ''}{'&'.join(kept)}", schema, pooled)
+
+
+def without_secrets(text: str) -> str:
+    """The same name without its passwords, to be shown or stored. Also of one that libpq would refuse."""
+    if (scheme := _SCHEME.match(text)) is None:
+        pairs = re.findall(r"(\w+)\s*=\s*('(?:\\.|[^'\\])*'?|(?:\\.|\S)*)", text, re.DOTALL)
+        return " ".join(f"{name}={value}" for name, value in pairs if not re.fullmatch(_SECRET, name))
+    rest = re.sub(rf"(?<=[?&])(?:{_SECRET})=[^&]*&?", "", text[scheme.end() :]).rstrip("?&")
+    # An option may hold an @, as in ?user=ann@shop. So may a password, by mistake: then all up to the last one goes.
+    well_formed = re.fullmatch(r"([^@/]*@)?((?:[\w.%,-]|\[[\w:.]+\]|:\d)*/[^@?]*\?\w+=.*)", rest)
+    who, where = well_formed.groups("") if well_formed else rest.rpartition("@")[::2]
+    user = who.removesuffix("@").partition(":")[0]
+    return f"{scheme[0]}{user}{'@' if user else ''}{where}"

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from protocol.errors import ConfigError
+from protocol.postgres_url import names_table
 from protocol.system.reading import read_small
 
 if TYPE_CHECKING:
@@ -248,9 +249,9 @@ def read_pem_path(name: str, value: object) -> Path:
 
 def read_location(name: str, value: object, *, base: Path | None = None) -> str:
     """A URL, with its scheme in lower case, or a path as `read_path` reads it."""
-    found = re.fullmatch(r"([A-Za-z][A-Za-z0-9+.-]+):(.*)", read_text(name, value), re.DOTALL)
+    found = re.fullmatch(r"([A-Za-z][A-Za-z0-9+.-]+):(.*)", text := read_text(name, value), re.DOTALL)
     if found is None:
-        return str(read_path(name, value, base=base))
+        return text if names_table(text) else str(read_path(name, value, base=base))
     scheme, rest = found[1].lower(), found[2]
     if scheme in {"file", "sqlite"} and rest.removeprefix("//").startswith("~"):
         rest = str(read_path(name, rest.removeprefix("//")))

@@ -1,7 +1,7 @@
-"""Object stores: the one place in `protocol` that does I/O.
+"""Object stores.
 
 A store holds the objects of one cluster (layout in `protocol.epochs.manifest`). Coordinators and participants open it with `open_store`:
-a folder, a bucket, a store of another package, or ``memory:name`` within one process.
+a folder, a bucket, a table, a store of another package, or ``memory:name`` within one process.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from protocol.storage.keyring import VARIABLE, keyring_path
 from protocol.storage.listing import exists
 from protocol.storage.memory import MemoryStore, named_store
 from protocol.storage.probe import probe
-from protocol.storage.urls import BUCKET_EXTRAS, check_shared, folder_of, plugin_of, scheme_of
+from protocol.storage.urls import BUCKET_EXTRAS, TABLE_SCHEME, check_shared, folder_of, plugin_of, scheme_of
 
 __all__ = ["FilesystemStore", "MemoryStore", "ensure_format", "open_store"]
 
@@ -52,7 +52,7 @@ def open_store(
 
     Args:
         url: ``/path``, ``relative/path``, ``file:/path``, ``file:///path``, ``s3://bucket/prefix``, ``gs://bucket/prefix``,
-            ``az://container/prefix``, ``memory:name``, or a scheme of an entry point ``cleancut.stores``.
+            ``az://container/prefix``, ``postgresql://host/database``, ``memory:name``, or a scheme of an entry point ``cleancut.stores``.
         cluster: The cluster whose objects it holds.
         writable: Also make it ready for writing: the cluster's folder and ``format.json``. False touches nothing, so that
             a store on a read-only disk can be inspected.
@@ -160,7 +160,7 @@ def _checked(store: ObjectStore, cluster: ClusterName, found: bytes) -> _Format:
 
 
 def clusters_in(url: str) -> list[str]:
-    """The names of the clusters in a folder or a bucket.
+    """The names of the clusters in a folder, a bucket or a database.
 
     Raises:
         ConfigError: There is no such folder, or this kind of store cannot tell.
@@ -171,6 +171,10 @@ def clusters_in(url: str) -> list[str]:
         if not Path(folder).is_dir():
             raise ConfigError("--store", f"{url!a} is not a folder")
         return sorted(each.parent.name for each in Path(folder).glob(f"*/{FORMAT_KEY}"))
+    if scheme_of(url) == TABLE_SCHEME:
+        from protocol.storage.table import clusters_in_table
+
+        return clusters_in_table(url)
     if scheme_of(url) not in BUCKET_EXTRAS:
         check_shared(url)
         raise ConfigError("--cluster", f"{url} cannot list its clusters; name one")
@@ -195,6 +199,10 @@ def connect(url: str, cluster: ClusterName, *, writable: bool) -> ObjectStore:
         from protocol.storage.bucket_client import BucketClient
 
         return BucketStore(BucketClient(url), cluster)
+    if scheme == TABLE_SCHEME:
+        from protocol.storage.table import TableStore
+
+        return TableStore(url, cluster, writable=writable)
     plugin = plugin_of(url)
     try:
         opened = plugin.load()(url, cluster, writable=writable)

@@ -1,4 +1,4 @@
-"""What the setting `store` names: a folder, a bucket, or a store of another package."""
+"""What the setting `store` names: a folder, a bucket, a database, or a store of another package."""
 
 from __future__ import annotations
 
@@ -6,23 +6,32 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from protocol.errors import ConfigError
+from protocol.postgres_url import names_table, without_secrets
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
 
 BUCKET_EXTRAS: Final = {"s3": "s3", "gs": "gcs", "az": "azure"}
 """Scheme -> the extra that installs its client."""
+TABLE_SCHEME: Final = "postgresql"
 ENTRY_POINTS: Final = "cleancut.stores"
 _SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*):")
 _BUCKET: Final = re.compile(r"\w+://([A-Za-z0-9][\w.-]*)((?:/[\w=+-][\w.=+-]*)*)/?", re.ASCII)
 
 
+def shown(url: str) -> str:
+    """The URL for messages and files. Only that of a database may have a password."""
+    return without_secrets(url) if names_table(url) else url
+
+
 def scheme_of(url: str) -> str:
-    """The scheme; ``file`` for a path.
+    """The scheme; ``file`` for a path, and `TABLE_SCHEME` for each spelling of a database.
 
     Raises:
         ConfigError: The URL may hold a secret. The message does not repeat it.
     """
+    if names_table(url):
+        return TABLE_SCHEME
     match = _SCHEME.match(url)
     scheme = match[1] if match else "file"
     if scheme not in {"file", "memory"} and set(url) & set("@?#"):
@@ -98,5 +107,5 @@ def check_shared(url: str) -> None:
         raise ConfigError("store", f"{url[:200]!a} is not a folder or a bucket; name one that all processes reach")
     if scheme in BUCKET_EXTRAS:
         bucket_of(url)
-    elif folder_of(url) is None:
+    elif scheme != TABLE_SCHEME and folder_of(url) is None:
         plugin_of(url)

@@ -144,7 +144,7 @@ class Server:
 
 
 class Connection:
-    """In place of `participant.runtime.postgres.connection.Connection`."""
+    """In place of `protocol.postgres.connection.Connection`."""
 
     error = Failed
     where = URL

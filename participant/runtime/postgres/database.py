@@ -20,16 +20,17 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.effects.reach import IN_DATABASE
 from participant.logs.parts import Life
-from participant.runtime.postgres.schema import SCHEMA, Frequent
+from participant.runtime.postgres.schema import SCHEMA, TABLES
 from protocol.data_format import DATA_FORMAT, too_new
 from protocol.errors import ConfigError, FencedError, StoreError
+from protocol.postgres.statements import STANDBY, UNSAFE, Frequent, loses_commits
 from protocol.system.disk_space import SERVER_AWAY, DiskSpace
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
     from participant.runtime.disk.belonging import Belonging
-    from participant.runtime.postgres.connection import Connection
+    from protocol.postgres.connection import Connection
 
 log = logging.getLogger("cleancut.participant.log")
 
@@ -41,15 +42,11 @@ SILENT_SECONDS: Final = 5.0
 _LAGS: Final = """
 SELECT FROM pg_stat_replication WHERE pid NOT IN (SELECT active_pid FROM pg_replication_slots WHERE active AND slot_type = 'logical')
 AND (current_setting('synchronous_standby_names') = '' OR current_setting('synchronous_commit') = 'local') LIMIT 1"""
-_UNSAFE: Final = """CASE
-  WHEN current_setting('fsync') = 'off' AND coalesce(current_setting('neon.timeline_id', true), '') = '' THEN 'fsync'
-  WHEN current_setting('synchronous_commit') = 'off' THEN 'synchronous_commit' ELSE '' END"""
-"""At Neon a commit waits for Neon's own storage, and the server's disk is only a cache."""
 _COMMIT: Final = f"""
 WITH allowed AS (
   UPDATE cleancut_logs
   SET commits = commits + 1, incarnation = %(incarnation)s, session = %(session)s, steps = greatest(steps, %(steps)s)
-  WHERE ctid = %(place)s::text::tid AND log || '' = %(log)s AND writer = %(writer)s AND commits = %(commits)s AND {_UNSAFE} = ''
+  WHERE ctid = %(place)s::text::tid AND log || '' = %(log)s AND writer = %(writer)s AND commits = %(commits)s AND {UNSAFE} = ''
   RETURNING log, commits, ctid::text AS place
 )"""
 """While a snapshot is open, such as that of pg_dump, the server keeps each version of the row, and the index leads through all of
@@ -58,7 +55,7 @@ _TAKE_OVER: Final = """
 UPDATE cleancut_logs SET commits = commits + 1, writer = %(writer)s, incarnation = %(incarnation)s, session = %(session)s
 WHERE log = %(log)s AND writer = %(before)s AND (incarnation, session) <= (%(incarnation)s, %(session)s)"""
 _HEAD: Final = f"""
-SELECT pg_is_in_recovery(), {_UNSAFE}, format, writer, incarnation, session, commits, cleancut_logs.ctid::text
+SELECT pg_is_in_recovery(), {UNSAFE}, format, writer, incarnation, session, commits, cleancut_logs.ctid::text
 FROM (SELECT) AS one LEFT JOIN cleancut_logs ON log = %(log)s"""
 _OUR_LEDGER: Final = "cluster = split_part(%(log)s, '/', 1)"
 OF_CLUSTER: Final = "starts_with(log, split_part(%(log)s, '/', 1) || '/')"
@@ -171,8 +168,8 @@ class Database:
             raise
 
     def _prepare(self) -> None:
-        if unsafe := self.run(f"SELECT {_UNSAFE}")[0][0]:
-            raise ConfigError("log", f"{self.where}: {_loses_commits(unsafe)}")
+        if unsafe := self.run(f"SELECT {UNSAFE}")[0][0]:
+            raise ConfigError("log", f"{self.where}: {loses_commits(unsafe)}")
         if (isolation := self.run("SHOW transaction_isolation")[0][0]) != "read committed":
             way_out = "ALTER ROLE ... SET default_transaction_isolation = 'read committed'"
             raise ConfigError("log", f"{self.where}: a commit that is {isolation} may miss a rollback: {way_out}")
@@ -269,13 +266,13 @@ class Database:
 
     def _explain(self, error: Exception) -> tuple[str, bool, bool]:
         if isinstance(error, _Standby):
-            return "it is a standby, which may lack commits: name the primary", True, False
+            return STANDBY, True, False
         return self._connection.explain(error)
 
     def _head(self) -> _Head:
         _, unsafe, version, writer, incarnation, session, commits, self._place = self.run(_HEAD)[0]
         if unsafe:
-            raise StoreError("put", self.where, _loses_commits(unsafe))
+            raise StoreError("put", self.where, loses_commits(unsafe))
         if version is None or commits < self._commits + (self._life is not None and writer != self._writer):
             self.note_gap()
             raise StoreError(
@@ -419,14 +416,9 @@ def _statement(changes: tuple[str, ...], call: str) -> str:
 
 def connection_to(url: str) -> Connection:
     """A connection that is not open yet. psycopg is imported here, so that the simulator runs all the rest without it."""
-    from participant.runtime.postgres.connection import Connection
+    from protocol.postgres.connection import Connection
 
-    return Connection(url)
-
-
-def _loses_commits(setting: str) -> str:
-    where = "in its settings" if setting == "fsync" else "there, or for this role with ALTER ROLE ... SET"
-    return f"the server runs with {setting}=off, so a crash would lose what was acknowledged: set {setting}=on {where}"
+    return Connection(url, tables=TABLES)
 
 
 def _fenced(where: str, life: Life, newer: Life) -> FencedError:

@@ -4,34 +4,14 @@ from __future__ import annotations
 
 from typing import Final
 
+from protocol.postgres.statements import making
+
 TABLES: Final = tuple(f"cleancut_{name}" for name in ("logs", "records", "files", "ledgers", "steps"))
-
-
-class Frequent(str):
-    """A statement that is worth preparing, and whose plan is good whatever size the tables have."""
-
-    __slots__ = ()
-
-
-SCHEMA: Final = """
-DO $schema$ BEGIN
-IF current_schema() IS NULL THEN
-  RAISE invalid_schema_name USING MESSAGE = format('its search_path, %s, has no schema that exists and that it may use',
-    current_setting('search_path')), HINT = format('run CREATE SCHEMA ... AUTHORIZATION %I, or GRANT USAGE, CREATE ON SCHEMA ... TO %I',
-    current_user, current_user);
-ELSIF to_regclass(format('%I.cleancut_steps', current_schema())) IS NOT NULL THEN
-  RETURN;
-ELSIF NOT has_schema_privilege(current_schema(), 'CREATE') THEN
-  RAISE insufficient_privilege USING MESSAGE = 'it may not make its tables',
-    HINT = format('run GRANT CREATE ON SCHEMA %I TO %I, or give it a schema of its own', current_schema(), current_user);
-END IF;
-PERFORM pg_advisory_xact_lock(hashtext('cleancut_logs'));
+_DEFINITIONS: Final = """
 CREATE TABLE IF NOT EXISTS cleancut_logs (
   log text PRIMARY KEY, format integer NOT NULL, writer text NOT NULL DEFAULT '',
   incarnation bigint NOT NULL DEFAULT 0, session bigint NOT NULL DEFAULT 0, commits bigint NOT NULL DEFAULT 0
 ) WITH (fillfactor = 10);
--- Only now is it seen if somebody else has made all while this waited.
-IF to_regclass(format('%I.cleancut_steps', current_schema())) IS NOT NULL THEN RETURN; END IF;
 ALTER TABLE cleancut_logs ADD COLUMN IF NOT EXISTS steps bigint NOT NULL DEFAULT 0;
 CREATE TABLE IF NOT EXISTS cleancut_records (
   log text, part smallint, first bigint NOT NULL, last bigint, commit bigint, checksum bigint NOT NULL,
@@ -122,7 +102,7 @@ BEGIN
     END IF;
     IF outcome IS NOT NULL THEN RETURN NEXT; END IF;
   END LOOP;
-END $function$;
-END $schema$""".replace("%", "%%")
+END $function$"""
+SCHEMA: Final = making("cleancut_steps", _DEFINITIONS)
 """``cleancut_logs.steps`` counts a log's changes of steps. ``cleancut_ledgers.names`` begins with the ledger's own name, and goes
 on with those that were moved into it. ``ledger`` is the cluster's identity. `step_rows.Change` says what the function does."""

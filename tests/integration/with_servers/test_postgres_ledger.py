@@ -15,11 +15,11 @@ from participant.logs.inputs import process_message_ids
 from participant.logs.parts import Extent, Life
 from participant.runtime.disk.log import Log
 from participant.runtime.postgres import database, step_rows
-from participant.runtime.postgres.connection import Connection
 from participant.runtime.steps import postgres_ledger
 from participant.runtime.steps.view import LedgerView
 from protocol.errors import FencedError, ObjectCorrupt, Refused, StoreError, Unreachable
 from protocol.outputs.output import FencingToken
+from protocol.postgres.connection import Connection
 from tests.conformance.test_effect_backends import *  # noqa: F403 - all of its tests, with the `reopen` below
 from tests.conformance.test_effect_backends import FENCE, LATER, NEWER, entry
 from tests.integration.fleet import Fleet

@@ -6,7 +6,7 @@ import psycopg
 import pytest
 
 from participant.runtime.postgres import database, folder, log_rows
-from participant.runtime.postgres.connection import Connection
+from protocol.postgres.connection import Connection
 from simulations.storage.step_tables import Failed, Step
 from simulations.storage.tables import Head, Record
 from tests.conformance.test_statements import (  # noqa: F401 - a fixture, and the test with the `beside` below

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Sequence
 from typing import Any, Final
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
-from participant.runtime.postgres.prepared import NOT_KEPT, Prepared
-from participant.runtime.postgres.schema import TABLES, Frequent
 from protocol.errors import ConfigError
+from protocol.postgres.prepared import NOT_KEPT, Prepared
+from protocol.postgres.statements import Frequent
 from protocol.postgres_url import read_pasted
 
 _DEFAULTS: Final = {
@@ -33,20 +34,21 @@ _PORTS: Final = range(1, 65_536)
 
 
 class Connection:
-    """One connection, which can be opened again. Raises `ConfigError` if the URL is wrong."""
+    """One connection, which can be opened again. Raises `ConfigError` if the URL is wrong. `setting` and `tables` are for messages."""
 
     error: type[Exception] = psycopg.Error
     """What `open` and `execute` raise."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, *, setting: str = "log", tables: Sequence[str] = ()) -> None:
+        self._setting, self._tables = setting, tables
         text, self._schema, pooled = read_pasted(url)
-        given = _options_of(text)
+        given = _options_of(text, setting)
         host, port, database = (
             given.get(name, "" if "service" in given else os.environ.get(variable, ""))
             for name, variable in _VARIABLES.items()
         )
         if wrong := [each for each in port.split(",") if each.isdecimal() and int(each) not in _PORTS]:
-            raise ConfigError("log", f"has the port {wrong[0]}; ports go from 1 to 65535, and PostgreSQL's is 5432")
+            raise ConfigError(setting, f"has the port {wrong[0]}; ports go from 1 to 65535, and PostgreSQL's is 5432")
         self.where = f"postgresql://{host}{':' if port else ''}{port}/{database}"
         self._options = _DEFAULTS | ({"target_session_attrs": "read-write"} if "," in host else {}) | given
         # Otherwise it is the database's. In SQL_ASCII, psycopg would give bytes for each text.
@@ -73,7 +75,7 @@ class Connection:
             self.close()
             schema = _quoted(self._schema)
             raise ConfigError(
-                "log",
+                self._setting,
                 f"{self.where} does not give this role the schema {schema}. If there is none: CREATE SCHEMA {schema} "
                 f"AUTHORIZATION {self._role}. Behind a pooler: ALTER ROLE {self._role} SET search_path = {schema}",
             )
@@ -102,7 +104,7 @@ class Connection:
         """An error's text without the password, whether the error may pass, and whether a start should wait for that."""
         text, password = str(error), self._options.get("password")
         if isinstance(error, psycopg.errors.InsufficientPrivilege | psycopg.errors.InvalidSchemaName):
-            grant = f"have their owner run GRANT SELECT, INSERT, UPDATE, DELETE ON {', '.join(TABLES)} TO {self._role}"
+            grant = f"have their owner run GRANT SELECT, INSERT, UPDATE, DELETE ON {', '.join(self._tables)} TO {self._role}"
             text = f"{error.diag.message_primary}: {error.diag.message_hint or grant}"
         may_pass = isinstance(error, psycopg.OperationalError | psycopg.errors.ReadOnlySqlTransaction)
         may_pass &= not isinstance(error, psycopg.errors.ProgramLimitExceeded)
@@ -111,7 +113,7 @@ class Connection:
         return " ".join((text.replace(password, "***") if password else text).split()), may_pass, is_away
 
 
-def _options_of(text: str) -> dict[str, Any]:
+def _options_of(text: str, setting: str) -> dict[str, Any]:
     """The errors of libpq would quote the text, and so its password."""
     is_url = text.startswith("postgresql://")
     try:
@@ -119,12 +121,14 @@ def _options_of(text: str) -> dict[str, Any]:
     except (psycopg.Error, UnicodeError) as error:
         options, unknown = None, re.search(r'invalid URI query parameter: "(\w+)"', str(error))
         if unknown is not None and "@" not in text.partition("?")[2] and "password=" not in text:
-            raise ConfigError("log", f"has the option {unknown[1]}, which libpq does not know: leave it out") from None
+            raise ConfigError(
+                setting, f"has the option {unknown[1]}, which libpq does not know: leave it out"
+            ) from None
     # With a plain @ or / in the password, a piece of it is taken for the host, the port or the database.
     host, port, database = ((options or {}).get(each, "") for each in _VARIABLES)
     if options is None or (is_url and "@" in host + database) or port.strip("0123456789,"):
         raise ConfigError(
-            "log",
+            setting,
             "is no postgresql://user:password@host:port/database with options that libpq knows; "
             "in a password, write @ as %40, / as %2F and % as %25"
             if is_url
