@@ -3,7 +3,7 @@
 A mutant patches the product's code for one run.
 With most mutants the cluster's own check of each cut (the assembler) is switched off, so that the simulator's oracles must find the
 bug, and not the product. Each mutant must be caught within 2,000 seeds. ``cleancut simulate mutants --write
-docs/design/simulator.md`` updates the table of results.
+simulations/mutants/README.md`` updates the table of results.
 """
 
 from __future__ import annotations
@@ -1915,7 +1915,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="who registers is not told that a rule holds outputs", patch=at_rules.newcomer_not_told, **_RULES
     ),
 }
-"""All mutants by name, in the order of the table in ``docs/design/simulator.md``."""
+"""All mutants by name, in the order of the table in ``simulations/mutants/README.md``."""
 
 
 def no_mutant(name: str) -> str:

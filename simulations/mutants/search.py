@@ -1,6 +1,6 @@
 """Searches for a seed at which a planted bug is caught, and keeps the table of these seeds.
 
-The table is in ``docs/design/simulator.md``. A search begins at the seed that the table has, so it usually takes one run. A change of
+The table is in ``simulations/mutants/README.md``. A search begins at the seed that the table has, so it usually takes one run. A change of
 the product may shift the events of that seed. Then the search goes on from seed 0.
 """
 

@@ -1,7 +1,7 @@
 """The simulator is judged by planted bugs: each is caught, and by an oracle that is there for it.
 
 If a test has become slow, the seed in the table catches its bug no more. This command finds another one:
-``cleancut simulate mutants --write docs/design/simulator.md``
+``cleancut simulate mutants --write simulations/mutants/README.md``
 """
 
 from pathlib import Path
@@ -16,7 +16,7 @@ from simulations.run import Outcome
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(600)]
 
-KNOWN = read_table((Path(__file__).parents[2] / "docs" / "design" / "simulator.md").read_text(encoding="utf-8"))
+KNOWN = read_table((Path(__file__).parents[2] / "simulations/mutants/README.md").read_text(encoding="utf-8"))
 SEEDS = 200
 OF_THE_EDGES = ("edges", "refusals", "api")
 SLOW = ("old-read-counts", "failed-step-stays", "lease-not-outwaited")

@@ -67,7 +67,7 @@ def test_a_workload_runs_and_has_the_rates_that_it_states(name):
 def test_a_planted_bug_is_caught_as_its_row_says(bug):
     found = first_finding(bug)
     row = rf"^\| `{bug}` \| [^|]+ \| {found.seed + 1} \| {found.text.split(': ')[1]} \|$"
-    assert re.search(row, (DOCS / "design/simulator.md").read_text(), re.MULTILINE), found
+    assert re.search(row, (DOCS.parent / "simulations/mutants/README.md").read_text(), re.MULTILINE), found
 
 
 def test_a_bug_in_the_products_snapshot_machine_shows_here(monkeypatch):
