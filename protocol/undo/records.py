@@ -21,8 +21,11 @@ HOOK: Final = "hook "
 
 Changes: TypeAlias = dict[str, dict[bytes, tuple[int, bytes]]]
 """Field -> encoded key, empty for a single value -> how to get the other value from the present one."""
-Timers: TypeAlias = dict[str, tuple[int, Envelope] | None]
-"""Key -> when that timer is due, in nanoseconds since 1970, and its message; None: there is none."""
+Timers: TypeAlias = dict[str, tuple[int, int, Envelope] | None]
+"""Key -> when that timer is due, in nanoseconds since 1970, how long it had left, and its message; None: there is none.
+
+It never waits longer than it had left, even if the clock has been set back since.
+"""
 
 
 class Head(msgspec.Struct, omit_defaults=True):

@@ -29,3 +29,8 @@ def test_a_plan_from_before_a_rollback_hits_no_other_record(seed):
 def test_nobody_follows_an_order_that_was_given_up_in_a_circle_of_calls():
     outcome = run(drawn(21388, workload="undo"))
     assert outcome.ok, outcome.text
+
+
+def test_a_timer_that_comes_back_does_not_wait_for_a_clock_that_was_set_back():
+    outcome = run(drawn(24442, workload="undo"))
+    assert outcome.ok, outcome.text

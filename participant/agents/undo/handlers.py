@@ -170,7 +170,7 @@ class _Order:
             ctx.set_timer(0, (CANCEL_TIMER_TYPE, 1, b"\xc0"), Timer(key))
             if timer is not None and ctx.timers:
                 # It keeps its task and its headers, and is a new message, which replaces the one with its key.
-                (due, old), new = timer, ctx.timers[-1][1]
+                (due, left, old), new = timer, ctx.timers[-1][1]
                 again = replace(old.timer or Timer(key), of_tick=False)
                 new = replace(old, id=new.id, source=own, target=own, taken_in=new.taken_in, attempts=0, timer=again)
-                ctx.timers[-1] = max(0, due - ctx.wall()), new, encode(new)
+                ctx.timers[-1] = max(0, min(left, due - ctx.wall())), new, encode(new)

@@ -96,7 +96,7 @@ class Keeper:
             timers += [(wall, each) for each, _ in host.unhandled() if not each.commits]
         for due, message in timers:
             if _is_own(message) and (keys is None or timing.key_of(message) in found):
-                found[timing.key_of(message)] = due, message
+                found[timing.key_of(message)] = due, due - wall, message
         return found
 
     def closing(self, context: Context) -> None:
@@ -141,7 +141,7 @@ class Keeper:
                 record.timers = self.timers([timing.key_of(each) for _, each, _ in context.timers])
                 handled.keys = [*record.timers]
         if _is_own(message) and not message.commits:
-            record.timers[key] = handled.at, message
+            record.timers[key] = handled.at, 0, message
         return record
 
     def add_unfinished(

@@ -104,12 +104,12 @@ def _timer_rows(now: Timers, then: Timers) -> Iterator[dict[str, str]]:
     for key, after in then.items():
         if timer := after or now[key]:
             how = "changed" if after and now[key] else "added" if after else "removed"
-            yield {"change": how, "key": key, "type": timer[1].type}
+            yield {"change": how, "key": key, "type": timer[2].type}
 
 
 def without_declared(timers: Timers) -> Timers:
     """Each agent has the schedules of its class by itself."""
-    return {key: x for key, x in timers.items() if x and x[1].timer and not x[1].timer.set_by.startswith(BY_CLASS)}
+    return {key: x for key, x in timers.items() if x and x[2].timer and not x[2].timer.set_by.startswith(BY_CLASS)}
 
 
 async def _whole(host: AgentHost, past: Past, copy: Copy) -> Whole:
