@@ -189,7 +189,7 @@ class _Commits(Local):
             self.run.recent.untouched = False
         if ANSWERED in self.run.part.notes and self.agent.begun:  # alone, the answer begins another invocation
             self.agent.begun.stop = self.loop.stop = metadata["step"] + self.loop.config["recursion_limit"] + 1
-        self.run.stored, self.run.by_lane = False, True
+        self.run.stored = False
         self.begin_superstep()
         names = {*graph.stream_channels_list} - {"messages", *self.untracked}
         self.agent.shown = {name: _SHORT.repr(each) for name, each in state.items() if name in names}
@@ -311,8 +311,8 @@ class GraphAgent(Conversation):
         if self.open_calls and said and not goes_on:
             self.lines.update(dict(enumerate((Line("result", UNKNOWN, each) for each in self.open_calls.values()), len(self.lines))))  # fmt: skip
             await saver.close(self._config(saver), [], [])
-        saver.run.stored = goes_on and self.unfinished is None
-        saver.run.by_lane, saver.loads_tuples = goes_on and not saver.run.stored, goes_on
+        saver.run.stored = self.unfinished is None if goes_on else None
+        saver.loads_tuples = goes_on
         async with self.exchange(ctx, None if goes_on else said, remember) as saver.written:
             if saver.run.stored:
                 self._take_over(saver.written)

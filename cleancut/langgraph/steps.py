@@ -45,7 +45,7 @@ from langgraph.types import Command
 from cleancut import adapters
 from cleancut.adapters import Approval, Line, ToolRules, calling, show_results, tool_step, tool_step_blocking
 from cleancut.adapters.models import in_client
-from cleancut.adapters.second_call import run_has_ended, run_has_ended_blocking
+from cleancut.adapters.second_call import record, record_blocking, run_has_ended, run_has_ended_blocking
 from cleancut.adapters.turns import Work, setting
 from cleancut.langgraph import shown
 from cleancut.langgraph.harmless import rule_of, shared_by
@@ -55,13 +55,17 @@ from cleancut.langgraph.threads import Thread
 from cleancut.langgraph.values import Recent, Values, reach, ref_of
 from cleancut.langgraph.writes import attach, check_targets, detached, kept, loaded, packed, unpacked
 from participant import Rejected, current, report_usage
+from participant.agents.inner import top_of
 from participant.agents.lanes import LANE
+from participant.runtime.replay.run import run_of
 from participant.state.warn_once import warn_once
 
 log = logging.getLogger("cleancut.langgraph")
 _PAD: Final = keys.CONFIG_KEY_SCRATCHPAD
 _FEW: Final = 4
 _OUTCOME: Final = "langgraph outcome"
+_HAS_LANES: Final = "the graph begins"
+"""An empty step in each node before a run's first commit. Records of 3126c19 lack it. Its name is stored."""
 _DECISIONS: Final = "langchain_core.decisions"
 _UNUSABLE: Final = (TypeError, ValueError, LookupError, AttributeError)
 """What a node raises when it reads an answer that has another form than it expects."""
@@ -90,12 +94,13 @@ class Running:
     input_is_noted: bool = True
     stalled: bool = False
     """The event loop waits for this thread, so no step could end."""
-    stored: bool = False
-    """An earlier release has begun this superstep, in which threads had no lanes."""
-    by_lane: bool = True
-    """Subgraphs are known by the lanes that start them. False: by their order, as in records of an earlier release."""
+    stored: bool | None = False
+    """An earlier release has begun this superstep, so threads have no lanes, and subgraphs are known by their order.
+
+    None: the run has not committed yet, so only its steps can tell.
+    """
     subgraph: str = ""
-    """The name that the one which runs here has got so."""
+    """The name that the subgraph which runs here has got from the lane that started it."""
 
     def is_on_the_loop(self) -> bool:
         """Whether this thread is that of the agents."""
@@ -130,10 +135,14 @@ class _Way:
         await self.wait((run_has_ended_blocking if self.blocks else run_has_ended)())
         return result
 
-    def enter(self, part: Part, channels: Any) -> None:
+    async def enter(self, part: Part, channels: Any) -> None:
         """For the function of a step."""
+        if (stored := self.run.stored) is None:
+            recorded = run_of(top_of(current())).inside_any_step()
+            if not (stored := bool(recorded) and _HAS_LANES not in recorded):
+                await self.wait((record_blocking if self.blocks else record)(_HAS_LANES))
         part.held, part.settled = adapters.hold_sends(current()), []
-        RUNNING.set(dataclasses.replace(self.run, part=part, channels=channels))
+        RUNNING.set(dataclasses.replace(self.run, part=part, channels=channels, stored=stored))
 
     def release(self, held: list[Any]) -> None:
         if (part := self.run.part).outer is None:
@@ -156,7 +165,7 @@ class _Subgraphs(Local):
 
 def _next_subgraph(numbers: Iterator[int]) -> int:
     """LangGraph numbers a node's subgraphs as they begin. Side by side, one would get another's records after a crash."""
-    if (run := RUNNING.get(None)) is not None and run.by_lane and (ctx := adapters.in_turn()) is not None:
+    if (run := RUNNING.get(None)) is not None and not run.stored and (ctx := adapters.in_turn()) is not None:
         RUNNING.set(dataclasses.replace(run, subgraph=ctx.uuid().hex))
     return next(numbers)
 
@@ -242,7 +251,7 @@ async def _node(way: _Way, inner: Callable[..., Any], task: Any, *more: Any, **s
         return await _outcome(way, lambda: inner(task, *more, **settings), given, part)
 
     async def work() -> Any:
-        way.enter(part, channels)
+        await way.enter(part, channels)
         how, what = await _answering(way, task.config, part, attempt)
         ensure_message_ids(channels, task.writes)
         # A subgraph writes the whole conversation. The result need not repeat what the state has.
@@ -314,7 +323,7 @@ async def _tool(way: _Way, inner: Callable[..., Any], tool: Any, tool_input: Any
         live: list[Any] = []
 
         async def work() -> Any:
-            way.enter(part, run.channels)
+            await way.enter(part, run.channels)
             mine, part.sent = {**settings, "config": patch_configurable(config, given)}, []
             live[:] = [None]
             try:
@@ -513,9 +522,7 @@ def _give_threads_lanes(pool: Any) -> None:
         if isinstance(getattr(function, "__self__", None), Context) or (run := _running()) is None:
             return submit(self, function, *arguments, **keywords)
         waits = sys._getframe(1).f_globals.get("__name__", "").startswith(("langchain", "concurrent."))
-        there = dataclasses.replace(
-            run, by_lane=not run.stored, stalled=run.stalled or (waits and run.is_on_the_loop())
-        )
+        there = dataclasses.replace(run, stalled=run.stalled or (waits and run.is_on_the_loop()))
         with setting(RUNNING, there), nullcontext() if run.stored else setting(LANE, current().current_lane().task()):
             return submit(self, function, *arguments, **keywords)
 

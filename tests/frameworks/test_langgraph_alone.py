@@ -442,8 +442,16 @@ async def test_a_stopped_sub_agent_leaves_its_files_and_not_its_own_values(lg, l
 
 
 @pytest.mark.parametrize("what", ["model", "tool", "graph", "graph in a task"])
-async def test_work_side_by_side_finds_its_own_records_in_any_order(lg, llm, rig, tmp_path, what):
+@pytest.mark.parametrize("where", ["node", "entrypoint", "entrypoint of 3126c19"])
+async def test_work_side_by_side_finds_its_own_records_in_any_order(lg, llm, rig, tmp_path, monkeypatch, what, where):
     from langchain_core.runnables import RunnableLambda
+    from langgraph.func import entrypoint
+
+    from participant.runtime.replay.run import Run
+
+    if stored := "3126c19" in where:  # its records go by order, so that stays the same
+        inside = Run.inside_any_step
+        monkeypatch.setattr(Run, "inside_any_step", lambda run: inside(run) if runs else {"a step without the mark"})
 
     @lg.tool
     def order(name: str) -> str:
@@ -458,7 +466,7 @@ async def test_work_side_by_side_finds_its_own_records_in_any_order(lg, llm, rig
     }
 
     async def node(state):
-        first, done = "milk" if runs else "tea", threading.Event()
+        first, done = "milk" if runs and not stored else "tea", threading.Event()
 
         def in_thread(name):
             assert name == first or done.wait(30)
@@ -472,7 +480,8 @@ async def test_work_side_by_side_finds_its_own_records_in_any_order(lg, llm, rig
         runs.append(await (asyncio.to_thread(both.batch, ["tea", "milk"]) if what in work else both.abatch(["tea", "milk"])))  # fmt: skip
         await gate()
 
-    await crashing(lg.kind("desk", lg.chain(node)), "go", gate, tmp_path)
+    kind = lg.kind("desk", lg.chain(node)) if where == "node" else lg.kind("desk", entrypoint()(node), input=str)
+    await crashing(kind, "go", gate, tmp_path)
     assert (runs[1], (rig.model_calls() + rig.tool_calls()).total()) == (runs[0], 2)
 
 
