@@ -1,14 +1,19 @@
-"""What a place that keeps an effect ledger provides; and one in memory, for tests."""
+"""What a place that keeps an effect ledger provides, what all of our own share, and one in memory."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterable
 from time import time_ns  # noqa: TID251 - wall clock, for people; never for a decision
-from typing import Protocol
+from typing import Literal, Protocol, TypeAlias
 
 from participant.effects.entries import Entry, Place, State
-from participant.effects.ledger import Claimed, EffectLedger, Known
+from participant.effects.ledger import Change, Claimed, EffectLedger, Known
 from protocol.outputs.output import FencingToken
+
+Operation: TypeAlias = Literal["claim", "take", "end", "settle", "accept", "place"]
+Rule: TypeAlias = Callable[[EffectLedger], tuple[list[Change], Claimed | Known]]
+"""One operation on one entry. It may be applied to any ledger that has this entry, and more than once."""
 
 
 class EffectBackend(Protocol):
@@ -99,7 +104,66 @@ class EffectBackend(Protocol):
         ...
 
 
-class MemoryEffects:
+class RuledEffects(ABC):
+    """The operations on one entry. `EffectLedger` has their rules, and a backend only says how a rule's result is kept."""
+
+    @abstractmethod
+    async def _decide(self, what: Operation, token: str, fence: FencingToken, rule: Rule) -> Claimed | Known:
+        """Apply the rule to the entry as it is now, and keep its changes."""
+
+    def _now(self) -> int:
+        return time_ns()
+
+    async def claim(self, entry: Entry, fence: FencingToken) -> Claimed | Known:
+        """Claim a position, or learn what is known of it."""
+        return await self._decide("claim", entry.token, fence, lambda ledger: ledger.claim(entry, fence))
+
+    async def take(self, token: str, fence: FencingToken, claim_id: bytes, *, before: bytes) -> Claimed | Known:
+        """Go on with a claim that has no end, or confirm the caller's own."""
+        return await self._decide(
+            "take", token, fence, lambda ledger: ledger.take(token, fence, claim_id, before=before, at=self._now())
+        )
+
+    async def end(
+        self, token: str, fence: FencingToken, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = ""
+    ) -> Claimed | Known:
+        """Give a claim its end."""
+
+        def rule(ledger: EffectLedger) -> tuple[list[Change], Claimed | Known]:
+            return ledger.end(token, fence, claim_id, state, result=result, reason=reason, at=self._now())
+
+        return await self._decide("end", token, fence, rule)
+
+    async def settle(
+        self, token: str, fence: FencingToken, state: State, *, result: bytes = b"", reason: str = ""
+    ) -> Claimed | Known:
+        """End a claim as a person says. `reason` has who that is."""
+
+        def rule(ledger: EffectLedger) -> tuple[list[Change], Claimed | Known]:
+            return ledger.settle(token, fence, state, result=result, reason=reason, at=self._now())
+
+        return await self._decide("settle", token, fence, rule)
+
+    async def accept(self, token: str, fence: FencingToken, intent: bytes) -> Known:
+        """Let the recorded result count for another intent."""
+        found = await self._decide("accept", token, fence, lambda ledger: ledger.accept(token, fence, intent))
+        return Known(found.entry)
+
+    async def place(self, token: str, places: tuple[Place, ...], fence: FencingToken) -> Known:
+        """Give the entry of an undone turn to another turn."""
+        found = await self._decide("place", token, fence, lambda ledger: ledger.place(token, places, fence))
+        return Known(found.entry)
+
+
+def applied(rule: Rule, entry: Entry | None) -> tuple[list[Change], Claimed | Known]:
+    """What a rule makes of an entry that lies on a server. If it changes nothing, the answer has this very object."""
+    ledger = EffectLedger()
+    if entry is not None:
+        ledger.entries[entry.token] = entry
+    return rule(ledger)
+
+
+class MemoryEffects(RuledEffects):
     """A ledger that lives as long as this object: for tests. Share one among participants that come and go."""
 
     shared = False
@@ -112,33 +176,9 @@ class MemoryEffects:
         """See `EffectBackend.open`."""
         self.ledger.admit(fence)
 
-    async def claim(self, entry: Entry, fence: FencingToken) -> Claimed | Known:
-        """See `EffectBackend.claim`."""
-        return self.ledger.claim(entry, fence)[1]
-
-    async def take(self, token: str, fence: FencingToken, claim_id: bytes, *, before: bytes) -> Claimed | Known:
-        """See `EffectBackend.take`."""
-        return self.ledger.take(token, fence, claim_id, before=before, at=time_ns())[1]
-
-    async def end(
-        self, token: str, fence: FencingToken, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = ""
-    ) -> Claimed | Known:
-        """See `EffectBackend.end`."""
-        return self.ledger.end(token, fence, claim_id, state, result=result, reason=reason, at=time_ns())[1]
-
-    async def settle(
-        self, token: str, fence: FencingToken, state: State, *, result: bytes = b"", reason: str = ""
-    ) -> Claimed | Known:
-        """See `EffectBackend.settle`."""
-        return self.ledger.settle(token, fence, state, result=result, reason=reason, at=time_ns())[1]
-
-    async def accept(self, token: str, fence: FencingToken, intent: bytes) -> Known:
-        """See `EffectBackend.accept`."""
-        return self.ledger.accept(token, fence, intent)[1]
-
-    async def place(self, token: str, places: tuple[Place, ...], fence: FencingToken) -> Known:
-        """See `EffectBackend.place`."""
-        return self.ledger.place(token, places, fence)[1]
+    async def _decide(self, what: Operation, token: str, fence: FencingToken, rule: Rule) -> Claimed | Known:
+        del what, token, fence
+        return rule(self.ledger)[1]
 
     async def entry(self, token: str) -> Entry | None:
         """See `EffectBackend.entry`."""

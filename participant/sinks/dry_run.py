@@ -15,6 +15,7 @@ program, started on the fork's store, charges nobody.
 
 from __future__ import annotations
 
+import inspect
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
@@ -134,9 +135,12 @@ class DryRunEffects:
         """See `EffectBackend.end`."""
         return await self._inner.end(token, fence, claim_id, state, result=result, reason=reason)
 
-    async def settle(self, token: str, fence: FencingToken, state: State, *, result: bytes = b"") -> Claimed | Known:
+    async def settle(
+        self, token: str, fence: FencingToken, state: State, *, result: bytes = b"", reason: str = ""
+    ) -> Claimed | Known:
         """See `EffectBackend.settle`."""
-        return await self._inner.settle(token, fence, state, result=result)
+        noted = {"reason": reason} if "reason" in inspect.signature(self._inner.settle).parameters else {}
+        return await self._inner.settle(token, fence, state, result=result, **noted)
 
     async def accept(self, token: str, fence: FencingToken, intent: bytes) -> Known:
         """See `EffectBackend.accept`."""

@@ -86,7 +86,7 @@ class Server:
             (database, "secrets", chance),
             (postgres_ledger, "secrets", chance),
             (ledger_client, "os", chance),
-            *((each, "time_ns", wall) for each in (backend, ledger_client, postgres_ledger)),
+            *((each, "time_ns", wall) for each in (backend, ledger_client)),
         ):
             stack.callback(setattr, module, name, getattr(module, name))
             setattr(module, name, value)

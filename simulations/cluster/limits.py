@@ -116,7 +116,7 @@ class Limits:
             (collector, "TIDIED_EVERY", 2),
             (collector, "TIDY_PAUSE_NS", 0),
             (tidy, "MERGED_AT", 3),
-            *((module, "time_ns", lambda: clocks().wall) for module in (backend, ledger_client, local_ledger)),
+            *((module, "time_ns", lambda: clocks().wall) for module in (backend, ledger_client)),
         )
 
     def _of_seals(self, stack: ExitStack) -> None:

@@ -6,11 +6,15 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from participant.agents.steps.courses import at_end
 from participant.effects.backend import EffectBackend, MemoryEffects
 from participant.effects.entries import Entry, Kind, Place, State, effect_token, intent_digest
 from participant.effects.ledger import Claimed, Known
 from participant.runtime.disk.folder import LocalFolder
+from participant.runtime.steps.backend_extras import BackendExtras
 from participant.runtime.steps.local_ledger import LocalEffects
+from participant.sinks.dry_run import DryRunEffects
+from protocol.epochs.course import SETTLED, Course
 from protocol.errors import FencedError, Refused
 from protocol.outputs.output import FencingToken
 
@@ -184,6 +188,22 @@ async def test_an_operator_settles_what_has_no_end_once(effects: EffectBackend, 
     found = await effects.entry(token)
     assert found is not None
     assert found.state is state
+
+
+@pytest.mark.parametrize("in_dry_run", [False, True])
+@pytest.mark.parametrize("state", [State.DONE, State.RELEASED])
+async def test_the_next_process_knows_who_has_settled_a_step(
+    effects: EffectBackend, reopen: Reopen, state: State, in_dry_run: bool
+):
+    token = entry().token
+    await effects.claim(entry(), FENCE)
+    asked = DryRunEffects(effects, origin="shop", identity="shop") if in_dry_run else effects
+    await asked.settle(token, FENCE, state, **BackendExtras(asked).settled_with(Course(SETTLED, 1, by="Zoë").after()))
+    await effects.close_turn([token], 1, FENCE)
+    await effects.reopen(2, FENCE)
+    successor = await reopen()
+    await successor.open(LATER)
+    assert at_end(None, await successor.entry(token), 1, own=True).by == "Zoë"
 
 
 async def test_another_intent_is_accepted_for_a_result_only(effects: EffectBackend):

@@ -102,7 +102,7 @@ def rig(request, beside, monkeypatch):
         monkeypatch.setattr(step_rows, "PAGE_ROWS", 2)
         monkeypatch.setattr(log_rows, "PAGE_ROWS", 3)
         monkeypatch.setattr(log_rows, "_PAGE_BYTES", 5)
-        monkeypatch.setattr(postgres_ledger, "time_ns", lambda: NOW)
+        monkeypatch.setattr("participant.effects.backend.time_ns", lambda: NOW)
         monkeypatch.setattr(postgres_ledger, "SHORT_STEP_SECONDS", 1e9)
         yield made
 

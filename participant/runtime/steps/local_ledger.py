@@ -18,12 +18,11 @@ import asyncio
 import contextlib
 import logging
 import secrets
-from time import time_ns
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from participant.effects.backend import by_time
+from participant.effects.backend import RuledEffects, by_time
 from participant.effects.entries import Kind, State
 from participant.effects.ledger import EffectLedger, Fenced, Pruned, decode_changes, encode_change
 from participant.effects.reach import Reach
@@ -42,7 +41,8 @@ from protocol.system.folder import LOG_NAME
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 
-    from participant.effects.entries import Entry, Place
+    from participant.effects.backend import Operation, Rule
+    from participant.effects.entries import Entry
     from participant.effects.ledger import Change, Claimed, Known
     from participant.runtime.disk.folder import LocalFolder
     from participant.runtime.disk.log import LogPart
@@ -72,7 +72,7 @@ class _Named(msgspec.Struct, frozen=True):
 _decode_named = msgspec.json.Decoder(_Named).decode
 
 
-class LocalEffects:
+class LocalEffects(RuledEffects):
     """`EffectBackend` on a `LocalFolder`.
 
     Args:
@@ -243,60 +243,26 @@ class LocalEffects:
         """See `Reach.covers`."""
         return self._reach is None or self._reach.covers(ledger)
 
-    async def claim(self, entry: Entry, fence: FencingToken) -> Claimed | Known:
-        """See `EffectBackend.claim`."""
-        self._open_archiver().work_if_due()
-        changes, answer = self._with(entry.token).claim(entry, fence)
-        if entry.kind is Kind.TRAIL:
+    async def _decide(self, what: Operation, token: str, fence: FencingToken, rule: Rule) -> Claimed | Known:
+        del fence
+        if what == "claim":
+            self._open_archiver().work_if_due()
+        changes, answer = rule(self._with(token))
+        part, kind, records = self._open_log(), answer.entry.kind, map(encode_change, changes)
+        if what == "claim" and kind is Kind.TRAIL:
             # This starts no write: the claim that follows takes the page along, in the same sync.
-            self._open_log().append(*map(encode_change, changes), start=False)
+            part.append(*records, start=False)
+        elif what == "claim":
+            await part.keep(*records)
+        elif what == "end" and kind is Kind.STEP and part.log.has_turns:
+            # Not so the answer to a question: the person is told that it is taken, and will not give it again.
+            await part.wait_written(part.append(*records, start=False))
         else:
-            await self._open_log().keep(*map(encode_change, changes))
-        return answer
-
-    async def take(self, token: str, fence: FencingToken, claim_id: bytes, *, before: bytes) -> Claimed | Known:
-        """See `EffectBackend.take`."""
-        changes, answer = self._with(token).take(token, fence, claim_id, before=before, at=time_ns())
-        await self._keep(changes)
-        if not changes:
+            await self._keep(changes)
+        if what == "take" and not changes:
             # Writing would check the owner, but nothing is written here. A caller that confirms its claim must learn of
             # a newer process.
             await asyncio.to_thread(self._folder.check)
-        return answer
-
-    async def end(
-        self, token: str, fence: FencingToken, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = ""
-    ) -> Claimed | Known:
-        """See `EffectBackend.end`."""
-        changes, answer = self._with(token).end(
-            token, fence, claim_id, state, result=result, reason=reason, at=time_ns()
-        )
-        part = self._open_log()
-        # An answer waits for its sync: the person is told that it is taken, and will not give it again.
-        if part.log.has_turns and answer.entry.kind is Kind.STEP:
-            await part.wait_written(part.append(*map(encode_change, changes), start=False))
-        else:
-            await self._keep(changes)
-        return answer
-
-    async def settle(
-        self, token: str, fence: FencingToken, state: State, *, result: bytes = b"", reason: str = ""
-    ) -> Claimed | Known:
-        """See `EffectBackend.settle`."""
-        changes, answer = self._with(token).settle(token, fence, state, result=result, reason=reason, at=time_ns())
-        await self._keep(changes)
-        return answer
-
-    async def accept(self, token: str, fence: FencingToken, intent: bytes) -> Known:
-        """See `EffectBackend.accept`."""
-        changes, answer = self._with(token).accept(token, fence, intent)
-        await self._keep(changes)
-        return answer
-
-    async def place(self, token: str, places: tuple[Place, ...], fence: FencingToken) -> Known:
-        """See `EffectBackend.place`."""
-        changes, answer = self._with(token).place(token, places, fence)
-        await self._keep(changes)
         return answer
 
     async def entry(self, token: str) -> Entry | None:

@@ -17,14 +17,13 @@ from __future__ import annotations
 import asyncio
 import secrets
 from itertools import chain
-from time import time_ns
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import msgspec
 
-from participant.effects.backend import by_time
+from participant.effects.backend import RuledEffects, applied, by_time
 from participant.effects.entries import Kind, State
-from participant.effects.ledger import Claimed, EffectLedger, Known, Lasts, Put
+from participant.effects.ledger import Claimed, Known, Lasts, Put
 from participant.effects.reach import NONE, is_unnamed
 from participant.logs.parts import Life
 from participant.logs.segment import array_header
@@ -38,14 +37,13 @@ from protocol.outputs.output import FenceState
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
 
-    from participant.effects.entries import Entry, Place
+    from participant.effects.backend import Operation, Rule
+    from participant.effects.entries import Entry
     from participant.logs.parts import Run
     from participant.runtime.disk.log import Log
     from participant.runtime.postgres.folder import DatabaseFolder
     from participant.runtime.steps.archive import Archive
     from protocol.outputs.output import FencingToken
-
-    _Rule = Callable[[EffectLedger], tuple[Sequence[object], Claimed | Known]]
 
 T = TypeVar("T")
 
@@ -74,7 +72,7 @@ class _Held(msgspec.Struct):
 _NOT_HELD: Final = _Held(0.0)
 
 
-class PostgresEffects:
+class PostgresEffects(RuledEffects):
     """`EffectBackend` on a `DatabaseFolder`. Until it is opened, it only reads.
 
     Args:
@@ -170,68 +168,38 @@ class PostgresEffects:
             self._raised = max(self._raised, fence.incarnation)
             await self._change(Change("open", fence.incarnation), fence)
 
-    async def claim(self, entry: Entry, fence: FencingToken) -> Claimed | Known:
-        """See `EffectBackend.claim`."""
-        return await self._decide(entry.token, fence, lambda ledger: ledger.claim(entry, fence), new=True)
-
-    async def take(self, token: str, fence: FencingToken, claim_id: bytes, *, before: bytes) -> Claimed | Known:
-        """See `EffectBackend.take`."""
-        at = time_ns()
-        return await self._decide(
-            token, fence, lambda ledger: ledger.take(token, fence, claim_id, before=before, at=at)
-        )
-
-    async def end(
-        self, token: str, fence: FencingToken, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = ""
-    ) -> Claimed | Known:
-        """See `EffectBackend.end`."""
-
-        def rule(ledger: EffectLedger) -> tuple[Sequence[object], Claimed | Known]:
-            return ledger.end(token, fence, claim_id, state, result=result, reason=reason, at=time_ns())
-
-        held = self._held.get(token, _NOT_HELD)
-        row, short = held.row, asyncio.get_running_loop().time() - held.since < SHORT_STEP_SECONDS
-        if row is None or not (short and self._log.log.has_turns and row.entry.claim_id == claim_id):
-            return await self._decide(token, fence, rule)
+    async def _decide(self, what: Operation, token: str, fence: FencingToken, rule: Rule) -> Claimed | Known:
         self._admit(fence)
+        if what == "end" and (ended := self._end_without_waiting(token, fence, rule)) is not None:
+            return ended
+        answer = await self._until_taken(what, token, fence, rule)
+        if what == "place" and answer.entry.kind is Kind.QUESTION:  # it may have been spared while its turn slept
+            lasts = Lasts.KEYED if answer.entry.key else Lasts.PLAIN
+            self._log.append(_encode(Change("spare", fence.incarnation, (token,), lasts=lasts)), start=False)
+        return answer
+
+    def _end_without_waiting(self, token: str, fence: FencingToken, rule: Rule) -> Claimed | None:
+        """End a short step whose claim is held here. None: it is no such step."""
+        held = self._held.get(token, _NOT_HELD)
+        short = asyncio.get_running_loop().time() - held.since < SHORT_STEP_SECONDS
+        if held.row is None or not (short and self._log.log.has_turns):
+            return None
+        change, answer = _apply(rule, held.row, fence)
+        if isinstance(answer, Known):
+            return None
         del self._held[token]
-        change, answer = _apply(rule, row, fence)
         change.what = "end"
         # This usually shares the commit of the next claim, or of the turn. A crash before that commit leaves the claim without an
         # end, and nothing that rests on the result. After it, the end and what followed it are both there.
         self._log.append(_encode(change))
         return answer
 
-    async def settle(
-        self, token: str, fence: FencingToken, state: State, *, result: bytes = b"", reason: str = ""
-    ) -> Claimed | Known:
-        """See `EffectBackend.settle`."""
-        at = time_ns()
-        return await self._decide(
-            token, fence, lambda ledger: ledger.settle(token, fence, state, result=result, reason=reason, at=at)
-        )
-
-    async def accept(self, token: str, fence: FencingToken, intent: bytes) -> Known:
-        """See `EffectBackend.accept`."""
-        return Known((await self._decide(token, fence, lambda ledger: ledger.accept(token, fence, intent))).entry)
-
-    async def place(self, token: str, places: tuple[Place, ...], fence: FencingToken) -> Known:
-        """See `EffectBackend.place`."""
-        placed = await self._decide(token, fence, lambda ledger: ledger.place(token, places, fence), reopens=True)
-        if placed.entry.kind is Kind.QUESTION:  # it may have been spared while its turn slept
-            lasts = Lasts.KEYED if placed.entry.key else Lasts.PLAIN
-            self._log.append(_encode(Change("spare", fence.incarnation, (token,), lasts=lasts)), start=False)
-        return Known(placed.entry)
-
-    async def _decide(
-        self, token: str, fence: FencingToken, rule: _Rule, *, new: bool = False, reopens: bool = False
-    ) -> Claimed | Known:
-        """Apply a rule to an entry until the server takes the result. With `new`, the first guess is that there is none."""
-        self._admit(fence)
+    async def _until_taken(self, what: Operation, token: str, fence: FencingToken, rule: Rule) -> Claimed | Known:
+        """Apply a rule to an entry until the server takes the result. For a claim, the first guess is that there is none."""
         row, held = self._held.get(token, _NOT_HELD).row, _Held(asyncio.get_running_loop().time())
         # Until an incarnation has begun, only steps of undone turns come here, and their agents may be moving.
         begun = self._has_begun()
-        if row is None and not new:
+        if row is None and what != "claim":
             row = await self._read(lambda rows: rows.row(token))
         change, answer = _apply(rule, row, fence)
         while True:
@@ -240,7 +208,7 @@ class PostgresEffects:
                 self._held[token] = held
             else:
                 self._held.pop(token, None)
-            change.reopens |= reopens
+            change.reopens |= what == "place"
             outcome = await self._change(change, fence)
             if not outcome:
                 held.row = Row(answer.entry, cast("int", change.version))
@@ -389,12 +357,9 @@ def _claims_for_an_open_turn(answer: Claimed | Known) -> bool:
     return is_claim and entry.closed_after < 0
 
 
-def _apply(rule: _Rule, row: Row | None, fence: FencingToken) -> tuple[Change, Claimed | Known]:
+def _apply(rule: Rule, row: Row | None, fence: FencingToken) -> tuple[Change, Claimed | Known]:
     """What a rule makes of one row, and its answer."""
-    ledger = EffectLedger()
-    if row is not None:
-        ledger.entries[row.entry.token] = row.entry
-    changes, answer = rule(ledger)
+    changes, answer = applied(rule, None if row is None else row.entry)
     expected = None if row is None else row.version
     same = row is not None and answer.entry is row.entry
     version, claims = expected if same else secrets.randbits(63), any(isinstance(each, Put) for each in changes)

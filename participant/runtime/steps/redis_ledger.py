@@ -1,8 +1,8 @@
 """The effect ledger in Redis, for agents that may move to another host or lose their disk.
 
-Each operation is one script that Redis runs without interruption. It compares the fencing token, then the entry's
-state, then writes. So the server itself compares. If two callers claim one position, one gets it, and the other one
-learns of that (I22, I29, T13).
+The rules are those of `EffectLedger`, applied here to the one entry in question. A script, which Redis runs without
+interruption, compares the fencing token, and writes only if the entry is still the one that the rules have seen. Otherwise it
+sends its own, and the rules are applied again. So of two callers that claim one position, one gets it (I22, I29, T13).
 
 A server that loses a claim would have its step done twice. `redis_client` refuses settings that allow this, and waits
 for replicas. `redis_history` notices a loss that happens anyway.
@@ -24,13 +24,12 @@ server.
 
 from __future__ import annotations
 
-from time import time_ns
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
 from participant.agents.failures.failed_steps import DONE_BUT
-from participant.effects.backend import by_time
+from participant.effects.backend import RuledEffects, applied, by_time
 from participant.effects.entries import Entry, Kind, Place, State
 from participant.effects.ledger import Claimed, Known
 from participant.effects.reach import SHARED, covered_by_shared
@@ -45,6 +44,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
     from pathlib import Path
 
+    from participant.effects.backend import Operation, Rule
     from protocol.ids import ClusterIdentity
 
 _PRUNED_AT_ONCE: Final = 1_000
@@ -126,72 +126,35 @@ if op == 'prune' or op == 'expire' then
   return {'ok', tostring(#old), tostring(stay)}
 end
 
-local token = ARGV[5]
+local token, limit = ARGV[5], tonumber(ARGV[6])
 local key = prefix .. token
-local state = redis.call('HGET', key, 'state')
+local function field(name) return redis.call('HGET', key, name) or '' end
+local function places() return #field('places') > 1 and field('places') or '' end  -- an empty list is one byte
 local function answer(what) return {what, redis.call('HGETALL', key)} end
+local before = field('state')
+if before ~= ARGV[7] or field('claim_id') ~= ARGV[8] or field('claimed_at') ~= ARGV[9] or places() ~= ARGV[10] then
+  return answer('other')
+end
+if #ARGV == 10 then return answer('taken') end
 
-if op == 'claim' or op == 'put-back' then
-  if state and op == 'put-back' then return answer('known') end
-  local claim_id, at, limit, elsewhere = ARGV[6], ARGV[7], tonumber(ARGV[8]), ARGV[9]
-  if state and state ~= 'released' then
-    if state == 'claimed' and redis.call('HGET', key, 'claim_id') == claim_id then return answer('claimed') end
-    return answer('known')
-  end
-  if not state and redis.call('ZCARD', all) >= limit then return {'full'} end
-  -- A release counts only if it came after the gap: the step may have been claimed again in it.
-  local doubtful = gaps ~= '' and op == 'claim' and redis.call('HGET', key, 'ended_with') ~= all_gaps
-  redis.call('DEL', key)
+local anew = op == 'claim' or op == 'put-back'
+if before == '' and redis.call('ZCARD', all) >= limit then return {'full'} end
+-- A release counts only if it came after the gap: the step may have been claimed again in it.
+local doubtful = gaps ~= '' and op == 'claim' and field('ended_with') ~= all_gaps
+if anew then redis.call('DEL', key) end
+redis.call('HSET', key, unpack(ARGV, 11))
+if doubtful and field('kind') == 'step' then redis.call('HSET', key, 'claim_id', 'gap') end
+if all_gaps ~= '' and (op == 'end' or op == 'settle') then redis.call('HSET', key, 'ended_with', all_gaps) end
+
+if anew then redis.call('ZADD', all, field('claimed_at'), token) end
+if field('state') == 'claimed' then redis.call('ZADD', open, 'NX', field('claimed_at'), token) else redis.call('ZREM', open, token) end
+if places() ~= '' then redis.call('SADD', moved, token) end
+if anew or op == 'place' then
   redis.call('ZREM', closed, token)
   redis.call('SADD', unclosed, token)
-  redis.call('HSET', key, 'state', 'claimed', 'claim_id', claim_id, unpack(ARGV, 10))
-  if elsewhere == '1' then redis.call('SADD', moved, token) end
-  redis.call('ZADD', all, at, token)
-  if redis.call('HGET', key, 'kind') == 'trail' then
-    redis.call('HSET', key, 'state', 'done')
-    return answer('claimed')
-  end
-  redis.call('ZADD', open, at, token)
-  if doubtful and redis.call('HGET', key, 'kind') == 'step' then
-    redis.call('HSET', key, 'claim_id', 'gap')
-    return answer('known')
-  end
-  return answer('claimed')
 end
-if not state then return {'missing'} end
-if op == 'accept' then
-  if state ~= 'done' and state ~= 'failed' and state ~= 'expired' then return {'no-result'} end
-  redis.call('HSET', key, 'accepted', ARGV[6])
-  return answer('known')
-end
-if op == 'place' then
-  redis.call('HSET', key, 'places', ARGV[6], 'closed_after', '-1')
-  redis.call('ZREM', closed, token)
-  redis.call('SADD', unclosed, token)
-  if redis.call('HGET', key, 'kind') == 'question' then redis.call('SREM', spared, token) end
-  redis.call('SADD', moved, token)
-  return answer('known')
-end
-if state ~= 'claimed' then return answer('known') end
-if op == 'take' then
-  local holder = redis.call('HGET', key, 'claim_id')
-  if holder == ARGV[6] then return answer('claimed') end
-  if holder ~= ARGV[8] then return answer('known') end
-  if ARGV[9] ~= '' and redis.call('HSTRLEN', key, 'places') <= 1 then
-    redis.call('HSET', key, 'places', ARGV[9])
-    redis.call('SADD', moved, token)
-  end
-  redis.call('HSET', key, 'participant', participant, 'incarnation', incarnation, 'session', session,
-    'claim_id', ARGV[6], 'claimed_at', ARGV[7])
-  return answer('claimed')
-end
-if op == 'end' and redis.call('HGET', key, 'kind') == 'step' and redis.call('HGET', key, 'claim_id') ~= ARGV[6] then
-  return answer('known')
-end
-redis.call('HSET', key, 'state', ARGV[7], 'result', ARGV[8], 'reason', ARGV[9], 'ended_at', ARGV[10], 'settled', ARGV[11])
-if all_gaps ~= '' then redis.call('HSET', key, 'ended_with', all_gaps) end
-redis.call('ZREM', open, token)
-return answer('claimed')
+if op == 'place' and field('kind') == 'question' then redis.call('SREM', spared, token) end
+return answer('taken')
 """
 
 _SCRIPT: Final = f"""{redis_history.SCRIPT}
@@ -211,7 +174,7 @@ _BYTES: Final = frozenset(
 _decode_places: Final = msgspec.msgpack.Decoder(tuple[Place, ...]).decode
 
 
-class RedisEffects:
+class RedisEffects(RuledEffects):
     """`EffectBackend` on a Redis server.
 
     Args:
@@ -272,41 +235,55 @@ class RedisEffects:
         lost = f"{self.shown} may have lost writes in a failover or a restore"
         return [Alert(kind=GAP, gap=name, detail=lost) for name in self._history.gaps.split(", ") if name]
 
-    async def claim(self, entry: Entry, fence: FencingToken) -> Claimed | Known:
-        """See `EffectBackend.claim`."""
-        found = await self._claim("claim", entry, fence)
-        if found.entry.state is State.CLAIMED:
-            self._open[entry.token] = found.entry, fence
-            if found.entry.claim_id == _NOBODY:
+    async def _decide(self, what: Operation, token: str, fence: FencingToken, rule: Rule) -> Claimed | Known:
+        # The first guess saves a read: the claim as it was last seen, or no entry.
+        entry, is_a_guess = self._open[token][0] if token in self._open and what != "claim" else None, True
+        while True:
+            try:
+                answer = applied(rule, entry)[1]
+            except Refused:
+                if not is_a_guess:
+                    raise
+                entry, is_a_guess = (await self._swap(what, token, fence, entry, entry))[1], False
+                continue
+            if answer.entry is entry and not is_a_guess:
+                break
+            taken, entry = await self._swap(what, token, fence, entry, answer.entry)
+            if taken:
+                break
+            if entry is None and what != "claim":
+                entry = await self._put_back(token)
+            is_a_guess = False
+        assert entry is not None, "a rule that is not refused leaves an entry"
+        if what == "claim" and entry.state is State.CLAIMED:
+            self._open[token] = entry, fence
+            if entry.claim_id == _NOBODY:
                 lost = f"{self._client.shown} may have lost writes ({self._history.gaps or 'settled since'})"
-                return Known(found.entry, doubt=f"may have been done before: {lost}")
-        return found
+                return Known(entry, doubt=f"may have been done before: {lost}")
+        return type(answer)(entry)
 
-    async def _claim(self, operation: str, entry: Entry, fence: FencingToken) -> Claimed | Known:
+    async def _swap(
+        self, what: str, token: str, fence: FencingToken, old: Entry | None, new: Entry | None
+    ) -> tuple[bool, Entry | None]:
+        """Write `new` if the server has `old`. Returns whether it had, and what it has now.
+
+        Entries have no version, since earlier releases may write beside this one. So the server compares the fields by which rules
+        decide, and only what has changed is written.
+        """
+        seen = ("",) * 4 if old is None else (old.state, old.claim_id, old.claimed_at, old.places or "")
         fields: list[object] = []
-        for name in Entry.__struct_fields__:
-            if name not in {"state", "claim_id"}:
-                fields += (name, _flat(getattr(entry, name)))
-        return self._answer(
-            await self._run(
-                operation,
-                fence,
-                entry.token,
-                entry.claim_id,
-                entry.claimed_at,
-                EFFECTS_MAX,
-                int(bool(entry.places)),
-                *fields,
-            )
-        )
-
-    async def take(self, token: str, fence: FencingToken, claim_id: bytes, *, before: bytes) -> Claimed | Known:
-        """See `EffectBackend.take`."""
-        # The script cannot encode places. It takes these only if the entry still has none (an empty list is one byte).
-        known = None if claim_id == before else await self.entry(token)
-        places = () if known is None else known.places_if_taken(fence)
-        encoded = _flat(places) if places else b""
-        return self._answer(await self._run("take", fence, token, claim_id, time_ns(), before, encoded))
+        for name in () if new is old else Entry.__struct_fields__:
+            value = getattr(new, name)
+            if (
+                old is None
+                or what == "claim"
+                or value != getattr(old, name)
+                or (what, name) == ("place", "closed_after")
+            ):
+                fields += (name, value)
+        outcome, pairs = await self._run(what, fence, token, EFFECTS_MAX, *map(_flat, (*seen, *fields)))
+        now = self._note(_entry(dict(zip(pairs[::2], pairs[1::2], strict=True)))) if pairs else None
+        return outcome == b"taken", now
 
     async def end(
         self, token: str, fence: FencingToken, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = ""
@@ -315,24 +292,10 @@ class RedisEffects:
         if len(result) > REDIS_RESULT_BYTES_MAX:
             reason = f"{DONE_BUT}its result has {len(result)} bytes, and Redis keeps at most {REDIS_RESULT_BYTES_MAX}"
             state, result = State.FAILED, b""
-        found = self._answer(await self._run("end", fence, token, claim_id, state.value, result, reason, time_ns(), 0))
+        found = await super().end(token, fence, claim_id, state, result=result, reason=reason)
         entry = found.entry
         same = (entry.state, entry.result, entry.reason, entry.claim_id) == (state, result, reason, claim_id)
         return Claimed(entry) if same and not entry.settled else found
-
-    async def settle(
-        self, token: str, fence: FencingToken, state: State, *, result: bytes = b"", reason: str = ""
-    ) -> Claimed | Known:
-        """See `EffectBackend.settle`."""
-        return self._answer(await self._run("settle", fence, token, b"", state.value, result, reason, time_ns(), 1))
-
-    async def accept(self, token: str, fence: FencingToken, intent: bytes) -> Known:
-        """See `EffectBackend.accept`."""
-        return Known(self._answer(await self._run("accept", fence, token, intent)).entry)
-
-    async def place(self, token: str, places: tuple[Place, ...], fence: FencingToken) -> Known:
-        """See `EffectBackend.place`."""
-        return Known(self._answer(await self._run("place", fence, token, _flat(places))).entry)
 
     async def entry(self, token: str) -> Entry | None:
         """See `EffectBackend.entry`."""
@@ -343,7 +306,8 @@ class RedisEffects:
         """Write an open claim again that the server has lost, so that its result or answer has a place."""
         if token not in self._open:
             return None
-        return (await self._claim("put-back", *self._open[token])).entry
+        entry, fence = self._open[token]
+        return (await self._swap("put-back", token, fence, None, entry))[1]
 
     def _note(self, entry: Entry) -> Entry:
         held = self._open.pop(entry.token, None)
@@ -491,23 +455,12 @@ class RedisEffects:
             raise StoreError(
                 "open", self.shown, f"its steps were moved to {_text(found[1])}: give log=, and no effects="
             )
-        if what == b"missing":
-            if await self._put_back(str(arguments[0])) is not None:
-                return await self._run(operation, fence, *arguments)
-            raise Refused("no-effect", f"there is no effect {str(arguments[0])[:64]!a}")
-        if what == b"no-result":
-            raise Refused("no-result", f"effect {arguments[0]} has no result that could be taken")
         if what == b"full":
             raise LimitExceeded(
                 f"{EFFECTS_MAX} effects are kept; they go with the epochs that could bring them back: keep "
                 "fewer (`cleancut policy set`, `epoch unpin`). Those with a key need the setting expire_keys"
             )
         return cast("list[Any]", found)
-
-    def _answer(self, found: list[Any]) -> Claimed | Known:
-        pairs = found[1]
-        entry = self._note(_entry(dict(zip(pairs[::2], pairs[1::2], strict=True))))
-        return Claimed(entry) if found[0] == b"claimed" else Known(entry)
 
 
 def _flat(value: object) -> bytes | int | str:

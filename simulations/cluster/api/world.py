@@ -46,7 +46,6 @@ _USERS_OF: Final = {
     "time_ns": (
         "participant.effects.backend",
         "participant.runtime.steps.ledger_client",
-        "participant.runtime.steps.local_ledger",
     ),
     "secrets": ("coordinator.runtime.http.audit", "participant.runtime.client"),
     "asyncio": (

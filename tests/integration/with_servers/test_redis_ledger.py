@@ -5,6 +5,7 @@ import secrets
 import pytest
 import redis
 
+from participant.effects.entries import State
 from participant.runtime.steps.redis_ledger import RedisEffects
 from tests.conformance.test_effect_backends import *  # noqa: F403 - all of its tests, with the `reopen` below
 from tests.conformance.test_effect_backends import FENCE, NEWER, entry
@@ -55,6 +56,19 @@ async def steps(effects, agents):
         await effects.claim(made, FENCE)
         if number % 2 == 0:
             await effects.close_turn([made.token], number, FENCE)
+
+
+async def test_a_step_takes_two_requests_and_keeps_what_others_have_written_meanwhile(effects, reopen, client):
+    other, token = await reopen(), entry().token
+    await other.open(FENCE)
+    client.config_resetstat()
+    await effects.claim(entry(), FENCE)
+    await other.close_turn([token], 7, FENCE)
+    assert (await effects.end(token, FENCE, b"one", State.DONE)).entry.closed_after == 7
+    assert calls(client, "evalsha") == 3
+    await effects.claim(entry(1), FENCE)
+    await other.take(entry(1).token, FENCE, b"two", before=b"one")
+    assert (await effects.end(entry(1).token, FENCE, b"one", State.DONE)).entry.state is State.CLAIMED
 
 
 async def test_only_the_steps_of_some_agents_and_of_late_epochs_are_read(effects, client):
