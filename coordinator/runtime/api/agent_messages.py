@@ -90,7 +90,7 @@ class AgentMessages:
     async def post(self, request: web.Request) -> web.StreamResponse:
         """Give a message to an agent. It is durable when the answer comes. With ``wait`` it is a call.
 
-        With ``Accept: text/event-stream`` and without ``wait`` it is a call, too, which is answered with [its stream](docs/reference/streams.md#over-http).
+        With ``Accept: text/event-stream`` and without ``wait`` it is a call, too, which is answered with [its stream](docs/reference/long-turns.md#streams-over-http).
 
         Returns:
             201, or 200 if the token had come before: `AgentMessages._take`. A call is answered as by ``GET /v1/inputs/{token}``.

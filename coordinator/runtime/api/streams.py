@@ -57,7 +57,7 @@ class StreamRequests:
         """What is streamed for the call with this token, and then its reply.
 
         Returns:
-            [Server-sent events](docs/reference/streams.md#over-http). With ``wait``: `StreamRequests.stream_page`.
+            [Server-sent events](docs/reference/long-turns.md#streams-over-http). With ``wait``: `StreamRequests.stream_page`.
         """
         token, _ = request.match_info["token"], last_id(request)
         if not token.isprintable():
@@ -77,7 +77,7 @@ class StreamRequests:
         """What is streamed for the call with this message id, and then its reply. Only the agent's host is asked.
 
         Returns:
-            [Server-sent events](docs/reference/streams.md#over-http). With ``wait``: `StreamRequests.stream_page`.
+            [Server-sent events](docs/reference/long-turns.md#streams-over-http). With ``wait``: `StreamRequests.stream_page`.
         """
         agent, message = checked_agent(request.match_info["agent"]), request.match_info["message"]
         if not re.fullmatch("[0-9a-f]{32}", message):

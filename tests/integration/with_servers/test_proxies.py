@@ -1,4 +1,4 @@
-"""Coordinators behind nginx and HAProxy, with the settings of docs/reference/proxies.md; and what a proxy may get wrong."""
+"""Coordinators behind nginx and HAProxy, with the settings of docs/reference/services.md; and what a proxy may get wrong."""
 
 import asyncio
 import io
@@ -33,7 +33,7 @@ from tests.prerequisites import program
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(180)
-PAGE = ROOT / "docs/reference/proxies.md"
+PAGE = ROOT / "docs/reference/services.md"
 
 
 @pytest.fixture
