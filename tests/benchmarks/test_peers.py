@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from simulations.real.bench import table
-from simulations.real.bench.catalog import PEERS_OF
+from simulations.real.bench.catalog import NAMES, PEERS_OF
 from simulations.real.bench.command import bench
 from simulations.real.bench.installed import PEERS, find
 from simulations.real.bench.measure import Peer, row_alone, row_of, rows_beside_peers
@@ -52,6 +52,17 @@ def test_the_figures_of_the_readme_are_those_of_the_performance_page():
     assert table.written_in(table.README, table.HEADLINES) == table.headlines()
 
 
+def test_the_page_names_its_machine_once_unless_a_table_is_from_another_run():
+    def write(name, machine):
+        table.write(name, table.table([row_alone(name, "case", "s", [1])], machine))
+        return table.written_in(table.PERFORMANCE, table.MACHINES)
+
+    said = [write(name, MACHINE) for name in NAMES if table.written_in(table.PERFORMANCE, name) is not None]
+    assert said[-1] == table.measured_on(MACHINE)
+    other = MACHINE | {"processor": "y"}
+    assert write("load", other).splitlines()[1:] == [f"- `load`: {table.measured_on(other)}"]
+
+
 def test_writing_changes_one_table_and_the_readme_names_who_is_ahead():
     before = table.README.read_text(), table.PERFORMANCE.read_text()
     old = table.written_in(table.PERFORMANCE, "call-http")
@@ -63,7 +74,7 @@ def test_writing_changes_one_table_and_the_readme_names_who_is_ahead():
     readme, page = table.README.read_text(), table.PERFORMANCE.read_text()
     assert "| wait | 3 ms (2 to 4) | Fast 2: 1 ms<br>Slow 2: 8 ms | Fast |\n" in readme
     assert "| rate | 3 a second (2 to 4) | Fast 2: 1 a second<br>Slow 2: 8 a second | Slow |\n" in readme
-    assert "| wait | 3 ms (2 to 4) | **Fast 2: 1 ms** | 3 (2 to 4) | at most 2: missed by 50 % |\n" in page
+    assert "| wait | 3 ms (2 to 4) | **Fast 2: 1 ms** | 3 (2 to 4) |\n" in page
     table.write("call-http", old)
     assert (table.README.read_text(), table.PERFORMANCE.read_text()) == before
 

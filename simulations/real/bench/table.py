@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from simulations.real.bench.catalog import PEERS_OF
+from simulations.real.bench.catalog import NAMES, PEERS_OF
 from simulations.real.bench.measure import median
 
 if TYPE_CHECKING:
@@ -18,6 +18,8 @@ PERFORMANCE: Final = Path("docs/performance.md")
 README: Final = Path("README.md")
 HEADLINES: Final = "peers"
 """The name in the README's mark."""
+MACHINES: Final = ""
+"""The mark without a name, where the performance page says on what it was measured."""
 _CALLS: Final = ("call-http", "call-folder", "call-postgres")
 
 
@@ -55,15 +57,30 @@ def measured_on(machine: Mapping[str, Any]) -> str:
 
 
 def table(rows: Sequence[Row], machine: Mapping[str, Any]) -> str:
-    """All rows of one benchmark, and the machine. A peer that is ahead is bold."""
-    lines = [f"| `cleancut bench {rows[0].benchmark}` | Cleancut | in the same run | ratio | bar |", "| --- " * 5 + "|"]
+    """All rows of one benchmark, and its machine as a comment. A peer that is ahead is bold."""
+    lines = [f"| `cleancut bench {rows[0].benchmark}` | Cleancut | in the same run | ratio |", "| --- " * 4 + "|"]
     for row in rows:
         ours, theirs = sides(row)
         if row.peer and (row.ratio < 1 if row.at_least else row.ratio > 1):
             theirs = f"**{theirs}**"
         ratio = spread([row.low, row.ratio, row.high]) if row.against else ""
-        lines.append(f"| {row.case} | {ours} | {theirs} | {ratio} | {bar_of(row)} |")
-    return "\n".join([*lines, "", measured_on(machine)])
+        lines.append(f"| {row.case} | {ours} | {theirs} | {ratio} |")
+    return "\n".join([*lines, "", f"<!-- {measured_on(machine)} -->"])
+
+
+def _machine_of(lines: Sequence[str]) -> str:
+    return lines[-1].removeprefix("<!-- ").removesuffix(" -->")
+
+
+def machines_of_page() -> str:
+    """One line if all tables of the performance page are from one run, and otherwise one for each run."""
+    runs: dict[str, list[str]] = {}
+    for name in NAMES:
+        if text := written_in(PERFORMANCE, name):
+            runs.setdefault(_machine_of(text.splitlines()), []).append(f"`{name}`")
+    if len(runs) == 1:
+        return next(iter(runs))
+    return "\n".join(f"- {', '.join(names)}: {machine}" for machine, names in runs.items())
 
 
 def headlines() -> str:
@@ -79,7 +96,7 @@ def headlines() -> str:
             case, ours, theirs = (cell.strip() for cell in line.split("|")[1:4])
             if name in _CALLS or theirs.startswith("**"):
                 cases.setdefault((case, ours), []).append(theirs)
-                machines.setdefault(lines[-1], set()).add(list(cases).index((case, ours)) + 1)
+                machines.setdefault(_machine_of(lines), set()).add(list(cases).index((case, ours)) + 1)
     lines = ["| | Cleancut | in the same run | ahead |", "| --- " * 4 + "|"]
     for (case, ours), peers in cases.items():
         ahead = ", ".join(peer[2:].split()[0] for peer in peers if peer.startswith("**")) or "Cleancut"
@@ -96,7 +113,8 @@ def _rows(numbers: list[int]) -> str:
 
 
 def _block(name: str) -> re.Pattern[str]:
-    return re.compile(f"(?s)(?<=<!-- written by: cleancut bench {name} --write -->\n).*?(?=<!-- end of what it writes)")
+    command = f"cleancut bench {name}".strip()
+    return re.compile(f"(?s)(?<=<!-- written by: {command} --write -->\n).*?(?=<!-- end of what it writes)")
 
 
 def written_in(page: Path, name: str) -> str | None:
@@ -108,6 +126,7 @@ def written_in(page: Path, name: str) -> str | None:
 def write(name: str, text: str) -> None:
     """Put a benchmark's table into the performance page below the working directory, and renew the README's."""
     _replace(PERFORMANCE, name, text)
+    _replace(PERFORMANCE, MACHINES, machines_of_page())
     _replace(README, HEADLINES, headlines())
 
 
