@@ -8,6 +8,5 @@ from typing import Any
 def in_words(row: dict[str, Any], *, alone: bool = False) -> str:
     """A row of the status, for `status` and `doctor`."""
     time = "under 0.1 s" if row["estimate_ms"] < 100 else f"about {row['estimate_ms'] / 1000:.1f} s"
-    after = " after its own checkpoint" if row["own_checkpoint"] else ""
     who = "" if alone else f" for the slowest, {row['participant']}"
-    return f"{time}{who}: it replays {row['replay_bytes'] / 1e6:.1f} MB{after}"
+    return f"{time}{who}: it replays {row['replay_bytes'] / 1e6:.1f} MB"

@@ -120,8 +120,8 @@ class ParticipantConfig:
     idle_after: float | None = IDLE_AFTER_SECONDS
     """Agents on demand leave memory after so long without a turn: seconds, or a duration such as ``10m``. None or ``never``: they stay."""
     own_checkpoints: int = OWN_CHECKPOINT_BYTES
-    """With durability ``turn``: save the state in `local` after so many bytes of logged turns, such as ``8MiB``, and when idle. A
-    restart then replays only the rest. False or ``off``: never."""
+    """With durability ``turn``: ask for an epoch when the log of turns has grown by so many bytes, such as ``8MiB``. A restart
+    replays only the turns after the newest epoch. False or ``off``: after 256 MiB, which is also the most."""
     allow_lost_input: bool = False
     """Let a restore from an old epoch go on although acknowledged input of after it is not kept any more. Otherwise such a restore is
     refused, and says what is missing."""

@@ -443,10 +443,6 @@ LOG_SEGMENT_BYTES: Final = 4 * MIB
 newest one in memory."""
 OWN_CHECKPOINT_BYTES: Final = 8 * MIB
 """Default of ``own_checkpoints``. So much of a log of turns is replayed in well under a second."""
-CHECKPOINT_IDLE_NS: Final = 2_000_000_000
-"""A participant whose log has not grown for so long counts as idle."""
-CHECKPOINT_RETRY_NS: Final = 10_000_000_000
-"""Pause after an own checkpoint has failed. Each attempt encodes the state."""
 LOG_SEGMENTS_MAX: Final = 100_000
 """Segments that a log is read back from: 400 GB. More is an error, not a loop."""
 BOOT_ID_CHARS_MAX: Final = 64

@@ -331,7 +331,6 @@ def check_run(run: Run) -> None:
     Raises:
         ValueError: A value is out of its bounds, or names nothing.
     """
-    from simulations.faults.checkpoints import CHECKPOINT_POINTS
     from simulations.faults.injection import KINDS, OUTSIDE_POINTS, POINTS, RECOVERY_POINTS, SEALED_POINTS, TURN_POINTS
     from simulations.faults.operators.asking import ENTRY_POINTS
     from simulations.mutants.planted import MUTANTS
@@ -350,7 +349,7 @@ def check_run(run: Run) -> None:
         what = f"fault {index + 1}"
         _known(f"kind of {what}", fault.kind, tuple(KINDS))
         if fault.point or fault.kind == "crash-at":
-            points = (*POINTS, *SEALED_POINTS, *RECOVERY_POINTS, *OUTSIDE_POINTS, *TURN_POINTS, *CHECKPOINT_POINTS)
+            points = (*POINTS, *SEALED_POINTS, *RECOVERY_POINTS, *OUTSIDE_POINTS, *TURN_POINTS)
             _known(f"point of {what}", fault.point, (*points, *ENTRY_POINTS) if fault.kind == "ask" else points)
         for name in ("at_ns", "for_ns"):
             _between(f"{name} of {what}", getattr(fault, name), 0, LENGTH_MAX_NS)

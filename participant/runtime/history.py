@@ -218,8 +218,6 @@ class Recorder(Part):
                 turn = decode_turn(record)
                 self._number = max(self._number, turn.number)
                 self._keep(turn, record)
-            if self.on and turn_log.history_damaged:
-                self._lose("its log was damaged, so the records of turns since the newest epoch are lost")
 
     # --- as things happen ---------------------------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.effects.parked import Parked
     from participant.machine.events import Delivery, Effect, Event
-    from participant.runtime.turn_log.base import Recovered, TurnBase
+    from participant.runtime.turn_log.base import Recovered
 
 
 class TurnLogObserver(Protocol):
@@ -33,10 +33,6 @@ class TurnLogObserver(Protocol):
 
     def log_flushed(self, number: int) -> None:
         """Everything so far is in the log, up to this record. It may not be durable yet."""
-        ...
-
-    def log_checkpointed(self, base: TurnBase, number: int) -> None:
-        """An own checkpoint after this record is on the disk."""
         ...
 
     def log_cut(self, epoch: int, number: int) -> None:

@@ -158,8 +158,8 @@ class Participant(GoingBack):
         input_log_bytes_max: Bytes of outside input that are kept in `local`.
         idle_after: Agents on demand leave memory after so long without a turn: seconds, or a duration such as ``10m``.
             None or ``never``: they stay.
-        own_checkpoints: With durability ``turn``: save the state in `local` after so many bytes of logged turns, such as
-            ``8MiB``, and when idle.
+        own_checkpoints: With durability ``turn``: ask for an epoch when the log of turns has grown by so many bytes, such
+            as ``8MiB``.
         allow_lost_input: Let a restore from an old epoch go on although acknowledged input of after it is not kept any
             more.
         control: In place of a connection to `coordinators`; for tests.

@@ -76,12 +76,11 @@ class LocalFile(SleeperFile):
         """See `Sleepers.unread_replies`."""
 
 
-def copy_file(store: ObjectStore, at_hand: dict[str, bytes], ref: SleeperFileRef, new_scratch: NewScratch) -> LocalFile:
+def copy_file(store: ObjectStore, ref: SleeperFileRef, new_scratch: NewScratch) -> LocalFile:
     """Copy a stored file, a few packs at a time. Each chunk is checked, and no record is decoded. Blocks.
 
     Args:
         store: Where it is.
-        at_hand: Packs that are not in the store, by digest.
         ref: The file.
         new_scratch: Where the copy goes.
     """
@@ -90,7 +89,7 @@ def copy_file(store: ObjectStore, at_hand: dict[str, bytes], ref: SleeperFileRef
 
     def read(row: tuple[str, list[ChunkRef]]) -> list[bytes]:
         pack, chunks = row
-        data = at_hand.get(pack) or store.get(pack_key(pack), size_max=PACK_OBJECT_BYTES_MAX)
+        data = store.get(pack_key(pack), size_max=PACK_OBJECT_BYTES_MAX)
         return [*map(ChunkReader(store, {pack: data}).read, chunks)]
 
     together = _PACKS_AT_ONCE if distant(store) else 1
@@ -98,7 +97,7 @@ def copy_file(store: ObjectStore, at_hand: dict[str, bytes], ref: SleeperFileRef
         for chunk in chain.from_iterable(side_by_side(store, read, rows[start : start + together])):
             scratch.append(chunk)
     file = LocalFile(scratch, ref.directory)
-    file.chunks = () if any(chunk.pack in at_hand for chunk in ref.chunks) else ref.chunks
+    file.chunks = ref.chunks
     file.unread_replies = file.summary().replies
     return file
 

@@ -117,13 +117,12 @@ class Filed:
         stored: FiledSleepers,
         shards: Shards,
         store: ObjectStore,
-        at_hand: dict[str, bytes],
         new_scratch: NewScratch,
     ) -> Filed:
         """The agents of these shards. Blocks, and raises `StoreError`."""
         filed = cls()
         refs = [replace(ref, shards=own) for ref in stored.files if (own := ref.shards & shards)]
-        files = side_by_side(store, lambda ref: copy_file(store, at_hand, ref, new_scratch), refs)
+        files = side_by_side(store, lambda ref: copy_file(store, ref, new_scratch), refs)
         filed.purge_at = stored.purge_at
         filed._set(View(file, replace(ref, chunks=())) for file, ref in zip(files, refs, strict=True))
         return filed

@@ -215,11 +215,6 @@ class SendingEnd:
         self.in_flight_bytes = self._window_used = sum(len(frame.body) for frame in self._frames)
         self.reconnected(now)
 
-    def unacknowledged_items(self) -> tuple[bytes, ...]:
-        """The items that `resume` would need now."""
-        items = [item for frame in (*self._frames, *self._queue) for item in split_items(frame.body, frame.count)]
-        return tuple(items[len(items) - self.unacknowledged :])
-
     def rebase(self, number: int) -> None:
         """From here on the digest is over the items behind this number: the stream was resumed there.
 

@@ -12,9 +12,5 @@ class Restart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Estimated time to load the state and read the logs."""
     replay_bytes: int = 0
     """Of the log of turns."""
-    checkpoint: bool = False
-    """It would begin at an own checkpoint."""
-    trouble: str = ""
-    """Why the last own checkpoint has failed."""
     answered: int = 0
     """Calls that were answered, and that only its log has. A takeover in place of the restart would undo them."""

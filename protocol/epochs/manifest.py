@@ -137,7 +137,7 @@ class Files(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=T
     replaced: tuple[Replaced, ...] = ()
     """The oldest first."""
     behind: bool = False
-    """Only in an own checkpoint: this is as the last epoch has it, and the rest is beside the log."""
+    """Never stored: this is as the last epoch has it, and the rest is beside the log."""
 
 
 class AgentSnapshot(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):

@@ -62,9 +62,6 @@ POINTS: Final[Mapping[str, str]] = {
     "log.before_truncate": "A segment is about to be replaced by one without the records that are dropped.",
     "turns.before_replay": "The log of turns is about to be applied to agents as its base has them.",
     "turns.base_written": "The log of turns is to be applied to a newer epoch; what that covers is about to be deleted.",
-    # Participant, in the order of an own checkpoint.
-    "checkpoint.pack_written": "A pack of an own checkpoint is durable, and no head names it.",
-    "checkpoint.written": "An own checkpoint is durable; the one before is not deleted.",
     # Participant: outputs and outside input.
     "output.before_deliver": "Released outputs are about to be given to their sink.",
     "output.after_deliver": "A sink has taken outputs for good; the outbox does not know.",

@@ -28,7 +28,6 @@ import participant.runtime.steps.ledger_client as ledger_client
 import participant.runtime.steps.local_ledger as local_ledger
 import participant.runtime.turn_log.file as turn_logger
 import participant.runtime.turn_log.log as turn_keeper
-import participant.runtime.turn_log.own_checkpoints as own_checkpoints
 import protocol.history.segments as segments
 import protocol.history.tidy as tidy
 from coordinator.retention import Retention
@@ -98,8 +97,6 @@ class Limits:
             (log_files, "SEGMENT_BYTES", self.segment_bytes),
             (turn_keeper, "WANTS_EPOCH_BYTES", self.wants_epoch_bytes),
             (disk_log, "LOG_BATCH_TARGET_BYTES", self.batch_bytes if quick else LOG_BATCH_TARGET_BYTES),
-            (own_checkpoints, "CHECKPOINT_IDLE_NS", 150_000_000),
-            (own_checkpoints, "CHECKPOINT_RETRY_NS", 500_000_000),
             (turn_keeper, "read_clocks", clocks),
             (turn_logger, "read_clocks", clocks),
         )
@@ -185,7 +182,6 @@ class Limits:
             (participant_driver, "ParticipantMachine", partial(ParticipantMachine, channel_limits=channels)),
             (writer, "EncodingLimits", encoding),
             (writer, "CAPTURE_SLICE_NS", slice_ns),
-            (own_checkpoints, "CAPTURE_SLICE_NS", slice_ns),
         )
 
     @staticmethod

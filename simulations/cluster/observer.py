@@ -37,7 +37,6 @@ from participant.runtime.epochs.loader import Loaded
 from participant.runtime.turn_log.base import read_base
 from participant.snapshots.filed import Filed
 from simulations.cluster.loop import Killed
-from simulations.oracles.recovery.checkpoints import check_restart, check_taken
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
@@ -63,7 +62,6 @@ class ParticipantObserver:
         """The frame that the participant has been given last."""
         self._found: TurnBase | None = None
         """What the disk had as the base of a log of turns."""
-        self._checkpoint: tuple[int, int] | None = None
         self._restoring: Restore | None = None
         self._goes_on = False
         self._events: dict[type[Any], Callable[[Any], None]] = {
@@ -109,7 +107,6 @@ class ParticipantObserver:
         if life.cluster.options.history:
             self._history.watch(life, driver)
         if life.cluster.options.turns:
-            self._checkpoint = life.cluster.disk_of(life.name).checkpoint
             try:
                 self._found = read_base(cast("LocalFolder", life.folder))
             except CorruptLog:
@@ -293,14 +290,6 @@ class ParticipantObserver:
             )
             told = recovered.base, number, recovered.streams, recovered.unrouted, hosts
         self._judged(self._life.ghost.recovered, self._found, *told)
-        # A stand-in does not wait for a database that is away. If that hides its checkpoint, it rightly replays all.
-        gave_up = self._life.host is not None and self._life.driver is not None and not self._life.driver.space.may_wait
-        if recovered is not None and self._life.cluster.options.checkpoint_bytes and not gave_up:
-            self._judged(check_restart, self._life.cluster, recovered, number, self._checkpoint)
-
-    def log_checkpointed(self, base: TurnBase, number: int) -> None:
-        """See `TurnLogObserver`."""
-        self._judged(check_taken, self._life.cluster, base, number)
 
     def log_claimed(self, number: int) -> None:
         """See `TurnLogObserver`."""

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 
 from participant.runtime.disk.log_files import LogFiles
 from participant.runtime.turn_log.base import write_base
-from participant.runtime.turn_log.checkpoint_files import CheckpointFiles
 from protocol.errors import StoreError
 from simulations.cluster.loop import Killed
 from simulations.storage.local_disk import SimulatedFolder
@@ -155,6 +154,4 @@ def _on_disk(work: Callable[[], Any]) -> bool:
     while isinstance(called, partial):
         # `asyncio.to_thread` wraps what it is given into a context.
         called = called.args[0] if called.args and callable(called.args[0]) else called.func
-    return called is write_base or isinstance(
-        getattr(called, "__self__", None), LogFiles | SimulatedFolder | CheckpointFiles
-    )
+    return called is write_base or isinstance(getattr(called, "__self__", None), LogFiles | SimulatedFolder)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from simulations.faults.checkpoints import add_checkpoints
 from simulations.faults.swarm import draw_faults, draw_run
 from simulations.options import Fault, Run
 from simulations.world.event_queue import MS, SECOND
@@ -77,8 +76,6 @@ def draw_fleet(seed: int) -> Run:
         age, nth = disaster.pick((0, 1)) * disaster.below(1000), disaster.pick((1, 1, 2))
         faults.append(Fault(kind="recover", at_ns=at_ns, for_ns=for_ns, rate=age, nth=nth))
     run = Run(options=options, faults=faults)
-    if turns and random.chance(1, 4):
-        add_checkpoints(run)
     kept = (fault for fault in run.faults if fault.kind not in _NOT_IN_A_DATABASE)
     run.faults = sorted(kept, key=lambda fault: (fault.at_ns, fault.kind))
     return run

@@ -678,18 +678,13 @@ def _lose_local(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> 
 
 
 def _rot_local(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    """A participant dies, and its log of turns is damaged; with `other`, its own checkpoint."""
-    if fault.other:
-        return cluster.crash_participant(fault.who, fault.for_ns) and cluster.disk_of(fault.who).rot_checkpoint()
+    """A participant dies, and its log of turns is damaged."""
     return cluster.crash_participant(fault.who, fault.for_ns) and cluster.disk_of(fault.who).rot()
 
 
 def _fail_local(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    """The next sync of the log fails, and unsynced bytes are lost; or the disk is full at its next write.
-
-    `other` may name the folder of own checkpoints instead.
-    """
-    files = cluster.disk_of(fault.who).files(fault.other or LOG_NAME)
+    """The next sync of the log fails, and unsynced bytes are lost; or the disk is full at its next write."""
+    files = cluster.disk_of(fault.who).files(LOG_NAME)
     if fault.rate % 2:
         files.fail_next_sync = errno.EIO
     else:

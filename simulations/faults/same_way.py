@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from simulations.faults.checkpoints import add_checkpoints
 from simulations.faults.deploys import with_deploys
 from simulations.faults.injection import OUTSIDE_POINTS
 from simulations.faults.swarm import draw_faults, draw_run
@@ -47,7 +46,4 @@ def draw_same_way(seed: int, workload: str = SAME_WAY) -> Run:
             kind = random.pick(("crash", "crash", "stop"))
             faults.append(Fault(kind=kind, at_ns=at, for_ns=back, who=random.pick(names_of(options))))
     options.workload = workload
-    run = Run(options=options, faults=sorted(faults, key=lambda fault: (fault.at_ns, fault.kind)))
-    if turns and random.chance(1, 3):
-        add_checkpoints(run)
-    return run
+    return Run(options=options, faults=sorted(faults, key=lambda fault: (fault.at_ns, fault.kind)))

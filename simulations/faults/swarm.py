@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Final, Literal
 from participant.snapshots.packing import PIECE_BYTES
 from protocol.limits import KIB, PACK_TARGET_BYTES, SEGMENT_TARGET_BYTES
 from simulations.faults.blocked_loops import BLOCKED_ONE_OF, add_blocked_loop
-from simulations.faults.checkpoints import add_checkpoints
 from simulations.faults.deploys import with_deploys
 from simulations.faults.hosts import FLEET_KINDS
 from simulations.faults.injection import (
@@ -465,11 +464,10 @@ def draw_run(
         deploys: Whether participants leave in order and come back, which needs recovery; None: the seed says, if nothing else is asked for.
     """
     policy: Literal["periodic", "event", "adaptive"] = "periodic"
-    collects = checkpoints = bucket = False
+    collects = bucket = False
     if deploys is None and (recovery, workload, turns, elsewhere) == (None, None, None, None):
         collects = bool(stream(seed, "collects").chance(1, 2))
         bucket = bool(stream(seed, "bucket").chance(1, 3))
-        checkpoints = bool(stream(seed, "has checkpoints").chance(1, 2))
         policies = stream(seed, "policy")
         if policies.chance(1, 4):
             policy = "event" if policies.chance(1, 2) else "adaptive"
@@ -509,8 +507,6 @@ def draw_run(
         options.namesake = bool(stream(seed, "namesake").chance(1, NAMESAKE_ONE_OF))
     slow_down(options)  # options that were drawn since may need it
     run = Run(options=options, faults=draw_faults(options))
-    if checkpoints and turns:
-        add_checkpoints(run)
     if deploys:
         options.deploys, options.namesake = True, False
         run.faults = with_deploys(options, run.faults)

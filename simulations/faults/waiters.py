@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from simulations.faults.checkpoints import add_checkpoints
 from simulations.faults.mixed import draw_mixed
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
@@ -31,8 +30,4 @@ def draw_waiters(seed: int) -> Run:
     for fault in run.faults:
         fault.at_ns += SECOND // 2
     options.faults_ns += SECOND // 2
-    if options.turns and random.chance(1, 4):
-        faults = [*run.faults]
-        add_checkpoints(run)
-        run.faults = faults
     return run

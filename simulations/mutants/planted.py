@@ -19,7 +19,6 @@ from simulations.mutants import api as at_api
 from simulations.mutants import busy as at_busy
 from simulations.mutants import calls as at_calls
 from simulations.mutants import cancels as at_cancels
-from simulations.mutants import checkpoints as at_checkpoints
 from simulations.mutants import dead_letters as at_letters
 from simulations.mutants import disasters as at_disasters
 from simulations.mutants import drivers as at_drivers
@@ -128,8 +127,6 @@ class Mutant:
     """A bug that only a policy has which leaves out epochs."""
     collects: bool = False
     """A bug that only worlds with `Options.collects` have."""
-    checkpoints: bool = False
-    """A bug in own checkpoints."""
     asks: bool = False
     """A bug that only an operator meets who asks at a point of the protocol."""
     cut_off: bool = False
@@ -1693,37 +1690,6 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="an agent that begins again does not learn what its undone turns did",
         patch=at_shards.begins_without_undone,
         **_SHARDS,
-    ),
-    "checkpoint-without-unacknowledged": Mutant(
-        what="an own checkpoint leaves out messages that are on their way",
-        patch=at_checkpoints.without_unacknowledged,
-        **_TURNS,
-        checkpoints=True,
-    ),
-    "checkpoint-ahead-of-log": Mutant(
-        what="an own checkpoint does not wait for the log",
-        patch=at_checkpoints.ahead_of_log,
-        **_TURNS,
-        checkpoints=True,
-    ),
-    "checkpoint-of-any-base": Mutant(
-        what="an own checkpoint outlives epochs and rollbacks",
-        patch=at_checkpoints.of_any_base,
-        **_TURNS,
-        checkpoints=True,
-    ),
-    "checkpoint-unread": Mutant(
-        what="a restart does not use its own checkpoint", patch=at_checkpoints.unread, **_TURNS, checkpoints=True
-    ),
-    "checkpoint-without-steps": Mutant(
-        what="steps before an own checkpoint count as undone",
-        patch=at_checkpoints.without_steps,
-        **_TURNS,
-        checkpoints=True,
-        workload="orders",
-    ),
-    "checkpoint-built-upon": Mutant(
-        what="an epoch names chunks of an own checkpoint", patch=at_checkpoints.built_upon, **_TURNS, checkpoints=True
     ),
     "lease-never-ends": Mutant(
         what="a host that is cut off goes on with its steps", patch=at_leases.never_ends, **_CUT_OFF

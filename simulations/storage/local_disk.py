@@ -17,7 +17,6 @@ from participant.logs.recovery import contents_of, segments_of
 from participant.logs.segment import CorruptLog
 from participant.runtime.disk.log_files import LogFiles
 from participant.runtime.turn_log.base import BASE_NAME, TurnBase, decode_base
-from participant.runtime.turn_log.checkpoint_files import FOLDER_NAME
 from protocol.errors import FencedError
 from protocol.system.disk_space import DiskSpace
 from protocol.system.folder import LOG_NAME
@@ -53,8 +52,6 @@ class LocalDisk:
         self.harmed = False
         """The disk has lost something durable since its participant began to log turns."""
         self.ever_harmed = False
-        self.checkpoint: tuple[int, int] | None = None
-        """The newest own checkpoint that is whole: the time of its base, and its position."""
         self.aside: list[str] = []
         """The parts of the log that were given up."""
         self.stops = 0
@@ -128,18 +125,6 @@ class LocalDisk:
         self.owner = None
         self.harmed = self.ever_harmed = True
         return lost
-
-    def rot_checkpoint(self) -> bool:
-        """Delete a file of an own checkpoint, or flip a bit in it. That is no reason for a rollback."""
-        found = self.logs.get(FOLDER_NAME)
-        if found is None or not found.names():
-            return False
-        name, self.checkpoint = self._random.pick(found.names()), None
-        if self._random.chance(1, 3):
-            found.delete(name)
-        else:
-            found.flip_bit(name, self._random.below(len(found.read(name))), self._random.below(8))
-        return True
 
     def rot(self, *, oldest: bool = False) -> bool:
         """Flip a bit in durable turns, but not in the log's last write, where it would look like a torn write.

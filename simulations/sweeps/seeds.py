@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from simulations.faults.blocked_loops import add_blocked_loop
-from simulations.faults.checkpoints import add_checkpoints
 from simulations.faults.cut_off import CUT_OFF_ONE_OF, draw_cut_off
 from simulations.faults.fleet import draw_fleet
 from simulations.faults.left_out import draw_left_out
@@ -166,8 +165,6 @@ def drawn(seed: int, mutant: str = "", *, workload: str = "") -> Run:
         add_blocked_loop(what)
     if planted.asks:
         add_asks(what)
-    if planted.checkpoints:
-        add_checkpoints(what)
     return what
 
 

@@ -169,7 +169,7 @@ def test_a_restore_changes_clock_ledgers_and_shards_without_writing_a_record():
     stored = read_snapshot(host.store, host.commit(), sleepers=False).sleepers
     taker = Host()
     taker.store, taker.epoch = host.store, 5
-    taker.capturer.filed = Filed.copy_of(stored, half, host.store, {}, ScratchFile)
+    taker.capturer.filed = Filed.copy_of(stored, half, host.store, ScratchFile)
     taker.filed.restored(-300, lambda _: False)
     taker.filed.add_ledger("lost", ALL)
     expected = {

@@ -11,7 +11,6 @@ from coordinator.leader import rollbacks
 from participant.machine.events import LogSynced
 from participant.runtime import history as recording
 from participant.runtime.disk.folder import Life
-from participant.runtime.turn_log.checkpoint_files import FOLDER_NAME
 from protocol.system.folder import LOG_NAME
 from simulations.options import PATIENT_NS, decode_run
 from simulations.oracles.delivery.same_way import SameWayJudge
@@ -38,10 +37,9 @@ def replay(name, *, other_seed=0):
 # --- liveness ---------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("files", [LOG_NAME, FOLDER_NAME])
-def test_a_disk_that_fails_early_in_a_wait_does_not_give_the_whole_time_again(files):
-    with running(recovery=True, turns=True, checkpoint_bytes=300) as cluster:
-        disk, start = cluster.disk_of("p1").files(files), cluster.world.now
+def test_a_disk_that_fails_early_in_a_wait_does_not_give_the_whole_time_again():
+    with running(recovery=True, turns=True) as cluster:
+        disk, start = cluster.disk_of("p1").files(LOG_NAME), cluster.world.now
         disk.fail_next_sync = 5
         assert not _comes(cluster, 2 * SECOND, lambda: cluster.world.now > start + 3 * SECOND)
         assert not disk.fail_next_sync, "the fault has fired"
@@ -145,7 +143,7 @@ def test_the_log_of_a_process_that_was_overtaken_must_take_nothing(monkeypatch):
 @pytest.mark.parametrize("damaged", ["disk", "segment"])
 def test_a_damaged_disk_or_segment_excuses_only_the_records_that_were_in_it(monkeypatch, damaged):
     keep = recording.Recorder._keep
-    with running(recovery=True, turns=True, history=True, checkpoint_bytes=300) as cluster:
+    with running(recovery=True, turns=True, history=True) as cluster:
         demand_commits(cluster, 1)
         if damaged == "disk":
             assert cluster.crash_participant("p1", 100 * MS)
@@ -174,15 +172,3 @@ def test_a_crash_may_take_records_only_if_their_epoch_has_waited_for_the_store(m
         demand_commits(cluster, 1)
         with nullcontext() if waits else pytest.raises(Violation, match="account/p1-0 lacks the standing turn"):
             cluster.oracles.turns.judge_end()
-
-
-def test_records_that_a_damaged_log_has_lost_are_an_alert(monkeypatch):
-    alerts, told = recording.Recorder.alerts, set()
-
-    def noted(recorder):
-        told.update((recorder._core.id, each.detail.partition(",")[0]) for each in alerts(recorder))
-        return alerts(recorder)
-
-    monkeypatch.setattr(recording.Recorder, "alerts", noted)
-    assert replay("history-behind-an-own-checkpoint").ok
-    assert told == {("p1", "its log was damaged")}

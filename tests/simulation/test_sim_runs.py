@@ -6,7 +6,6 @@ from collections import Counter
 
 import pytest
 
-from simulations.faults.checkpoints import CHECKPOINT_POINTS
 from simulations.faults.injection import OUTSIDE_POINTS, POINTS, RECOVERY_POINTS, SEALED_POINTS, TURN_POINTS
 from simulations.faults.swarm import draw_faults, draw_run
 from simulations.options import decode_run, encode_run
@@ -71,7 +70,7 @@ def test_as_many_seeds_in_a_row_as_there_are_points_force_a_crash_at_nearly_each
     """Those that have no fault, or one kind only, force none: the next ones of the same remainder do."""
     every = {*POINTS, *SEALED_POINTS, *RECOVERY_POINTS}
     forced = {fault.point for seed in range(16 * len(every)) for fault in forced_of(seed)}
-    assert forced - {*OUTSIDE_POINTS, *TURN_POINTS, *CHECKPOINT_POINTS} == every
+    assert forced - {*OUTSIDE_POINTS, *TURN_POINTS} == every
 
 
 def forced_of(seed):

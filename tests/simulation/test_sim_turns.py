@@ -85,13 +85,11 @@ def test_who_crashes_goes_on_and_nobody_goes_back(workload):
 
 
 @pytest.mark.parametrize("workload", ["bank", "orders"])
-def test_who_crashes_between_rare_epochs_goes_on_from_an_own_checkpoint_or_without_it(workload):
-    rot = Fault(kind="local-rot", at_ns=4 * SECOND, for_ns=200 * MS, who="p1", other="checkpoint")
-    faults = (crash(1.5), crash(2.0, "p2"), crash(2.8), rot)
+def test_a_log_that_grows_between_rare_epochs_asks_for_more_of_them(workload):
+    faults = (crash(1.5), crash(2.0, "p2"), crash(2.8))
     outcome = run(world(3, *faults, workload=workload, interval_ns=5 * SECOND, checkpoint_bytes=2000))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
-    assert outcome.probes["checkpoint.used"] >= 2
-    assert outcome.probes["fault.local-rot"]
+    assert outcome.commits > run(world(3, *faults, workload=workload, interval_ns=5 * SECOND)).commits
     assert "rollback.applied" not in outcome.probes
 
 

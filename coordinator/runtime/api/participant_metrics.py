@@ -30,7 +30,7 @@ _OF_STATISTICS: Final = {
     "log_input_bytes": ("inputs_log_bytes", "Size of the input in the log."),
     "log_syncs_total": ("inputs_syncs", "Syncs of the log, or its commits in PostgreSQL."),
     "log_steps": ("effects", "Entries of the effect ledger that are not archived."),
-    "own_checkpoints_total": ("own_checkpoints", "Own checkpoints, which shorten a replay of the log."),
+    "own_checkpoints_total": ("own_checkpoints", "Always 0: a long log asks for an epoch."),
     "hook_errors_total": ("hook_errors", "Errors that hooks have raised."),
 }
 """Metric -> its key in the statistics, and what it is. A participant without that part lacks the metric."""

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from protocol.control.alerts import one_line
-
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -15,10 +13,10 @@ LISTED_MAX: Final = 100
 
 
 def restarts(reported: Mapping[str, Restart | None]) -> list[dict[str, Any]]:
-    """The slowest participants, the slowest first, and others whose checkpoints fail."""
+    """The slowest participants, the slowest first."""
     rows = [restart(name, each) for name, each in reported.items() if each is not None]
     rows.sort(key=lambda row: (-row["estimate_ms"], row["participant"]))
-    return rows[:LISTED_MAX] + [row for row in rows[LISTED_MAX:] if row["trouble"]][:LISTED_MAX]
+    return rows[:LISTED_MAX]
 
 
 def restart(participant: str, reported: Restart) -> dict[str, Any]:
@@ -27,6 +25,6 @@ def restart(participant: str, reported: Restart) -> dict[str, Any]:
         "participant": participant,  # its id
         "estimate_ms": reported.ms,  # to load its state and read its logs
         "replay_bytes": reported.replay_bytes,  # of its log of turns
-        "own_checkpoint": reported.checkpoint,  # whether it would begin at one
-        "trouble": one_line(reported.trouble),  # why its last own checkpoint has failed
+        "own_checkpoint": False,  # always false
+        "trouble": "",  # always empty
     }

@@ -137,7 +137,7 @@ class AcknowledgedRecord(msgspec.Struct, array_like=True, tag=6, gc=False):
 
 
 class LifeRecord(msgspec.Struct, array_like=True, tag=7, gc=False):
-    """A new process of the participant begins to write, or it has taken the cut of an own checkpoint."""
+    """A new process of the participant begins to write. Versions before 0.3 also wrote one at each own checkpoint."""
 
     incarnation: int
     session: int
@@ -147,7 +147,7 @@ class LifeRecord(msgspec.Struct, array_like=True, tag=7, gc=False):
     boot: str = ""
     """Identifies the boot of the computer on which it runs (`protocol.system.uptime`)."""
     journaled: tuple[bytes, ...] = ()
-    """Messages whose turns go on with finished steps from an own checkpoint. These steps were not undone."""
+    """Only before version 0.3: messages whose turns went on with finished steps from a checkpoint. These were not undone."""
 
 
 class TakenRecord(msgspec.Struct, array_like=True, tag=8, gc=False):

@@ -157,7 +157,6 @@ class Replay:
         hosts: Hosts by agent, with the epoch's state, before their first turn.
         received: Incoming channel -> position at the epoch's cut.
         sent: Outgoing channel -> position at the epoch's cut.
-        unacknowledged: Outgoing channel -> its last items up to that position, which may have to be sent again.
         lines: Peer -> its line at the epoch's cut.
         unrouted: Encoded envelopes to agents that nobody hosted at the epoch's cut.
         allowed: The right to unpickle, where an agent keeps its state with cloudpickle.
@@ -173,7 +172,6 @@ class Replay:
         *,
         received: Mapping[str, int] | None = None,
         sent: Mapping[str, int] | None = None,
-        unacknowledged: Mapping[str, tuple[bytes, ...]] | None = None,
         lines: Mapping[str, int] | None = None,
         unrouted: Iterable[bytes] = (),
         allowed: PickleAllowed | None = None,
@@ -195,8 +193,6 @@ class Replay:
         self._flying: dict[str, list[Send | tuple[int, bytes]]] = {}
         """Outgoing channel -> items that may have to be sent again, in order: messages of turns, or number and encoded
         item."""
-        for target, items in (unacknowledged or {}).items():
-            self._flying[target] = [*enumerate(items, self._sent[target] - len(items) + 1)]
         self._acknowledged: dict[str, int] = {}
         self._unrouted = [(decode_envelope(data).id, data) for data in unrouted]
         """Messages that had no route, with their ids. Some have left since."""

@@ -10,6 +10,8 @@ from participant.runtime.operators.answers import OperatorAnswers
 from protocol.limits import WAITING_LISTED_MAX
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from participant.runtime.alerts import AlertCollector
     from participant.runtime.control.connection import Control
     from participant.runtime.control.retention import Retention
@@ -18,9 +20,9 @@ if TYPE_CHECKING:
     from participant.runtime.hosting.folder_check import FolderCheck
     from participant.runtime.hosting.sleeping_turns import SleepingTurns
     from participant.runtime.outside.replies import Replies
-    from participant.runtime.turn_log.own_checkpoints import OwnCheckpoints
     from participant.runtime.turns.scheduler import TurnScheduler
     from protocol.control.messages import Heartbeat
+    from protocol.control.restarts import Restart
 
 
 class Heartbeats:
@@ -38,7 +40,7 @@ class Heartbeats:
         scrubber: Scrubber,
         retention: Retention,
         replies: Replies,
-        checkpoints: OwnCheckpoints | None,
+        restart: Callable[[], Restart] | None,
     ) -> None:
         self._core = core
         self._folder_check = folder_check
@@ -50,7 +52,7 @@ class Heartbeats:
         self._scrubber = scrubber
         self._retention = retention
         self._replies = replies
-        self._checkpoints = checkpoints
+        self._restart = restart
 
     def message(self) -> Heartbeat | None:
         """The message that renews the lease; None: there is no lease."""
@@ -69,8 +71,8 @@ class Heartbeats:
             beat = msgspec.structs.replace(beat, written=self._folder_check.written())
         if self._ending:
             beat = msgspec.structs.replace(beat, ending=True)
-        if self._checkpoints is not None:
-            restart = msgspec.structs.replace(self._checkpoints.restart(), answered=len(self._replies.answered.unsaved))
+        if self._restart is not None:
+            restart = msgspec.structs.replace(self._restart(), answered=len(self._replies.answered.unsaved))
             beat = msgspec.structs.replace(beat, restart=restart)
         return msgspec.structs.replace(
             beat, waiting=listed, waiting_count=count, questions=questions, alerts=alerts, base=self._retention.base

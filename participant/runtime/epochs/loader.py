@@ -44,7 +44,7 @@ from protocol.calls import renamed_calls
 from protocol.control.messages import Restore
 from protocol.epochs.contents import decode_envelope, decode_tokens
 from protocol.epochs.digests import manifest_key
-from protocol.epochs.documents import agent_refs, decode_manifest, loaded_refs
+from protocol.epochs.documents import decode_manifest, loaded_refs
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import is_tombstone
 from protocol.epochs.stored import StoredEpoch, read_snapshot, with_members
@@ -449,30 +449,18 @@ class EpochLoader:
             RecoveryError: The code here does not fit the state.
             StoreError: The store does not answer.
         """
-        return await self.load_part(partial(self._read_snapshot, named), {}, named, clock=clock, elapsed_ns=elapsed_ns)
-
-    async def load_part(
-        self,
-        read: Callable[[], LocalSnapshot],
-        packs: dict[str, bytes],
-        base: str = "",
-        *,
-        clock: int | None,
-        elapsed_ns: int,
-    ) -> Own:
-        """As `load_own`, for a snapshot that names these packs beside those of the stored snapshot `base`."""
         cut = self._clock.now() - elapsed_ns
         with collector_off():
-            own = await self._retried(lambda: self._read_own(read(), packs))
+            own = await self._retried(lambda: self._read_own(self._read_snapshot(named)))
         if clock is not None:
             own = own._replace(snapshot=msgspec.structs.replace(own.snapshot, clock=clock))
         allowed = allow_own_pickle() if self._allow_cloudpickle else None
-        reader = ChunkReader(self._store, packs)
+        reader = ChunkReader(self._store)
         shards = own.snapshot.shards or NO_SHARDS
         self._carry_notes(own.notes, own.snapshot, shards)
         with collector_off():
-            own.asleep.update(_in_store(self._quiet(own.snapshot, own.filed, shards, cut), packs))
-        await self._check_sleepers(own.asleep, own.filed, [base] if base else [], None)
+            own.asleep.update(self._quiet(own.snapshot, own.filed, shards, cut))
+        await self._check_sleepers(own.asleep, own.filed, [named], None)
         await self._try_samples(own.asleep, own.filed, reader, allowed)
         agents = [(str(self._participant), agent) for agent in own.snapshot.agents if agent.id not in own.asleep]
         batches = [agents[start : start + BATCH_AGENTS] for start in range(0, len(agents), BATCH_AGENTS)]
@@ -505,9 +493,9 @@ class EpochLoader:
             await self._sleep(0)
         return own
 
-    def _read_own(self, snapshot: LocalSnapshot, packs: dict[str, bytes]) -> Own:
-        snapshot, filed = self._open(snapshot, snapshot.shards or NO_SHARDS, packs=packs)
-        reader = ChunkReader(self._store, packs)
+    def _read_own(self, snapshot: LocalSnapshot) -> Own:
+        snapshot, filed = self._open(snapshot, snapshot.shards or NO_SHARDS)
+        reader = ChunkReader(self._store)
         name = f"unrouted messages of {self._participant}"
         reader.expect((*snapshot.unrouted, *(snapshot.input_tokens or ())))
         held = split_envelopes(_join(reader, snapshot.unrouted), name)
@@ -593,13 +581,11 @@ class EpochLoader:
 
     # --- in threads ---------------------------------------------------------------------------------------------------
 
-    def _open(
-        self, part: LocalSnapshot, shards: Shards, needed: Iterable[str] = (), packs: dict[str, bytes] | None = None
-    ) -> tuple[LocalSnapshot, Filed]:
+    def _open(self, part: LocalSnapshot, shards: Shards, needed: Iterable[str] = ()) -> tuple[LocalSnapshot, Filed]:
         """Copy the sleeper files for these shards. The agents that are `needed` move from there into the snapshot's `agents`."""
         if not part.sleepers:
             return part, Filed()
-        filed = Filed.copy_of(part.sleepers, shards, self._store, packs or {}, self._new_scratch)
+        filed = Filed.copy_of(part.sleepers, shards, self._store, self._new_scratch)
         for agent in part.agents:
             filed.lift(agent.id)
         more = [*filter(None, map(filed.lift, needed))] if self._sleeps else [*filed.records()]
@@ -745,17 +731,6 @@ class EpochLoader:
                 if self._clock.now() >= give_up:
                     raise
                 await self._sleep(backoff.next())
-
-
-def _in_store(records: dict[str, AgentSnapshot], packs: dict[str, bytes]) -> dict[str, AgentSnapshot]:
-    """The agents that need none of these packs, and no files from beside the log.
-
-    Only they may sleep, since the next epoch takes their records as they are.
-    """
-    records = {agent: each for agent, each in records.items() if each.files is None or not each.files.behind}
-    if not packs:
-        return records
-    return {agent: each for agent, each in records.items() if all(ref.pack not in packs for ref in agent_refs(each))}
 
 
 def _targets(part: LocalSnapshot, reader: ChunkReader) -> Iterator[str]:

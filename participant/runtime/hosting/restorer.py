@@ -172,7 +172,6 @@ class Restorer(Part):
             make=partial(self._program.make, new=True),
             load=self._load,
             start_fresh=AgentHost.start_fresh,
-            forget=self.forget,
             covers=self._covers,
             allowed=allow_own_pickle() if self._allow_cloudpickle else None,
             now=self._core.clock.now,

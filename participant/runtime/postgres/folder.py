@@ -1,6 +1,6 @@
 """What a participant keeps beside its log, in the log's database.
 
-That is the base of its turns, its own checkpoints, the summary of its input, the name of its effect ledger and the list of its
+That is the base of its turns, the summary of its input, the name of its effect ledger and the list of its
 processes. They count only together with the records, so they are lost, restored and fenced together with them.
 """
 

@@ -1,1 +1,1 @@
-"""The log of turns of ``durability="turn"``, and the own checkpoints that keep its replay short."""
+"""The log of turns of ``durability="turn"``."""

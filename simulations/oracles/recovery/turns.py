@@ -32,7 +32,6 @@ from protocol.ids import Epoch
 from simulations.faults.operators.operator import REASON
 from simulations.options import PATIENT_NS
 from simulations.oracles.delivery.dead_letters import Failed
-from simulations.oracles.recovery.checkpoints import hides_damage
 from simulations.oracles.recovery.timers import check_due, timers_of
 from simulations.world.violations import Violation
 
@@ -424,8 +423,7 @@ class Turns:
             self._go_back(line, moment)
         life.adopt(line.life, line.moments[-1])
         line.life = life
-        disk = self.cluster.disk_of(life.name)
-        disk.harmed = disk.harmed and hides_damage(disk)
+        self.cluster.disk_of(life.name).harmed = False
         self.cluster.probes.hit("turns.resumed")
         if sorted(line.moments[-1].agents) != sorted(self._declared.get(life.name, ())):
             self.cluster.probes.hit("turns.resumed_elsewhere")

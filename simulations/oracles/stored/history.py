@@ -4,10 +4,8 @@ The oracle notes the turns and cuts of each *line*: the processes that go on fro
 nothing from the product's records but agent, turn and incarnation.
 
 An epoch waits for its records, but only for a time. In a healed world the store gets those that still wait, and if it refuses
-them for ever, an alert says so. Records of committed turns may be lost for two reasons:
-
-* Their process ended while the store did not take them, although their epoch had waited as long as it must.
-* They were only in a log that is damaged, and an own checkpoint let their turns stand all the same.
+them for ever, an alert says so. Records of committed turns may be lost only if their process ended while the store did
+not take them, although their epoch had waited as long as it must.
 """
 
 from __future__ import annotations
@@ -24,7 +22,6 @@ from protocol.history.records import COMMITTED, FORGOTTEN, WAITING, Line
 from protocol.history.segments import Segment
 from protocol.limits import UPLOAD_RETRY_NS
 from protocol.storage.listing import list_sizes
-from simulations.oracles.recovery.checkpoints import hides_damage
 from simulations.oracles.stored.history_ends import StepEnds
 from simulations.oracles.stored.task_list import check_task_list
 from simulations.storage.store_view import StoreView
@@ -55,8 +52,6 @@ class _Happened:
     """The record up to which a log must be replayed to have it."""
     lost: bool = False
     """A crash has taken it from the log, so it never was."""
-    unreadable: bool = False
-    """A restart needed its record from a damaged part of the log."""
 
 
 @dataclass(slots=True)
@@ -143,12 +138,6 @@ class TurnHistory:
             return  # it goes on from no log, and another process may still begin one
         self._found[life] = number
         self._replayed[life.name] = min(number, self._replayed.get(life.name, number))
-        base = recovered.base
-        line = self._lines.get((base.incarnation, base.line))
-        if line is not None and hides_damage(self._cluster.disk_of(life.name)):
-            self._cluster.probes.hit("history.unreadable")
-            for each in line.happened:
-                each.unreadable |= base.position < each.logged <= number
 
     def begins(self, life: ParticipantLife, *, resumed: bool) -> None:
         """The agents of a process start. Nothing counts of one that goes on from a log that a later process has."""
@@ -231,7 +220,7 @@ class TurnHistory:
             for at, each in enumerate(line.happened):
                 # A process that has lived through a rollback stores what it did before with its next epoch.
                 due = at < stored or last_stored.get(each.life, 0) > incarnation
-                due &= not (each.unreadable or id(each) in ended_with)
+                due &= id(each) not in ended_with
                 known[id(each)] = incarnation, at < stands or incarnation == epochs.incarnation, due
         must: dict[str, _Turns] = {}
         may: dict[str, _Turns] = {}

@@ -52,11 +52,6 @@ class Code:
         self._releases[life] = self._newest() if life.host is None else self._releases[life.host]
         if self._releases[life]:
             self._cluster.probes.hit(f"mixed.new_{self._change}")
-        elif self._change in RAISE_THE_VERSION and any(
-            new for each, new in self._releases.items() if each.name == life.name
-        ):
-            # Old code cannot read a checkpoint of migrated state, so it rightly replays the whole log.
-            self._cluster.disk_of(life.name).checkpoint = None
 
     def is_new(self, life: ParticipantLife) -> bool:
         """Whether a process has changed code."""

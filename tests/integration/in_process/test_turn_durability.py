@@ -262,7 +262,7 @@ async def test_crash_in_the_middle_of_everything_loses_and_repeats_nothing(turne
         assert len(resumed) == sum(world.lives.values())
 
 
-async def test_log_that_grows_asks_for_an_epoch_once_until_one_commits(turned) -> None:
+async def test_log_that_grows_asks_for_an_epoch_again_each_time_that_it_has_doubled(turned) -> None:
     async with turned("a", "b") as world:
         keeper = world.participants["a"]._driver.turn_log
         keeper._wants_epoch_bytes = 4_000
@@ -270,13 +270,13 @@ async def test_log_that_grows_asks_for_an_epoch_once_until_one_commits(turned) -
         keeper._listener.epoch_wanted = requested.append  # the coordinator would take the epoch at once
         await pay(world, "a", 40, hops=6)
         await world.quiet()
-        assert len(requested) == 1
-        assert "log of turns" in requested[0]
+        doublings = [(int(why.split()[-2]) // 4_000).bit_length() for why in requested]
+        assert len(set(doublings)) == len(doublings) > 1
         await world.coordinator.epoch()
         await until(lambda: keeper._base.snapshot)
         await pay(world, "a", 1, hops=6, first=41)
         await world.quiet()
-        assert len(requested) in (1, 2)
+        assert len(requested) <= len(doublings) + 1
 
 
 async def test_life_that_died_before_it_wrote_anything_is_in_nobodys_way(turned) -> None:

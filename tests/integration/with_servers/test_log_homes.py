@@ -332,10 +332,10 @@ async def buy(participant, order):
     return tuple(await participant.call("till/main", Buy(order), token=order))
 
 
-@pytest.mark.parametrize("since", ["the start", "an epoch", "an own checkpoint"])
+@pytest.mark.parametrize("since", ["the start", "an epoch"])
 async def test_a_host_without_any_disk_of_the_first_goes_on(log_url, tmp_path, caplog, since):
     charges, hold = [], asyncio.Event()
-    options = {"log": log_url, "durability": "turn", "own_checkpoints": 2 if since == "an own checkpoint" else False}
+    options = {"log": log_url, "durability": "turn"}
     async with Fleet("memory", tmp_path) as fleet:
         first = await fleet.make("a", Till(charges, hold), **options).__aenter__()
         await fleet.coordinator.wait_members("a")
@@ -345,7 +345,6 @@ async def test_a_host_without_any_disk_of_the_first_goes_on(log_url, tmp_path, c
             await fleet.coordinator.epoch()
             await until(lambda: first._driver.log.turns.extent.first > 1, "the turns of the epoch to go")
         replies += [await buy(first, order) for order in orders[4:]]
-        await until(lambda: first._driver.checkpoints.taken or since != "an own checkpoint")
         call = asyncio.ensure_future(buy(first, "held"))
         done = "SELECT count(*) FROM cleancut_steps WHERE state = 'done'"
         await until(lambda: sql(log_url, done) == [(7,)], "the step's end in the database")

@@ -103,9 +103,7 @@ async def test_a_participant_goes_on_in_the_database(log_url, tmp_path, monkeypa
     old = {"local": str(local), "durability": durability, "effects": redis_url}
     words = ["--to", log_url, "--local", local, *(["--redis", redis_url] if redis_url else [])]
     async with Fleet("memory", tmp_path) as fleet:
-        first = await fleet.make(
-            "a", Desk(charges), **old, own_checkpoints=2 * (durability == "turn") or False
-        ).__aenter__()
+        first = await fleet.make("a", Desk(charges), **old).__aenter__()
         await fleet.coordinator.wait_members("a")
         for order in [*orders, "large"]:
             send = first.call if (durability, order) == ("turn", "order-4") else first.ingest

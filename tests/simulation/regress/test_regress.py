@@ -21,7 +21,6 @@ SLOW = {
     "call-of-a-suspended-agent",
     "cancelled-at-a-renamed-step",
     "cancelled-behind-its-last-wait",
-    "checkpoint-until-the-new-base-is-written",
     "crash-just-after-a-rollback",
     "damaged-pack-of-a-recorded-channel",
     "disk-that-fails-at-the-join",

@@ -6,7 +6,6 @@ import pytest
 
 from protocol.system.failpoints import POINTS as REAL_POINTS
 from simulations.cluster.cluster import SimulatedCluster
-from simulations.faults.checkpoints import CHECKPOINT_POINTS
 from simulations.faults.hosts import FLEET_KINDS
 from simulations.faults.injection import (
     KINDS,
@@ -111,7 +110,7 @@ def test_a_replica_that_was_away_gets_a_snapshot_and_agrees_with_the_others():
 
 
 def test_points_are_those_of_the_product():
-    assert {*POINTS, *SEALED_POINTS, *RECOVERY_POINTS, *OUTSIDE_POINTS, *TURN_POINTS, *CHECKPOINT_POINTS} == {
+    assert {*POINTS, *SEALED_POINTS, *RECOVERY_POINTS, *OUTSIDE_POINTS, *TURN_POINTS} == {
         each for each in REAL_POINTS if not each.startswith(NOT_IN_WORLDS)
     }
     assert len(POINTS) == len(set(POINTS))
