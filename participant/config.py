@@ -59,6 +59,9 @@ class ParticipantConfig:
     """Name of this participant. It stays the same over restarts, and nobody else in the cluster has it."""
     cluster: str
     """Name of the cluster."""
+    database: str = field(default="", repr=False)
+    """``postgresql://user:password@host:port/database``: the only setting that a fleet needs. All workers with this URL are one
+    cluster. Without it: the variable ``CLEANCUT_DATABASE``. It needs the extra ``cleancut[postgres]``."""
     coordinators: Sequence[str] = ()
     """``host:port`` or ``https://host:port`` of each coordinator's API. One that answers is enough to find the others."""
     transport: str = field(default="websocket", repr=False)
@@ -70,7 +73,7 @@ class ParticipantConfig:
     """Certificate of this participant, for an ``mqtts://`` broker that asks for one. Needs `mqtt_key_file`."""
     mqtt_key_file: str | None = None
     """Its private key."""
-    store: str | ObjectStore = ""
+    store: str | ObjectStore = field(default="", repr=False)
     """Where epochs are kept: ``file:/path``, ``/path``, a URL such as ``s3://bucket/prefix``, ``memory:name``, or an object. Required; all participants and coordinators share one."""
     local: str | None = None
     """Folder on this machine's own disk for what a participant must remember over restarts: its logs of input, steps and turns. Several
@@ -147,9 +150,9 @@ class ParticipantConfig:
             raise ConfigError("mqtt_cert_file", "give mqtt_cert_file and mqtt_key_file together")
         if self.secret is not None and self.secret_file is not None:
             raise ConfigError("secret", "give secret or secret_file, not both")
-        if self.secret is None and self.secret_file is None:
+        if self.secret is None and self.secret_file is None and not self.database:
             raise ConfigError("secret_file", "missing: the file with the cluster's secret")
-        if not self.store:
+        if not self.store and not self.database:
             raise ConfigError("store", "missing: file:/path, the same for all parts of the cluster")
         if isinstance(self.effects, str) and self.effects and not self.effects.startswith(("redis://", "rediss://")):
             raise ConfigError("effects", f"{_without_password(self.effects)!a} is no redis://host:port")

@@ -40,22 +40,24 @@ def authority(keys: ClusterKeys) -> str:
     return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode()
 
 
-def server_context(keys: ClusterKeys, host: str) -> ssl.SSLContext:
-    """TLS settings for a participant that is reached under this name or address."""
+def server_context(keys: ClusterKeys, *hosts: str) -> ssl.SSLContext:
+    """TLS settings for a participant that is reached under these names or addresses."""
     signer, key = _authority_key(keys), ec.generate_private_key(ec.SECP256R1())
-    name: x509.GeneralName
-    try:
-        name = x509.IPAddress(ipaddress.ip_address(host))
-    except ValueError:
-        name = x509.DNSName(host.rstrip(".").encode("idna").decode())
     certificate = (
         _builder("Cleancut host", key, signer)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
-        .add_extension(x509.SubjectAlternativeName([name]), critical=False)
+        .add_extension(x509.SubjectAlternativeName([*map(_name_of, dict.fromkeys(hosts))]), critical=False)
         .sign(signer, hashes.SHA256())
     )
     return _context(certificate, key)
+
+
+def _name_of(host: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ipaddress.ip_address(host))
+    except ValueError:
+        return x509.DNSName(host.rstrip(".").encode("idna").decode())
 
 
 def own_context() -> tuple[ssl.SSLContext, bytes]:

@@ -206,6 +206,19 @@ RAFT_SUBMITTED_MAX: Final = 10_000
 RAFT_JOURNAL_REWRITE_BYTES_MIN: Final = 16 * MIB
 """A smaller journal is not rewritten to get rid of cut-off entries and old terms."""
 
+LEAD_NS: Final = 2_000_000_000
+"""In a database, another worker leads once the leader has not renewed its lease for so long. A commit must take well under it."""
+LEAD_BEAT_NS: Final = LEAD_NS // 4
+"""So often the leader renews its lease, and each other worker reads it."""
+LEDGER_ROWS_APART: Final = 256
+"""Commands between two dumps of the ledger in a database. Those since the last dump but one are kept."""
+LEDGER_ROWS_AT_ONCE_MAX: Final = 32
+"""Commands in one commit, which also has to renew the lease in time."""
+SEAT_NS: Final = 5_000_000_000
+"""So often a worker says in the database where its API is. After three times as long it is not listed any more."""
+SEATS_TOLD_MAX: Final = 4
+"""Addresses of workers that are told besides the leader's. One that answers is enough."""
+
 SECRET_BYTES_MIN: Final = 32
 LEASE_NS: Final = 3_000_000_000
 """A participant whose control connection is silent this long is lost."""

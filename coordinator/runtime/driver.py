@@ -16,7 +16,7 @@ import json
 import logging
 import time
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, TypeVar, assert_never
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, assert_never
 
 from msgspec.structs import replace
 
@@ -93,7 +93,6 @@ if TYPE_CHECKING:
     from coordinator.policy import PolicySettings
     from coordinator.retention import Retention
     from coordinator.runtime.participants.probes import Found
-    from coordinator.runtime.raft import RaftGroup
     from protocol.control.messages import ToCoordinator
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
@@ -142,6 +141,14 @@ _APPLIED: Final = {
 """Failpoints around an entry of the log, by its command."""
 
 
+class Group(Protocol):
+    """Commits commands: with Raft, or in a database."""
+
+    async def submit(self, command: str, /, timeout: float) -> object:
+        """Return once it is applied. Raises `Refused` if it does not count, and `Unreachable` if it may."""
+        ...
+
+
 class Clock:
     """The machine's uptime, and the time of day."""
 
@@ -177,7 +184,7 @@ class Driver:
     def __init__(
         self,
         leader: Leader,
-        group: RaftGroup | None,
+        group: Group | None,
         store: ObjectStore,
         keys: ClusterKeys,
         *,

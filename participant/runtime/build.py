@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from participant.effects.backend import EffectBackend
     from participant.runtime.base.clock import Clock
     from participant.runtime.control.connection import Control
+    from participant.runtime.one_url.control import WorkerControl
     from participant.runtime.postgres.folder import DatabaseFolder
     from participant.runtime.transports.handshake import ChannelKeys
     from participant.sinks.base import Sink
@@ -111,13 +112,16 @@ async def open_resources(
         secret = await in_thread(read_secret, config.secret_file)
     keys = ClusterKeys.from_secret(secret) if beside is None else beside.keys.lent_to(config.id)
     store, fork, of_store = await open_store(config, keys)
+    if config.database and beside is not None:
+        control = cast("WorkerControl", beside.control).beside(keys.participant_token(config.participant_id))
     control = control or ControlClient(
         coordinators=config.coordinators,
         token=keys.participant_token(config.participant_id),
         tls=None if config.ca_file is None else trust("ca_file", config.ca_file),
     )
     port = None if beside is None else getattr(beside.wire, "inner", beside.wire)
-    wire = _sealed_wire(config, keys, wire, port) if keys.separate else wire or make_wire(config, keys, port)
+    sealed = keys.separate or config.database
+    wire = _sealed_wire(config, keys, wire, port) if sealed else wire or make_wire(config, keys, port)
     of_copy, origin = partial(_identity_in_copy, store), "" if fork is None else fork.origin_cluster
     belonging = Belonging(config.cluster, of_store, told=identity, of_copy=of_copy, origin=origin)
     lasts = getattr(control, "lasts", True)
@@ -320,7 +324,8 @@ def _sealed_wire(
 ) -> Transport:
     from participant.runtime.transports.sealed import PairKeys, SealedTransport, warn_of_secret
 
-    warn_of_secret(config.id, keys)
+    if keys.separate:
+        warn_of_secret(config.id, keys)
     pairs = PairKeys(config.id)
     return SealedTransport(given or make_wire(config, pairs, beside), pairs)
 

@@ -78,11 +78,13 @@ from protocol.limits import (
     RECORDING_BYTES_MAX,
 )
 from protocol.ports import ObjectStore, Transport
+from protocol.settings import bare
 from protocol.system.disk_space import start_with_room
 
 if TYPE_CHECKING:
     from types import TracebackType
 
+    from participant.runtime.one_url.open_database import OpenDatabase
     from participant.runtime.steps.runner import StepRunner
 
 log = logging.getLogger("cleancut.participant")
@@ -109,7 +111,10 @@ class Participant(GoingBack):
             the coordinator in its own process. A folder of ``cleancut keys init`` has the settings of that cluster.
             The default `id` is ``main``. The default `durability` is ``turn`` for a program that runs alone.
             Tests may give a `LocalFolder`, which replaces only the folder that `local` names.
-        http: ``host:port`` where a program that runs alone offers the HTTP API, such as ``127.0.0.1:7400``. Clients on
+        database: ``postgresql://user:password@host:port/database``, in place of `folder`: all processes with this URL are one
+            cluster, and need nothing else. Without it: the variable ``CLEANCUT_DATABASE``, which also replaces a `folder`
+            without data. "" ignores the variable.
+        http: ``host:port`` where a program that runs alone, or one with a `database`, offers the HTTP API, such as ``127.0.0.1:7400``. Clients on
             the same machine do not need it.
         http_hosts: Names under which requests may address that API, besides ``localhost`` and plain addresses.
         allow_plain_http: Let `http` be beyond loopback. It has no TLS, so tokens and state can be read on the way.
@@ -216,6 +221,7 @@ class Participant(GoingBack):
         wire: Transport | None = None,
         clock: Clock | None = None,
         folder: str | os.PathLike[str] | LocalFolder | None = None,
+        database: str | None = None,
         boot_id: str = "",
         observer: Observer | None = None,
         **unknown: Never,  # so type checkers refuse a misspelt setting, and the error here names the right one
@@ -255,17 +261,32 @@ class Participant(GoingBack):
         }
         self._open_folder: OpenFolder | None = None
         port = ApiPort.of(http, http_hosts, allow_plain=allow_plain_http) if http else None
-        if isinstance(folder, str | os.PathLike):
+        self._open_database: OpenDatabase | None = None
+        given = [name for name, value in settings.items() if value]
+        # Tests that bring their own connections never go to the database of their environment.
+        if database or (database is None and control is None and bare(os.environ.get("CLEANCUT_DATABASE", ""))):
+            from participant.runtime.one_url.settings import complete
+
+            settings = complete(settings, database, folder if isinstance(folder, str | os.PathLike) else None)
+            folder = None
+        elif isinstance(folder, str | os.PathLike):
             named, folder = NamedFolder(folder), None
             settings = named.complete(settings)
             self._open_folder = OpenFolder(named, named=bool(id), port=port)
         elif not id and not cluster:
-            raise ConfigError("folder", "missing: give folder='./shop', or id, cluster and the other settings")
-        if port is not None and not (self._open_folder is not None and self._open_folder.alone):
+            raise ConfigError(
+                "folder",
+                "missing: give folder='./shop', database='postgresql://...', or id, cluster and the other settings",
+            )
+        if port is not None and "database" not in settings and not (self._open_folder and self._open_folder.alone):
             raise ConfigError("http", "is for a program that runs alone; in a cluster the coordinators offer the API")
         if log and self._open_folder is not None and self._open_folder.alone:
             raise ConfigError("log", "is for a cluster; a program that runs alone keeps its log in its folder")
         self.config = ParticipantConfig(**settings | {"durability": settings["durability"] or "epoch"})
+        if self.config.database:
+            from participant.runtime.one_url import open_database
+
+            self._open_database = open_database.OpenDatabase(self.config, named=given, port=port)
         self._names_durability = bool(durability)
         self.id: ParticipantId = self.config.participant_id
         self._program = Program(
@@ -338,6 +359,8 @@ class Participant(GoingBack):
     async def _open(self) -> Resources:
         pair = None if self._open_folder is None else self._open_folder.connections(self.config)
         control, wire = pair or (self._control, self._wire)
+        if self._open_database is not None:
+            control = self._open_database.control(self.config)
         opening = partial(
             open_resources,
             self.config,
@@ -351,11 +374,15 @@ class Participant(GoingBack):
         return await start_with_room(asyncio.sleep, opening, self._given_up)
 
     async def _start(self) -> None:
-        folder = self._open_folder
+        folder, database = self._open_folder, self._open_database
+        if database is not None:
+            self.config = await database.open(self._given_up)
+            if self.config.id != self.id:
+                self.id, self._lifetime = self.config.participant_id, Lifetime(self.config.id)
         if folder is not None:
             await folder.open(self.config, self._program, self._given_up)
         resources, alone = await self._open(), folder is not None and folder.alone
-        if not self._names_durability and self._is_real:
+        if not self._names_durability and self._is_real and database is None:
             told = await clusters_durability(self.config, resources, self._given_up)
             self.config = self.config if told == self.config.durability else replace(self.config, durability=told)
             self._program.check_durability(told)
@@ -395,6 +422,8 @@ class Participant(GoingBack):
         driver.host_api.measure = lambda: measures(
             driver.statistics(), driver.roster.hosts, driver.scheduler, driver.steps
         )
+        if self._open_database is not None and self._open_database.coordinator is not None:
+            self._open_database.coordinator.add_metrics(driver.host_api.measure)
         if resources.shared_log is not None:
             from participant.runtime.stand_in import StandIns
 
@@ -486,6 +515,8 @@ class Participant(GoingBack):
         finally:
             if self._open_folder is not None:
                 await self._open_folder.close()
+            if self._open_database is not None:
+                await self._open_database.close()
 
     async def run(self, *, timeout: float = LEAVE_SECONDS) -> None:
         """Serve until SIGTERM or SIGINT, then `leave`: ``asyncio.run(participant.run())``.
@@ -997,7 +1028,8 @@ class Participant(GoingBack):
     @property
     def http_address(self) -> str:
         """``host:port`` of the HTTP API that `http` has asked for, with the real port in place of 0; "": there is none."""
-        return "" if self._open_folder is None else self._open_folder.http_address
+        own = self._open_folder if self._open_database is None else self._open_database.coordinator
+        return "" if own is None else own.http_address
 
     def statistics(self) -> dict[str, int]:
         """Counters since the start, and the current size of what is held in memory."""

@@ -16,7 +16,7 @@ COORDINATOR_ID: Final = "embedded"
 
 
 class ApiPort(NamedTuple):
-    """Where a program that runs alone offers the HTTP API."""
+    """Where a program with a coordinator of its own offers the HTTP API."""
 
     host: str
     port: int
@@ -56,11 +56,7 @@ class LocalCoordinator(Protocol):
         ...
 
 
-class RunningFolder(LocalCoordinator, Protocol):
-    """The coordinator of a program that has one folder."""
-
-    declared_before: tuple[str, ...]
-    """The agents that the last process has declared."""
+class _Running(Protocol):
     http_address: str
     """``host:port`` of its `ApiPort`; "": it has none."""
 
@@ -71,3 +67,29 @@ class RunningFolder(LocalCoordinator, Protocol):
     async def close(self) -> None:
         """End."""
         ...
+
+
+class RunningFolder(LocalCoordinator, _Running, Protocol):
+    """The coordinator of a program that has one folder."""
+
+    declared_before: tuple[str, ...]
+    """The agents that the last process has declared."""
+
+
+class RunningWorker(_Running, Protocol):
+    """The coordinator in a worker of a cluster in a database."""
+
+    durability: str
+    """The cluster's; "": it had none yet."""
+
+
+class Whereabouts(NamedTuple):
+    """What that coordinator tells its worker."""
+
+    leader: str = ""
+    """URL of its API; "": nobody leads."""
+    term: int = 0
+    urls: tuple[str, ...] = ()
+    """That, and some coordinators that pass requests on."""
+    failure: SnapshotError | None = None
+    """Why the coordinator has ended."""

@@ -312,6 +312,8 @@ class Api:
         except Exception as error:  # noqa: BLE001 - whatever the store says is the finding
             hint = "epochs abort until it can be written again; nothing needs a restart"
             found.append(check("store", ok=False, detail=str(error) or type(error).__name__, hint=hint))
+        if hasattr(service, "secret"):
+            return found  # its secret and its ledger are in a database
         usage = shutil.disk_usage(service.config.data_dir)
         found.append(
             check(

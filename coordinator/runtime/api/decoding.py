@@ -47,6 +47,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     store: str
     cluster: ClusterName
     secret_file: str
+    secret: bytes = b""
+    """In place of the file, for a cluster in a database."""
     epoch: Epoch
     manifest: str
     """Digest that the ledger has sealed."""
@@ -151,7 +153,7 @@ def main() -> None:
     job = msgspec.json.decode(sys.stdin.buffer.read(), type=Job)
     try:
         store = open_store(job.store, job.cluster, writable=False, secret_file=job.secret_file)
-        status, answer = 200, document(job, store, ClusterKeys.from_secret(read_secret(job.secret_file)))
+        status, answer = 200, document(job, store, ClusterKeys.from_secret(job.secret or read_secret(job.secret_file)))
     except SnapshotError as error:
         known = as_api_error(error)
         assert known is not None

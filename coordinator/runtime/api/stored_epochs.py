@@ -105,6 +105,7 @@ class StoredEpochs:
             store=config.store,
             cluster=config.cluster,
             secret_file=str(config.secret_file),
+            secret=getattr(self._service, "secret", b""),
             epoch=Epoch(record.epoch),
             manifest=record.manifest,
         )

@@ -332,7 +332,7 @@ class ControlClient:
                 except (OSError, TimeoutError, MalformedFrame) as error:
                     pointed = self._dialer.leader if isinstance(self._dialer, WebSocketDialer) else ""
                     unanswered += 1
-                    problem = _problem(error)
+                    problem = problem_of(error)
                 except SnapshotError as error:
                     self._end(error)
                     return
@@ -395,10 +395,13 @@ class ControlClient:
                 raise MalformedFrame(f"{type(answer).__name__} where an answer to Register was due")
             await self._converse(socket, url, listener, answer)
         finally:
-            with contextlib.suppress(TimeoutError, OSError):
-                async with asyncio.timeout(1):
-                    await socket.close()
+            await self._hang_up(socket)
         return ""
+
+    async def _hang_up(self, socket: ControlSocket) -> None:
+        with contextlib.suppress(TimeoutError, OSError):
+            async with asyncio.timeout(1):
+                await socket.close()
 
     async def _converse(self, socket: ControlSocket, url: str, listener: ControlListener, answer: Registered) -> None:
         self._id_taken_since = None
@@ -511,7 +514,7 @@ class ControlClient:
             self._end(Refused("internal", f"the control connection failed: {error!r}"))
 
 
-def _problem(error: Exception) -> str:
+def problem_of(error: Exception) -> str:
     """Why a coordinator was not reached, in plain words instead of the library's."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is not trusted ({error}); is ca_file the cluster's?"

@@ -45,9 +45,10 @@ class LoopWatch:
     Args:
         participant: Its id.
         boot_id: Hex digits that name this process.
-        coordinators: URLs of those that the watchdog tells; without any, only the log is told.
+        coordinators: URLs of those that the watchdog tells; without any, only the log is told. The list may change.
         token: Bearer token of role ``participant``.
         ca_file: The authority of HTTPS coordinators; None: those that this machine trusts.
+        authority: The same as PEM, in place of a file.
         wake: Called when turns may begin again.
         rests: Whether turns rest after the loop was held. On a test's clock they do not: a pause of the process would
             decide what the test sees.
@@ -61,6 +62,7 @@ class LoopWatch:
         coordinators: Sequence[str],
         token: str,
         ca_file: str | None,
+        authority: str | None = None,
         wake: Callable[[], None],
         rests: bool,
     ) -> None:
@@ -69,9 +71,10 @@ class LoopWatch:
         self._wake = wake
         self._rests = rests
         self._free = Report(
-            coordinators=list(coordinators),
+            coordinators=coordinators,
             token=token,
             ca_file=None if ca_file is None else os.path.abspath(ca_file),
+            authority=authority,
             busy=False,
             message={"participant": participant, "boot_id": boot_id, "sentence": ""},
         )

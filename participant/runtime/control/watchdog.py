@@ -17,7 +17,10 @@ import signal
 import sys
 import threading
 import time
-from typing import Final, TypedDict
+from typing import TYPE_CHECKING, Final, TypedDict
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 TELL_SECONDS: Final = 0.3
 """Time between two requests to a coordinator. It is well below the second for which a closed connection is forgiven."""
@@ -34,9 +37,10 @@ GIL_HELD: Final = "a call into C code holds the GIL, and with it the event loop.
 class Report(TypedDict):
     """How one participant of the parent is."""
 
-    coordinators: list[str]
+    coordinators: Sequence[str]
     token: str
     ca_file: str | None
+    authority: str | None
     busy: bool
     message: dict[str, str]
     """The fields of `protocol.control.busy.Busy`."""
@@ -66,7 +70,7 @@ def tell(url: str, report: Report) -> None:
     headers = {"Authorization": f"Bearer {report['token']}", "Content-Type": "application/json"}
     try:
         if scheme == "https":
-            trusted = ssl.create_default_context(cafile=report["ca_file"])
+            trusted = ssl.create_default_context(cafile=report["ca_file"], cadata=report.get("authority"))
             connection: http.client.HTTPConnection = http.client.HTTPSConnection(
                 address, timeout=REQUEST_SECONDS, context=trusted
             )

@@ -68,6 +68,7 @@ class Check(NamedTuple):
             *app.agents,
             hosts=app.hosts,
             folder=folder,
+            database="",
             durability="turn" if logs else "epoch",
             sinks=[MemorySink(name) for name in sorted(sinks)],
             hooks=[NoSteps()],  # type: ignore[list-item]

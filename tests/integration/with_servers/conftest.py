@@ -25,6 +25,15 @@ def log_url(postgres):
 
 
 @pytest.fixture
+def workers(log_url, tmp_path):
+    """Starts real workers in an empty schema."""
+    from tests.workers import Workers
+
+    with closing(Workers(log_url, tmp_path)) as started:
+        yield started
+
+
+@pytest.fixture
 def in_database(log_url):
     """Makes the folder of one more process."""
     from participant.runtime.postgres.folder import DatabaseFolder

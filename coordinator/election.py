@@ -1,0 +1,191 @@
+"""Who leads a cluster whose ledger is in a database, and when a command counts there. Pure.
+
+One row has the leader's lease and the end of the ledger's log. Each write compares the lease with the one that its writer knows,
+and raises its beat. So of all writes that start from the same row one counts, and its writer had applied every entry.
+
+Rules:
+    * A command counts when the write that has it is confirmed.
+    * A write that is not confirmed ends the term, whatever became of it. Its writer reads the rows like anybody else, and may
+      begin the next term at once. Nobody acts on what was only read before a write of their own is confirmed on top of it.
+    * The lease is free when it was given up, or when its beat has stood still for `LEAD_NS` on the reader's own clock.
+    * A leader counts its lease from when it sent the last confirmed write. So it stops before another one begins, even if it
+      hears nothing. The ledger does not need that, but participants take a leader's word that their agents are still theirs.
+    * A checksum runs through all entries. A replica that the rows do not continue is read anew from the dump.
+"""
+
+from __future__ import annotations
+
+import zlib
+from functools import reduce
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from protocol.limits import LEAD_BEAT_NS, LEAD_NS, LEDGER_ROWS_APART
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+_HELD_NS: Final = LEAD_NS - LEAD_NS // 20
+"""The clocks of two machines do not run at quite the same rate."""
+_HURRY_NS: Final = LEAD_BEAT_NS // 5
+"""Between two looks while another leader is expected."""
+
+
+class Head(NamedTuple):
+    """What changes in the cluster's row."""
+
+    term: int = 0
+    holder: str = ""
+    """Names the process that has the lease; "": nobody has."""
+    beat: int = 0
+    """Counts all writes."""
+    url: str = ""
+    """Of the holder's API; "": it offers none."""
+    mark: str = ""
+    """What the holder has noted when its term began."""
+    last: int = 0
+    """The number of the newest entry."""
+    chain: int = 0
+    """The checksum of all entries."""
+    dumped: int = 0
+    """The dump has the entries up to this one."""
+    dump_sum: int = 0
+    """The `chain` up to there, xor the checksum of the dump."""
+
+
+class Found(NamedTuple):
+    """The rows at one moment."""
+
+    head: Head
+    dump: str | None
+    """None: it was not asked for. "": the ledger begins empty."""
+    entries: Sequence[str]
+    """Those after the dump, or after the last one that the reader has."""
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether the dump and the entries are all that was written, unchanged."""
+        return self.dump is not None and self.continues(self.head.dumped, self.head.dump_sum ^ _chain(0, [self.dump]))
+
+    def continues(self, last: int, chain: int) -> bool:
+        """Whether the entries lead from a replica with this end to the head."""
+        return (last + len(self.entries), _chain(chain, self.entries)) == (self.head.last, self.head.chain)
+
+
+class Write(NamedTuple):
+    """One statement. It changes nothing unless the row has the term, the holder and the beat of `before`."""
+
+    before: Head
+    after: Head
+    sent_at: int
+    entries: Sequence[str] = ()
+    dump: str | None = None
+    forget: int = 0
+    """The entries up to this one are deleted."""
+
+
+class Election:
+    """One coordinator's view. Its driver has one statement under way at a time.
+
+    Args:
+        holder: A name that no other process has, ever.
+
+    Attributes:
+        head: As last seen. The replica has exactly its entries.
+        url: Of this coordinator's API.
+        went_back: How often the rows have lacked a write that they had shown before.
+    """
+
+    def __init__(self, holder: str) -> None:
+        self.holder, self.url = holder, ""
+        self.head = Head()
+        self.went_back = 0
+        self._loaded = False
+        self._still_since = self._looked_at = 0
+        self._term_max = 0
+        self.leads_until: int | None = None
+        """When `resign` is due; None: it does not lead."""
+
+    # --- following ----------------------------------------------------------------------------------------------------
+
+    @property
+    def wanted(self) -> int | None:
+        """The entry after which the next look is to read; None: it needs the dump."""
+        return self.head.last if self._loaded else None
+
+    def looked(self, found: Found, asked_at: int, now: int) -> bool:
+        """Whether the replica is to take what a look has found. If not, it needs the dump. A dump must be whole."""
+        known, head = self.head, found.head
+        if found.dump is None:
+            self._loaded = found.continues(known.last, known.chain)
+            is_other = head.last - len(found.entries) <= known.last and not self._loaded
+            self.went_back += is_other or (head.beat <= known.beat and head != known)
+            if not self._loaded:
+                return False
+        if head != known:
+            self._still_since = now
+        self.head, self._loaded, self._looked_at = head, True, asked_at
+        self._term_max = max(self._term_max, head.term)
+        return True
+
+    @property
+    def is_free(self) -> bool:
+        """Whether the last look has shown that no other coordinator leads."""
+        return self.head.holder in {"", self.holder} or self._looked_at >= self._still_since + LEAD_NS
+
+    def pause_ns(self, now: int) -> int:
+        """Time until the next statement, if nothing is proposed."""
+        if self.leads_until is not None:
+            return max(0, self.leads_until - _HELD_NS + LEAD_BEAT_NS - now)
+        left_ns = self._still_since + LEAD_NS - now
+        # Others may have seen the last beat earlier, and take over earlier by so much.
+        return min(left_ns, _HURRY_NS) if 0 < left_ns <= LEAD_BEAT_NS else LEAD_BEAT_NS
+
+    # --- leading ------------------------------------------------------------------------------------------------------
+
+    def take(self, now: int, *, above: int, mark: str, dump: str | None = None) -> Write:
+        """The write that begins a term, above that of the ledger. A `dump` takes the place of all that the rows have."""
+        before = self.head
+        term = max(self._term_max, above) + 1
+        after = before._replace(term=term, holder=self.holder, beat=before.beat + 1, url=self.url, mark=mark)
+        if dump is None:
+            return Write(before, after, now)
+        # No entry has this number, so every replica reads the dump.
+        last = before.last + 1
+        return Write(before, _with_dump(after._replace(last=last), dump), now, dump=dump, forget=last)
+
+    def append(self, now: int, entries: Sequence[str], dump: Callable[[], str]) -> Write:
+        """The write that renews the lease, and adds entries. `dump` gives the replica as it is now."""
+        assert self.leads_until is not None, "only a leader appends"
+        before = self.head
+        text = dump() if before.last - before.dumped >= LEDGER_ROWS_APART else None
+        after = (before if text is None else _with_dump(before, text))._replace(
+            beat=before.beat + 1, last=before.last + len(entries), chain=_chain(before.chain, entries)
+        )
+        # The entries since the dump before stay, so that followers need no dump.
+        return Write(before, after, now, entries, text, 0 if text is None else before.dumped)
+
+    def release(self, now: int) -> Write | None:
+        """The write after which another one may lead at once; None: the lease is not ours."""
+        assert self.leads_until is None, "it has stopped leading"
+        before = self.head
+        after = before._replace(holder="", url="", beat=before.beat + 1)
+        return Write(before, after, now) if before.holder == self.holder else None
+
+    def confirmed(self, write: Write, now: int) -> None:
+        """The database has committed a write. The replica is to take it."""
+        self.head, self._term_max = write.after, max(self._term_max, write.after.term)
+        goes_on = self.leads_until is not None or write.after.term != write.before.term
+        until = write.sent_at + _HELD_NS
+        self.leads_until = until if goes_on and now < until else None
+
+    def resign(self) -> None:
+        """The term is over: its time has run out, a write was not confirmed, or the process ends."""
+        self.leads_until = None
+
+
+def _with_dump(head: Head, dump: str) -> Head:
+    return head._replace(dumped=head.last, dump_sum=head.chain ^ _chain(0, [dump]))
+
+
+def _chain(start: int, texts: Sequence[str]) -> int:
+    return reduce(lambda chain, text: zlib.crc32(text.encode(), chain), texts, start)

@@ -1,0 +1,241 @@
+"""Drives `coordinator.election`. To the leader's driver and to the API it is what `RaftGroup` is in a cluster with Raft.
+
+It runs in rounds, on the coordinator's event loop. A follower's round reads the rows, and takes the lease if that is free.
+A leader's round writes all commands that wait, or only renews the lease.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from itertools import islice
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
+
+from coordinator.election import Election
+from coordinator.ledger import Ledger
+from coordinator.ledger.results import understood
+from protocol.errors import Refused, StoreError, Unreachable
+from protocol.limits import LEAD_BEAT_NS, LEDGER_ROWS_AT_ONCE_MAX, SEAT_NS
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+    from concurrent.futures import Executor
+
+    from coordinator.election import Head, Write
+    from coordinator.runtime.database.rows import LedgerRows
+
+log = logging.getLogger("cleancut.service")
+T = TypeVar("T")
+
+
+class Review(NamedTuple):
+    """What a term begins with."""
+
+    mark: str
+    """See `Head.mark`."""
+    ledger: Ledger | None = None
+    """Takes the place of the one in the rows."""
+
+
+class RowGroup:
+    """One coordinator's part in the election, and its replica of the ledger.
+
+    Args:
+        rows: The database.
+        ledger: The replica. Only this changes it.
+        holder: See `Election`.
+        now: The driver's clock.
+        thread: Runs the statements.
+        applied: Learns of each entry, of its result, and whether it is old: it has come with a dump.
+        leadership: Learns whether this coordinator leads, and the term; also after each round.
+        review: Asked before each attempt to take the lease. None: this coordinator only follows.
+
+    Attributes:
+        trouble: Why the last round has failed; "": it has not.
+    """
+
+    def __init__(
+        self,
+        rows: LedgerRows,
+        ledger: Ledger,
+        *,
+        holder: str,
+        now: Callable[[], int],
+        thread: Executor,
+        applied: Callable[[str, str, bool], object],
+        leadership: Callable[[bool, int], object],
+        review: Callable[[Head], Awaitable[Review]] | None,
+    ) -> None:
+        self.rows = rows
+        self.election = Election(holder)
+        self.trouble = ""
+        self._ledger = ledger
+        self._now = now
+        self._thread = thread
+        self._applied = applied
+        self._leadership = leadership
+        self._review = review
+        self._proposed: dict[asyncio.Future[bool], str] = {}
+        self._barriers: dict[asyncio.Future[bool], None] = {}
+        self._wake = asyncio.Event()
+        self._lapse: asyncio.TimerHandle | None = None
+        self._sits_until = 0
+        self._ending = False
+
+    @property
+    def leads(self) -> bool:
+        """Whether this coordinator has the lease."""
+        return self.election.leads_until is not None
+
+    @property
+    def other_leader(self) -> Head | None:
+        """The row, if another coordinator leads as far as this one knows."""
+        return None if self.election.is_free else self.election.head
+
+    async def submit(self, command: str, timeout: float) -> None:
+        """Return when a command is committed and applied.
+
+        Raises:
+            Refused: This coordinator does not lead.
+            Unreachable: It may have been committed.
+        """
+        if not self.leads:
+            raise Refused("not-leader", "this coordinator does not lead")
+        await self._wait_for_round(self._proposed, command, timeout)
+
+    async def barrier(self, timeout: float) -> None:
+        """Return once the replica has everything that is committed now. Raises `Unreachable`."""
+        await self._wait_for_round(self._barriers, None, timeout)
+
+    async def _wait_for_round(self, waiting: dict[asyncio.Future[bool], T], what: T, seconds: float) -> None:
+        done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        waiting[done] = what
+        self._wake.set()
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    if await done:
+                        return
+        finally:
+            waiting.pop(done, None)
+        raise Unreachable(self.trouble or f"{self.rows.where} has not confirmed it")
+
+    # --- rounds -------------------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Take part until `end`. It outlasts a database that is away, and raises all other errors of `LedgerRows`."""
+        try:
+            while not self._ending:
+                self._wake.clear()
+                pause_ns = await self._try_round()
+                if self.trouble and not self._ending:
+                    await asyncio.sleep(LEAD_BEAT_NS / 2e9)
+                elif pause_ns and not self._proposed:
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(pause_ns / 1e9):
+                            await self._wake.wait()
+        finally:
+            self._resign()
+        with suppress(StoreError):  # the lease and the seat run out by themselves
+            if (write := self.election.release(self._now())) is not None:
+                await self._in_thread(self.rows.write, write)
+            if self._sits_until:
+                await self._in_thread(self.rows.rise, self.election.holder)
+
+    def end(self) -> None:
+        """Have `run` give the lease up, and return."""
+        self._ending = True
+        self._wake.set()
+
+    async def _try_round(self) -> int:
+        """Returns the time until the next one."""
+        election, barriers = self.election, list(self._barriers)
+        try:
+            is_current = await (self._lead() if self.leads else self._follow())
+            if election.url and self._now() >= self._sits_until:
+                self._sits_until = self._now() + SEAT_NS
+                await self._in_thread(self.rows.sit, election.holder, election.url)
+        except StoreError as error:
+            if not self.trouble:
+                log.warning("this worker's coordinator waits for the database: %s", error)
+            self.trouble = str(error)
+            self._resign()
+            return 0
+        if self.trouble:
+            log.warning("this worker's coordinator has the database again")
+        self.trouble = ""
+        self._tell()
+        if not is_current:
+            return 0
+        _answer(barriers, done=True)
+        return election.pause_ns(self._now())
+
+    async def catch_up(self) -> None:
+        """Read what the replica lacks. Not while `run` runs. Raises as `LedgerRows.look`."""
+        while True:
+            asked_at = self._now()
+            found = await self._in_thread(self.rows.look, self.election.wanted)
+            if self.election.looked(found, asked_at, self._now()):
+                return self._apply(found.dump, found.entries)
+
+    async def _follow(self) -> bool:
+        await self.catch_up()
+        if self._review is None or not self.election.is_free or self._ending:
+            return True
+        mark, other = await self._review(self.election.head)
+        dump, above = None if other is None else other.dump(), (other or self._ledger).state.term
+        confirmed = await self._write(self.election.take(self._now(), above=above, mark=mark, dump=dump))
+        if confirmed:
+            self._apply(dump, ())
+            self._tell()
+        return confirmed
+
+    async def _lead(self) -> bool:
+        taken = list(islice(self._proposed, LEDGER_ROWS_AT_ONCE_MAX))
+        entries, confirmed = [self._proposed.pop(each) for each in taken], False
+        try:
+            if confirmed := await self._write(self.election.append(self._now(), entries, self._ledger.dump)):
+                self._apply(None, entries)
+        finally:
+            _answer(taken, done=confirmed)
+        return confirmed
+
+    async def _write(self, write: Write) -> bool:
+        if confirmed := await self._in_thread(self.rows.write, write):
+            self.election.confirmed(write, self._now())
+        if not confirmed or (until := self.election.leads_until) is None:
+            self._resign()
+        else:
+            self._stop_timer()
+            self._lapse = asyncio.get_running_loop().call_later((until - self._now()) / 1e9, self._resign)
+        return confirmed
+
+    def _apply(self, dump: str | None, entries: Sequence[str]) -> None:
+        if dump is not None:
+            self._ledger.load(dump or Ledger(self._ledger.state.cluster).dump())
+        for entry in entries:
+            self._applied(entry, understood(self._ledger.apply(entry)), dump is not None)
+
+    def _resign(self) -> None:
+        self.election.resign()
+        self._stop_timer()
+        _answer(list(self._proposed), done=False)
+        self._proposed.clear()
+        self._tell()
+
+    def _stop_timer(self) -> None:
+        if self._lapse is not None:
+            self._lapse.cancel()
+
+    def _tell(self) -> None:
+        self._leadership(self.leads, self.election.head.term)
+
+    def _in_thread(self, work: Callable[..., T], *arguments: object) -> Awaitable[T]:
+        return asyncio.wrap_future(self._thread.submit(work, *arguments))
+
+
+def _answer(waiting: Sequence[asyncio.Future[bool]], *, done: bool) -> None:
+    for each in waiting:
+        if not each.done():
+            each.set_result(done)

@@ -1,0 +1,112 @@
+"""The statements on the ledger's rows. Each is a transaction of its own, so a frozen worker holds no lock."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import TYPE_CHECKING, Final
+
+from coordinator.election import Found, Head
+from coordinator.ledger import Ledger
+from coordinator.ledger.results import understood
+from protocol.data_format import DATA_FORMAT, too_new
+from protocol.errors import ConfigError, FencedError, RecoveryError, StoreError
+from protocol.postgres.cluster import SEAT_IS_FRESH, SEATS
+from protocol.postgres.statements import UNSAFE, loses_commits
+
+if TYPE_CHECKING:
+    from coordinator.election import Write
+    from protocol.postgres.cluster import Cluster
+    from protocol.postgres.pool import Pool
+
+# ruff: noqa: S608 - statements are made of constants
+
+LOOK: Final = f"""
+SELECT format, sha256(secret || convert_to(store, 'UTF8')), {SEATS}, CASE WHEN %(after)s::bigint IS NULL THEN dump END,
+  ARRAY(SELECT entry FROM cleancut_commands WHERE number > coalesce(%(after)s::bigint, dumped) ORDER BY number),
+  {", ".join(Head._fields)}
+FROM cleancut_cluster"""
+WRITE: Final = f"""
+WITH allowed AS (
+  UPDATE cleancut_cluster
+  SET {", ".join(f"{name} = %({name})s" for name in Head._fields)}, dump = coalesce(%(dump)s::text, dump), renewed = now()
+  WHERE (term, holder, beat) = (%(old_term)s, %(old_holder)s, %(old_beat)s) AND {UNSAFE} = '' RETURNING one
+), added AS (
+  INSERT INTO cleancut_commands
+  SELECT %(old_last)s + place, entry FROM allowed, unnest(%(entries)s::text[]) WITH ORDINALITY AS given (entry, place)
+), forgotten AS (DELETE FROM cleancut_commands WHERE EXISTS (SELECT FROM allowed) AND number <= %(forget)s)
+SELECT EXISTS (SELECT FROM allowed), {UNSAFE}, {SEATS}"""
+SIT: Final = f"""
+WITH gone AS (
+  DELETE FROM cleancut_seats WHERE id IN (SELECT id FROM cleancut_seats WHERE id <> %(id)s AND NOT {SEAT_IS_FRESH} FOR UPDATE SKIP LOCKED)
+) INSERT INTO cleancut_seats VALUES (%(id)s, %(url)s, now()) ON CONFLICT (id) DO UPDATE SET seen = now()"""
+RISE: Final = "DELETE FROM cleancut_seats WHERE id = %(id)s"
+
+
+class LedgerRows:
+    """All methods block, and raise `StoreError`.
+
+    Args:
+        pool: Leads to the database.
+        cluster: The one that the caller belongs to; None: any will do.
+
+    Attributes:
+        seats: The APIs of some workers, as the last statement has found them.
+    """
+
+    def __init__(self, pool: Pool, cluster: Cluster | None = None) -> None:
+        self._pool = pool
+        self._digest = cluster and hashlib.sha256(cluster.secret + cluster.store.encode()).digest()
+        self.where = pool.where
+        self.seats: tuple[str, ...] = ()
+
+    def look(self, after: int | None) -> Found:
+        """The entries after this one. None: the dump, and the entries after that.
+
+        Raises:
+            ConfigError: A later version has the cluster.
+            FencedError: The database has another cluster or store by now.
+            RecoveryError: The rows are damaged.
+        """
+        if not (rows := self._pool.run(LOOK, after=after)):
+            raise StoreError("get", self.where, "the table cleancut_cluster is empty")
+        version, digest, seats, dump, entries, *head = rows[0]
+        if version > DATA_FORMAT:
+            raise ConfigError("database", too_new(self.where, version))
+        if self._digest not in {None, digest}:
+            raise FencedError(f"{self.where} has another cluster or store than when this process joined")
+        found, self.seats = Found(Head(*head), dump, entries), tuple(seats)
+        if after is None and not found.is_whole:
+            raise RecoveryError(
+                f"{self.where}: rows of cleancut_commands are missing, or do not fit cleancut_cluster: "
+                "put all tables back from the same backup"
+            )
+        return found
+
+    def write(self, write: Write) -> bool:
+        """Whether it is confirmed. If not, it may have counted all the same: the pool repeats one whose answer is lost."""
+        old = {f"old_{name}": getattr(write.before, name) for name in ("term", "holder", "beat", "last")}
+        confirmed, unsafe, seats = self._pool.run(
+            WRITE, entries=list(write.entries), dump=write.dump, forget=write.forget, **old, **write.after._asdict()
+        )[0]
+        if unsafe:
+            raise StoreError("put", self.where, loses_commits(unsafe))
+        self.seats = tuple(seats)
+        return bool(confirmed)
+
+    def sit(self, holder: str, url: str) -> None:
+        """List a coordinator's API for a while, and take those off the list that have not been heard of."""
+        self._pool.run(SIT, id=holder, url=url)
+
+    def rise(self, holder: str) -> None:
+        """Undo `sit`."""
+        self._pool.run(RISE, id=holder)
+
+
+def read_ledger(pool: Pool, cluster: str) -> Ledger:
+    """The ledger as it is committed now, whether or not somebody leads. Blocks, and raises as `LedgerRows.look`."""
+    found, ledger = LedgerRows(pool).look(None), Ledger(cluster)
+    if found.dump:
+        ledger.load(found.dump)
+    for entry in found.entries:
+        understood(ledger.apply(entry))
+    return ledger

@@ -1,0 +1,330 @@
+"""One coordinator of a cluster in a database, as the routes of the API see it.
+
+Each worker runs one. A command makes one, too: to read while no worker runs, or to lead for a moment.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from aiohttp import web
+
+from coordinator.config import STORE_FENCE, Address, CoordinatorConfig
+from coordinator.leader.ages import epoch_sealed
+from coordinator.leader.collector import Pace
+from coordinator.leader.fences import StoreFence
+from coordinator.leader.leader import Leader
+from coordinator.ledger import Ledger, parse_result
+from coordinator.policy import FIRST_POLICY, MILLISECOND_NS
+from coordinator.runtime.api.app import build_app
+from coordinator.runtime.changes import Changes
+from coordinator.runtime.database.group import Review, RowGroup
+from coordinator.runtime.database.rows import LedgerRows
+from coordinator.runtime.disasters.copies import LedgerCopies
+from coordinator.runtime.disasters.traces import read_traces
+from coordinator.runtime.driver import Clock, Driver
+from coordinator.runtime.http.errors import ApiError
+from coordinator.runtime.http.event_stream import EventLog
+from coordinator.runtime.http.leader_client import LeaderClient
+from coordinator.runtime.http.listener import IDLE_SECONDS_MAX, Listener, raise_open_files
+from coordinator.runtime.ledger_events import LedgerEvents
+from protocol.errors import RecoveryError, Refused, SnapshotError
+from protocol.host_certificates import server_context
+from protocol.ids import CoordinatorId
+from protocol.postgres.cluster import TABLES
+from protocol.postgres.pool import Pool
+from protocol.restore.forks import read_fork
+from protocol.storage import ensure_format, open_store
+from protocol.storage.probe import discard
+from protocol.system.failpoints import armed
+from protocol.system.loopback import is_loopback
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping
+
+    from coordinator.election import Head
+    from coordinator.ledger import EpochRecord
+    from coordinator.policy import PolicySettings
+    from coordinator.runtime.api.views import LiveView
+    from coordinator.runtime.http.access import AccessCounts
+    from protocol.control.embedded import ApiPort
+    from protocol.measures import Measures
+    from protocol.postgres.cluster import Cluster
+
+log = logging.getLogger("cleancut.service")
+
+POLICY: Final = msgspec.structs.replace(FIRST_POLICY, durability="turn", takeover_after_ns=MILLISECOND_NS)
+"""A lost worker is not waited for, since its next process has another id."""
+RELEASE_SECONDS_MAX: Final = 2.0
+"""For giving the lease up. After so long it has run out anyway."""
+_NOWHERE: Final = Path("/nonexistent/cleancut")
+"""In place of the files that only other coordinators have."""
+
+
+class DatabaseService:
+    """A `coordinator.runtime.api.running.RunningCoordinator`. Making it opens the store, and blocks.
+
+    Args:
+        url: Of the database.
+        cluster: What that has said.
+        name: Of this coordinator, for people.
+        candidate: It takes the lease when that is free. Otherwise it writes nothing.
+        command: It leads for a command. So a restore waits for the workers' start, and the store is cleaned only on request.
+        policy: For a ledger that has none yet.
+
+    Attributes:
+        failure: Why it has ended by itself; None: it has not.
+    """
+
+    access: AccessCounts
+
+    def __init__(
+        self,
+        url: str,
+        cluster: Cluster,
+        *,
+        name: str = "command",
+        candidate: bool = True,
+        command: bool = False,
+        policy: PolicySettings = POLICY,
+    ) -> None:
+        self.config = config = CoordinatorConfig(
+            id=CoordinatorId(name),
+            cluster=cluster.name,
+            store=cluster.store or url,
+            data_dir=_NOWHERE,
+            secret_file=_NOWHERE,
+        )
+        self.secret, self.keys = cluster.secret, cluster.keys
+        self.store = open_store(config.store, cluster.name, writable=candidate)
+        fork = read_fork(self.store, self.keys)
+        self._traces = read_traces(self.store, self.keys, fork) if candidate else None
+        self.keeps_audit = candidate
+        self.caught_up = False
+        self.failure: SnapshotError | None = None
+        self.measure: Callable[[], Awaitable[Measures]] | None = None
+        """Asks the worker's participant."""
+        boot_id = secrets.token_hex(8)
+        self.clock, self.changes, self.events = Clock(), Changes(), EventLog(boot_id)
+        self.ledger = Ledger(cluster.name)
+        self._historian = LedgerEvents(self.ledger, self.events)
+        self._pool, self._thread = Pool(url, tables=TABLES), ThreadPoolExecutor(1, "cleancut-ledger")
+        self.group = RowGroup(
+            LedgerRows(self._pool, cluster),
+            self.ledger,
+            holder=f"{name}.{boot_id}",
+            now=self.clock.now,
+            thread=self._thread,
+            applied=self._applied,
+            leadership=self._leadership,
+            review=self._review if candidate else None,
+        )
+        leader = Leader(
+            self.ledger,
+            coordinator=name,
+            client=self.group.election.holder,
+            policy=policy,
+            fork=fork,
+            identity=ensure_format(self.store, cluster.name, create=False),
+            collects=Pace(by_itself=not command),
+        )
+        self.driver = Driver(
+            leader,
+            self.group,
+            self.store,
+            self.keys,
+            clock=self.clock,
+            leader_url=lambda: self.leader_url or "",
+            crashed=self.fail,
+            fences={STORE_FENCE: StoreFence(self.store, cluster.name)},
+        )
+        self.driver.defers_restores = command
+        self._copies = LedgerCopies(self.ledger, self.driver, self.store, self.keys)
+        self.forward = LeaderClient(name, lambda: self.leader_url, seconds_max=60.0, tls=cluster.trust())
+        self.listener = _Listeners()
+        self._runner: web.AppRunner | None = None
+        self._rounds: asyncio.Task[None] | None = None
+
+    # --- life ---
+
+    async def api(self) -> web.Server:
+        """Set the routes up. The result serves connections."""
+        if self._runner is None:
+            raise_open_files()
+            self._runner = web.AppRunner(
+                build_app(self), access_log=None, keepalive_timeout=IDLE_SECONDS_MAX, shutdown_timeout=1.0
+            )
+            await self._runner.setup()
+        assert self._runner.server is not None
+        return self._runner.server
+
+    async def listen(self, bound: str, known_as: str, port: ApiPort | None) -> str:
+        """Offer the API to the other workers, with TLS. Call this before `api` and `start`. Raises `ConfigError`.
+
+        Args:
+            bound: The host at which the worker listens.
+            known_as: The host under which the others reach it.
+            port: Where its program wants the API. The workers use that port, too, unless it speaks plain HTTP.
+
+        Returns:
+            The address of `port`; "": there is none.
+        """
+        names = (known_as, *(port.names if port else ()))
+        self.config = replace(self.config, hosts=names)
+        await self.api()
+        assert self._runner is not None
+        plain = port is not None and (port.allow_plain or is_loopback(port.host))
+        wanted = Address(bound, 0) if port is None or plain else Address(port.host, port.port)
+        tls = server_context(self.keys, *names, "localhost", "127.0.0.1")
+        address = await self.listener.add(Listener(self._runner, wanted, tls=tls))
+        self.group.election.url = f"https://{Address(known_as, address.port)}"
+        if port is not None and plain:
+            address = await self.listener.add(Listener(self._runner, Address(port.host, port.port)))
+        return "" if port is None else str(address)
+
+    async def start(self) -> None:
+        """Read the ledger, and take part from now on. Call `close` after an error, too."""
+        await self.group.catch_up()
+        if self._traces is not None and (unknown := self._traces.unknown_to(self.ledger.state)):
+            raise RecoveryError(f"{self._pool.where} is older than its store, or another cluster's: {unknown}")
+        self.caught_up = True
+        self._rounds = asyncio.create_task(self._take_part(), name="election")
+
+    async def _take_part(self) -> None:
+        try:
+            await self.group.run()
+        except Exception as error:  # noqa: BLE001 - a driver's edge: a replica that cannot follow must end
+            self.fail(error)
+
+    def fail(self, error: BaseException) -> None:
+        """Stop taking part, so that another coordinator leads."""
+        if not isinstance(error, SnapshotError):
+            log.critical("the coordinator ends because of a defect", exc_info=error)
+            error = Refused("internal", f"the coordinator has failed: {error!r}")
+        self.failure = self.failure or error
+        self.group.end()
+        self.changes.changed()
+
+    async def close(self) -> None:
+        """Give the lease up, and end."""
+        self.listener.stop_listening()
+        await self._copies.close()
+        self.group.end()
+        if self._rounds is not None:
+            await asyncio.wait({self._rounds}, timeout=RELEASE_SECONDS_MAX)
+            self._rounds.cancel()
+        self.events.close()
+        self.driver.hub.end()
+        await self.driver.close()
+        await self.forward.close()
+        if self._runner is not None:
+            await self._runner.cleanup()
+        self._thread.submit(self._pool.close)
+        self._thread.shutdown(wait=False)
+
+    # --- the group ---
+
+    async def _review(self, head: Head) -> Review:
+        return Review(head.mark)
+
+    def _leadership(self, leads: bool, term: int) -> None:  # noqa: FBT001 (the shape of the group's callback)
+        self.driver.leadership_changed(leads, term)
+        self.changes.changed()
+
+    def _applied(self, entry: str, answer: str, old: bool) -> None:  # noqa: FBT001 (as above)
+        result = parse_result(answer)
+        if (command := self._historian.applied(entry, result, old=old)) is not None:
+            if armed():
+                self.driver.pass_applied(entry)
+            self.driver.command_applied(command, result, old=old)
+        self._copies.changed()
+        self.changes.changed()
+
+    # --- what the API asks ---
+
+    @property
+    def leads(self) -> bool:
+        """Whether this coordinator has the lease, and its own entry in the ledger."""
+        return self.driver.leader.leading
+
+    @property
+    def live(self) -> LiveView | None:
+        """What only a leader knows."""
+        return self.driver.leader.live(self.clock.now()) if self.leads else None
+
+    @property
+    def leader_id(self) -> str | None:
+        """The leader, as far as this coordinator knows."""
+        if self.leads:
+            return self.config.id
+        other = self.group.other_leader
+        return None if other is None else other.holder.rpartition(".")[0]
+
+    @property
+    def leader_url(self) -> str | None:
+        """URL of the leader's API, if another coordinator leads."""
+        other = self.group.other_leader
+        return None if other is None else other.url or None
+
+    def sealed_for(self, record: EpochRecord) -> int:
+        """Nanoseconds since this epoch was sealed."""
+        known = self.driver.leader.ages.of(epoch_sealed(record.epoch), self.clock.now())
+        return max(0, self.clock.wall() - record.sealed_at) if known is None else known
+
+    def coordinators(self) -> list[Mapping[str, Any]]:
+        """The leader, or else this one. The others have no vote, and come and go with their workers."""
+        leader, election = self.leader_id, self.group.election
+        url = (election.head.url if leader else election.url).removeprefix("https://")
+        seat = {"id": leader or self.config.id, "address": url or self._pool.where}
+        return [{**seat, "up": True, "leader": bool(leader), "applied": election.head.last}]
+
+    def coordinator_urls(self) -> tuple[str, ...]:
+        """None: the database tells them."""
+        return ()
+
+    def removals(self) -> dict[str, int]:
+        """There is no group."""
+        return {}
+
+    async def change_group(self, name: str, seat: object) -> None:
+        """There is no group."""
+        raise ApiError(409, "one-database", "each worker of this cluster is a coordinator", "start or stop a worker")
+
+    def raft_numbers(self) -> dict[str, int]:
+        """There is no Raft."""
+        return {}
+
+    def unready(self) -> list[str]:
+        """Why this coordinator cannot do its part; empty: it can."""
+        away = ["the database cannot be used"] if self.group.trouble else []
+        return away + ([] if self.leader_id else ["no leader"])
+
+    def probe_store(self) -> None:
+        """Write and delete a small object. Blocks, and raises `StoreError`."""
+        key = f"probes/{self.group.election.holder}"
+        self.store.put(key, b"can this coordinator write?")
+        discard(self.store, key)
+
+
+class _Listeners:
+    def __init__(self) -> None:
+        self._all: list[Listener] = []
+
+    @property
+    def turned_away(self) -> int:
+        return sum(each.turned_away for each in self._all)
+
+    async def add(self, listener: Listener) -> Address:
+        self._all.append(listener)
+        return await listener.start()
+
+    def stop_listening(self) -> None:
+        for each in self._all:
+            each.stop_listening()

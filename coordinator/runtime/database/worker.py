@@ -1,0 +1,111 @@
+"""Runs a worker's coordinator on a thread of its own, so that it goes on while a handler holds the agents' event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from coordinator.runtime.database.service import POLICY, DatabaseService
+from coordinator.runtime.embedded.loop_thread import LoopThread
+from protocol.control.embedded import Whereabouts
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from protocol.control.embedded import ApiPort, RunningWorker
+    from protocol.measures import Measures
+    from protocol.postgres.cluster import Cluster
+
+
+async def start(
+    url: str,
+    cluster: Cluster,
+    *,
+    name: str,
+    durability: str,
+    hosts: tuple[str, str],
+    port: ApiPort | None,
+    tell: Callable[[Whereabouts], None],
+) -> RunningWorker:
+    """Begin to take part in the election.
+
+    Args:
+        url: Of the database.
+        cluster: What that has said.
+        name: The worker's id.
+        durability: For a new cluster.
+        hosts: Where the worker listens, and where the others reach it.
+        port: Where its program wants the API.
+        tell: Learns of each change, on the caller's event loop.
+
+    Raises:
+        SnapshotError: The database, the store or a port cannot be used.
+    """
+    policy = msgspec.structs.replace(POLICY, durability=durability)
+    coordinator = WorkerCoordinator(await asyncio.to_thread(DatabaseService, url, cluster, name=name, policy=policy))
+    try:
+        await coordinator.start(hosts, port, tell)
+    except BaseException:
+        await coordinator.close()
+        raise
+    return coordinator
+
+
+class WorkerCoordinator:
+    """A `protocol.control.embedded.RunningWorker`. Its public methods are for the participant's event loop."""
+
+    def __init__(self, service: DatabaseService) -> None:
+        self.service = service
+        self.http_address = self.durability = ""
+        self._loop = asyncio.get_running_loop()
+        self._thread = LoopThread()
+
+    async def start(self, hosts: tuple[str, str], port: ApiPort | None, tell: Callable[[Whereabouts], None]) -> None:
+        """Serve the API, and read the ledger."""
+        tell(await asyncio.wrap_future(self._thread.submit(self._start(hosts, port))))
+        self._thread.submit(self._watch(tell))
+
+    def add_metrics(self, measure: Callable[[], Measures]) -> None:
+        """See `RunningWorker`."""
+
+        async def there() -> Measures:
+            return measure()
+
+        self.service.measure = lambda: asyncio.wrap_future(asyncio.run_coroutine_threadsafe(there(), self._loop))
+
+    async def close(self) -> None:
+        """End."""
+        await asyncio.to_thread(self._close)
+
+    def _close(self) -> None:
+        try:
+            self._thread.submit(self.service.close()).result()
+        finally:
+            self._thread.close()
+
+    # --- on the coordinator's thread ----------------------------------------------------------------------------------
+
+    async def _start(self, hosts: tuple[str, str], port: ApiPort | None) -> Whereabouts:
+        self.http_address = await self.service.listen(*hosts, port)
+        await self.service.start()
+        if (policy := self.service.ledger.state.policy) is not None:
+            self.durability = policy.durability
+        return self._whereabouts()
+
+    def _whereabouts(self) -> Whereabouts:
+        service, own = self.service, self.service.group.election.url
+        leader = own if service.leads else service.leader_url or ""
+        urls = dict.fromkeys(filter(None, (leader, own, *sorted(service.group.rows.seats))))
+        return Whereabouts(leader, service.group.election.head.term, tuple(urls), service.failure)
+
+    async def _watch(self, tell: Callable[[Whereabouts], None]) -> None:
+        told = None
+
+        def has_news() -> bool:
+            return self._whereabouts() != told
+
+        while await self.service.changes.wait_until(has_news, math.inf):
+            self._loop.call_soon_threadsafe(tell, told := self._whereabouts())

@@ -1,0 +1,112 @@
+"""The row that makes a database a cluster: its name, its secret, its store, and where its workers answer.
+
+A schema has one cluster. Whoever can read the row is its operator. `coordinator.election` says how the row changes.
+All functions block, and raise `StoreError`.
+"""
+
+from __future__ import annotations
+
+import secrets  # noqa: TID251 - only drivers found a cluster
+import zlib
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from protocol.data_format import DATA_FORMAT, too_new
+from protocol.errors import ConfigError, StoreError
+from protocol.ids import ClusterName, cluster_name
+from protocol.keys import ClusterKeys
+from protocol.limits import LEAD_NS, SEAT_NS, SEATS_TOLD_MAX, SECRET_BYTES_MIN
+from protocol.postgres.statements import making
+
+if TYPE_CHECKING:
+    import ssl
+
+    from protocol.postgres.pool import Pool
+
+# ruff: noqa: S608 - statements are made of constants
+
+VARIABLE: Final = "CLEANCUT_DATABASE"
+DEFAULT_NAME: Final = "cleancut"
+TABLES: Final = ("cleancut_cluster", "cleancut_commands", "cleancut_seats")
+SCHEMA: Final = making(
+    "cleancut_cluster",
+    """
+CREATE TABLE cleancut_commands (number bigint PRIMARY KEY, entry text NOT NULL);
+CREATE TABLE cleancut_seats (id text PRIMARY KEY, url text NOT NULL, seen timestamptz NOT NULL) WITH (fillfactor = 50);
+CREATE TABLE cleancut_cluster (
+  one boolean PRIMARY KEY DEFAULT true CHECK (one), format integer NOT NULL, name text NOT NULL, secret bytea NOT NULL,
+  store text NOT NULL, term bigint NOT NULL DEFAULT 0, holder text NOT NULL DEFAULT '', beat bigint NOT NULL DEFAULT 0,
+  url text NOT NULL DEFAULT '', mark text NOT NULL DEFAULT '', last bigint NOT NULL DEFAULT 0, chain bigint NOT NULL DEFAULT 0,
+  dumped bigint NOT NULL DEFAULT 0, dump_sum bigint NOT NULL, renewed timestamptz NOT NULL DEFAULT now(), dump text NOT NULL
+) WITH (fillfactor = 10);""",
+)
+"""The server's times only choose which addresses are tried. No lease rests on them."""
+SEAT_IS_FRESH: Final = f"seen > now() - interval '{3 * SEAT_NS / 1e9} s'"
+SEATS: Final = f"ARRAY(SELECT url FROM cleancut_seats WHERE {SEAT_IS_FRESH} ORDER BY seen DESC LIMIT {SEATS_TOLD_MAX})"
+_HAS_TABLE: Final = "SELECT FROM pg_tables WHERE schemaname = current_schema() AND tablename = %(table)s"
+_READ: Final = f"""
+SELECT format, name, secret, store, CASE WHEN renewed > now() - interval '{LEAD_NS / 1e9} s' THEN url ELSE '' END, {SEATS}
+FROM cleancut_cluster"""
+_FOUND: Final = f"""
+INSERT INTO cleancut_cluster (format, name, secret, store, dump, dump_sum)
+VALUES ({DATA_FORMAT}, %(name)s, %(secret)b, %(store)s, %(dump)s, %(dump_sum)s) ON CONFLICT DO NOTHING"""
+
+
+class Cluster(msgspec.Struct, frozen=True):
+    """The row, as it was read."""
+
+    name: ClusterName
+    secret: bytes
+    store: str
+    """"": the store is in this database."""
+    leader: str = ""
+    """``https://host:port`` of its API; "": nobody seems to lead."""
+    urls: tuple[str, ...] = ()
+    """That, and the APIs of some other workers, which pass requests on. Those of the last seconds may have ended."""
+
+    def __repr__(self) -> str:
+        return f"Cluster({self.name})"
+
+    @property
+    def keys(self) -> ClusterKeys:
+        """What is derived from the secret."""
+        return ClusterKeys.from_secret(self.secret)
+
+    @property
+    def authority(self) -> str:
+        """The certificate that has signed those of all workers, as PEM."""
+        from protocol.host_certificates import authority
+
+        return authority(self.keys)
+
+    def trust(self) -> ssl.SSLContext:
+        """TLS settings that accept the workers of this cluster, and nobody else."""
+        import ssl
+
+        return ssl.create_default_context(cadata=self.authority)
+
+
+def has_table(pool: Pool, table: str) -> bool:
+    """Only the first schema of the ``search_path`` counts, so that staging's schema never falls back on production's."""
+    return bool(pool.run(f"SELECT EXISTS ({_HAS_TABLE})", table=table)[0][0])
+
+
+def read_cluster(pool: Pool) -> Cluster | None:
+    """The database's cluster; None: it has none. Nothing is made. Raises `ConfigError` if it is a later version's."""
+    if not has_table(pool, "cleancut_cluster") or not (rows := pool.run(_READ)):
+        return None
+    version, name, secret, store, leader, seats = rows[0]
+    if version > DATA_FORMAT:
+        raise ConfigError("database", too_new(pool.where, version))
+    return Cluster(cluster_name(name), secret, store, leader, tuple(dict.fromkeys(filter(None, (leader, *seats)))))
+
+
+def found_cluster(pool: Pool, name: str = "", store: str = "", secret: bytes | None = None, dump: str = "") -> Cluster:
+    """Make the tables and the cluster, with `dump` as its ledger. If somebody else was first, theirs is returned."""
+    name, secret = cluster_name(name or DEFAULT_NAME), secret or secrets.token_bytes(SECRET_BYTES_MIN)
+    pool.run(SCHEMA)
+    pool.run(_FOUND, name=name, secret=secret, store=store, dump=dump, dump_sum=zlib.crc32(dump.encode()))
+    if (cluster := read_cluster(pool)) is None:
+        raise StoreError("open", pool.where, "the cluster's row was deleted while it was made")
+    return cluster

@@ -1,0 +1,89 @@
+"""``Participant(database=)`` with real processes and a real server."""
+
+import os
+import signal
+from contextlib import closing
+
+import pytest
+
+from tests import databases
+from tests.waiting import block_until
+from tests.worker_program import Add, Hold, Pass
+from tests.workers import Workers
+
+NAMES = [f"counter/{number}" for number in range(8)]
+
+
+def add_to_all(worker, token):
+    return {worker.call(name, Add(), f"{token}-{name}") for name in NAMES}
+
+
+def test_workers_that_start_together_make_one_cluster_and_lose_nothing_however_they_end(workers):
+    first = workers.start(3)
+    assert [add_to_all(each, each.id) for each in first] == [{1}, {2}, {3}]
+    leader = workers.leader(first)
+    leader.kill()
+    rest = [each for each in first if each is not leader]
+    assert add_to_all(rest[0], "after the leader") == {4}
+    for each in rest:
+        each.kill()
+
+    (single,) = workers.start(database=None, folder="unused", env={"CLEANCUT_DATABASE": workers.url})
+    assert add_to_all(single, "after the leader") == {4}
+    assert add_to_all(single, "after all") == {5}
+    assert single.stop() == 0
+    assert workers.head.holder == ""
+    assert len({each.id for each in workers.all}) == 4
+    assert all("hunter2" not in each.log.read_text() for each in workers.all)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize("end", [signal.SIGTERM, signal.SIGKILL])
+def test_new_workers_go_on_where_all_earlier_ones_have_ended(workers, count, end):
+    for life in (1, 2, 3):
+        running = workers.start(count)
+        assert add_to_all(running[0], life) == {life}
+        for each in running:
+            each.process.send_signal(end)
+        assert {each.process.wait() for each in running} == {0 if end == signal.SIGTERM else -end}
+    assert workers.ledger.state.incarnation == 1
+
+
+@pytest.mark.thorough
+def test_a_handler_that_holds_the_leaders_process_stops_no_call_elsewhere_and_keeps_its_agents(workers, tmp_path):
+    both = workers.start(2)
+    workers.wait_spread(both)
+    agents = {each: workers.agent_at(each) for each in both}
+    held = workers.leader(both)
+    (other,) = set(both) - {held}
+    os.mkfifo(pipe := tmp_path / "pipe")
+    held.ask(agents[held], Hold(str(pipe)))
+    beat, total = workers.head.beat, 0
+    while workers.head.beat < beat + 25:  # the other one has led for longer than it waits for a silent worker
+        total += 1
+        assert other.call(agents[other], Add()) == total
+    assert workers.leader(both) is other
+    pipe.write_bytes(b"")
+    assert held.reply() == held.process.pid
+    assert other.call(agents[other], Pass("hello", agents[held])) == "hello"
+    assert workers.ledger.state.session == 2
+
+
+@pytest.mark.thorough
+def test_a_restart_of_the_database_costs_a_pause(tmp_path):
+    with (
+        databases.postgresql_server() as server,
+        closing(Workers(f"postgresql://postgres@127.0.0.1:{server.port}/postgres", tmp_path)) as workers,
+    ):
+        both = workers.start(2)
+        assert add_to_all(both[0], "before") == {1}
+        server.crash()
+        for each, name in zip(both, NAMES, strict=False):
+            each.ask(name, Add(), f"meanwhile-{name}")
+        block_until(lambda: all("trying on" in each.log.read_text() for each in both))
+        server.start()
+        assert [each.reply() for each in both] == [2, 2]
+        assert add_to_all(both[1], "meanwhile") == {2}
+        assert [each.stop() for each in both] == [0, 0]
+        assert workers.ledger.state.session == 2

@@ -1,0 +1,134 @@
+"""Real processes of a cluster in a database. The fixture `workers` of ``integration/with_servers`` gives a `Workers`."""
+
+import dataclasses
+import itertools
+import json
+import os
+import secrets
+import select
+import subprocess
+import sys
+import urllib.request
+from pathlib import Path
+
+from coordinator.runtime.database.rows import LedgerRows, read_ledger
+from protocol.postgres.cluster import read_cluster
+from protocol.postgres.pool import Pool
+from tests.redis_server import _die_with_parent
+from tests.waiting import block_until
+from tests.worker_program import Where
+
+PATIENCE = 120
+
+
+class Worker:
+    """One process. `id`, `address` and `http` are there after `wait_member`."""
+
+    def __init__(self, command, log, env):
+        self.log = log
+        with log.open("wb") as errors:
+            self.process = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, bufsize=0, env=env,
+                cwd=Path(__file__).parents[1], preexec_fn=_die_with_parent,  # noqa: PLW1509
+            )  # fmt: skip
+
+    def _line(self):
+        assert select.select([self.process.stdout], [], [], PATIENCE)[0], f"{self.log.name} does not answer"
+        line = self.process.stdout.readline()
+        assert line, f"{self.log.name} has ended"
+        return json.loads(line)
+
+    def wait_member(self):
+        vars(self).update(self._line())
+        return self
+
+    def ask(self, agent, message, token=""):
+        """Begin a call from this worker."""
+        call = [agent, type(message).__name__, dataclasses.asdict(message), token or secrets.token_hex(8)]
+        self.process.stdin.write(json.dumps(call).encode() + b"\n")
+
+    def reply(self):
+        found = self._line()
+        assert "reply" in found, found
+        return found["reply"]
+
+    def call(self, agent, message, token=""):
+        self.ask(agent, message, token)
+        return self.reply()
+
+    def kill(self):
+        with self.process:
+            self.process.kill()
+
+    def stop(self):
+        """SIGTERM; returns the exit code."""
+        self.process.terminate()
+        return self.process.wait(PATIENCE)
+
+
+class Workers:
+    """All processes of one test. Their logs are printed at its end."""
+
+    def __init__(self, url, folder):
+        self.url, self.folder, self.all = url, folder, []
+        self.pool = Pool(url)
+
+    def start(self, count=1, *, program="tests.worker_program", env=(), wait=True, **settings):
+        """Start workers at the same moment. Another `program` can use `tests.worker_program.serve`."""
+        command = [sys.executable, "-m", program, json.dumps({"database": self.url, **settings})]
+        environment = {**os.environ, "TMPDIR": str(self.folder), **dict(env)}
+        for _ in range(count):
+            self.all.append(Worker(command, self.folder / f"worker-{len(self.all)}.log", environment))
+        return [each.wait_member() if wait else each for each in self.all[-count:]]
+
+    @property
+    def cluster(self):
+        return read_cluster(self.pool)
+
+    @property
+    def ledger(self):
+        return read_ledger(self.pool, self.cluster.name)
+
+    @property
+    def head(self):
+        return LedgerRows(self.pool).look(None).head
+
+    def leader(self, among):
+        """Wait until one of these workers has the lease."""
+
+        def holder():
+            name = self.head.holder.rpartition(".")[0]
+            return next((each for each in among if each.id == name), None)
+
+        return block_until(holder)
+
+    def wait_spread(self, among):
+        """Until these workers, and no others, have equal shares of the agents."""
+
+        def spread():
+            state = self.ledger.state
+            shares = {each.id: len(each.shards) for each in state.topology.members}
+            even = shares.keys() == {each.id for each in among} and max(shares.values()) - min(shares.values()) <= 1
+            return even and not state.suspended
+
+        block_until(spread)
+
+    def agent_at(self, worker):
+        names = (f"counter/at-{number}" for number in itertools.count())
+        return next(name for name in names if worker.call(name, Where()) == worker.process.pid)
+
+    def api(self, path, body=None, at=""):
+        """The answer of the leader's API, or of that at this URL. With a body it is a POST."""
+        cluster = block_until(lambda: (found := self.cluster) and (at or found.leader) and found)
+        headers = {"Authorization": f"Bearer {cluster.keys.token('operator')}", "Content-Type": "application/json"}
+        data = None if body is None else json.dumps(body).encode()
+        request = urllib.request.Request(f"{at or cluster.leader}{path}", data, headers)
+        handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=cluster.trust())
+        with urllib.request.build_opener(*handlers).open(request, timeout=PATIENCE) as answer:
+            return json.load(answer)
+
+    def close(self):
+        for each in self.all:
+            each.kill()
+            print(f"--- {each.log.name}\n{each.log.read_text()}")
+        self.pool.close()
