@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     )
     from participant.agents.streaming import Missed as Missed, Restarted as Restarted, Words as Words
     from participant.agents.usage import report_usage as report_usage
-    from participant.runtime.outside.listener import Stream as Stream
+    from participant.runtime.calling.stream import Stream as Stream
     from participant.config import ParticipantConfig as ParticipantConfig
     from participant.effects.backend import EffectBackend as EffectBackend
     from participant.effects.entries import State as State
@@ -81,8 +81,8 @@ if TYPE_CHECKING:
     )
     from participant.rules.cut import EpochView as EpochView
     from participant.rules.rule import Rule as Rule, Verdict as Verdict, rule as rule
-    from participant.runtime.blocking_client import BlockingClient as BlockingClient, BlockingStream as BlockingStream
-    from participant.runtime.client import Client as Client
+    from participant.clients.blocking_client import BlockingClient as BlockingClient, BlockingStream as BlockingStream
+    from participant.clients.client import Client as Client
     from participant.runtime.participant import Participant as Participant
     from participant.runtime.steps.settlement import (
         AnswerResult as AnswerResult,
@@ -162,9 +162,9 @@ else:
             "participant.hooks": ("Hook", "StepInfo", "ThreadInfo", "TurnInfo", "WaitInfo"),
             "participant.rules.cut": ("EpochView",),
             "participant.rules.rule": ("Rule", "Verdict", "rule"),
-            "participant.runtime.blocking_client": ("BlockingClient", "BlockingStream"),
-            "participant.runtime.client": ("Client",),
-            "participant.runtime.outside.listener": ("Stream",),
+            "participant.clients.blocking_client": ("BlockingClient", "BlockingStream"),
+            "participant.clients.client": ("Client",),
+            "participant.runtime.calling.stream": ("Stream",),
             "participant.runtime.participant": ("Participant",),
             "participant.runtime.steps.settlement": ("AnswerResult", "Happened", "Question", "TakeRecorded"),
             "participant.state.fields": ("keyed", "value"),

@@ -18,7 +18,7 @@ from coordinator.cli.exits import Exit, Failure
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_READERS = "participant.runtime.operators"
+_READERS = "participant.runtime.offline"
 
 
 def reader(name: str = "folder_reader") -> Any:  # noqa: ANN401 - a module of another package

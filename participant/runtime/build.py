@@ -14,13 +14,13 @@ import msgspec
 from participant.logs.recovery import LogIdentity
 from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.threads import in_thread
-from participant.runtime.control.connection import ControlClient
+from participant.runtime.connection.client import ControlClient
 from participant.runtime.disk.belonging import FOLDER_WAY_OUT, Belonging
 from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.disk.log import Log
 from participant.runtime.disk.log_files import home_in
+from participant.runtime.ledgers.backend_extras import BackendExtras
 from participant.runtime.owners import earlier_owners, owners_of
-from participant.runtime.steps.backend_extras import BackendExtras
 from participant.runtime.steps.settlement import dry_run_backend, make_backend
 from protocol.errors import ConfigError, StoreError
 from protocol.ids import ClusterIdentity
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from participant.config import ParticipantConfig
     from participant.effects.backend import EffectBackend
     from participant.runtime.base.clock import Clock
-    from participant.runtime.control.connection import Control
+    from participant.runtime.connection.client import Control
     from participant.runtime.one_url.control import WorkerControl
     from participant.runtime.postgres.folder import DatabaseFolder
     from participant.runtime.transports.handshake import ChannelKeys
@@ -134,7 +134,7 @@ async def open_resources(
     if effects is not None:
         await asyncio.to_thread(BackendExtras(effects).prepare)
     if isinstance(config.effects, str) and config.effects:
-        from participant.runtime.steps.redis_client import check_at_start
+        from participant.runtime.ledgers.redis_client import check_at_start
 
         await check_at_start(config.effects)
     return Resources(
@@ -167,7 +167,7 @@ def _look_into(
     life, identity = folder.highest(), LogIdentity(config.cluster, config.participant_id)
     if any(map(folder.has, OLD_LOG_NAMES)):
         from participant.runtime.disk.old_logs import take_over_old_logs
-        from participant.runtime.turn_log.base import BASE_NAME
+        from participant.runtime.disk.turn_base import BASE_NAME
 
         take_over_old_logs(folder, identity, input_bytes_max=config.input_log_bytes_max, turn_base=BASE_NAME)
     return folder, Log(home_in(folder, identity, config.input_log_bytes_max)), 0 if life is None else life.incarnation
@@ -306,7 +306,7 @@ def _ledger_in_database(
     fork: Fork | None,
     identity: Callable[[], ClusterIdentity],
 ) -> EffectBackend:
-    from participant.runtime.steps.postgres_ledger import PostgresEffects
+    from participant.runtime.ledgers.postgres_ledger import PostgresEffects
 
     own = PostgresEffects(folder, log, identity=identity, settled=tuple(config.settled_ledgers))
     if fork is None or not fork.dry_run:

@@ -17,18 +17,18 @@ from typing import TYPE_CHECKING, Final, cast
 from participant.agents.host import AgentHost
 from participant.logs.segment import CorruptLog
 from participant.runtime.disk.processes import NOTED
+from participant.runtime.disk.turn_base import Outline, read_base
 from participant.runtime.driver import Driver
-from participant.runtime.event_stream import EventStream
-from participant.runtime.lifetime import Lifetime
-from participant.runtime.program import make_agent
-from participant.runtime.roster import Roster
-from participant.runtime.turn_log.base import Outline, read_base
+from participant.runtime.shared.event_stream import EventStream
+from participant.runtime.shared.lifetime import Lifetime
+from participant.runtime.shared.program import make_agent
+from participant.runtime.shared.roster import Roster
 from protocol.errors import RecoveryError
 
 if TYPE_CHECKING:
     from participant.config import ParticipantConfig
     from participant.runtime.build import Resources
-    from participant.runtime.program import Program
+    from participant.runtime.shared.program import Program
     from participant.sinks.base import Sink
 
 log = logging.getLogger("cleancut.participant")
@@ -55,7 +55,7 @@ async def earlier_driver(
         base = await asyncio.to_thread(read_base, resources.folder)
     except CorruptLog:
         return None  # the start that follows names the damage
-    now = Outline.of(program, config)
+    now = program.outline(config.targets)
     if base is None or base.left or (base.outline is None and declared_before is None):
         return None
     before = base.outline or now._replace(declared=tuple(sorted(declared_before or ())))

@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from participant.agents.host import Turn as RunningTurn
     from participant.machine.events import Delivery, EnterTopology
     from participant.runtime.base.clock import Cancellable
-    from participant.runtime.core import Core
+    from participant.runtime.shared.core import Core
     from participant.runtime.turn_log.log import TurnLog
     from protocol.control.operator_requests import ReadRecords
     from protocol.epochs.journal import FinishedStep, Position

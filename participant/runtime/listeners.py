@@ -26,13 +26,13 @@ if TYPE_CHECKING:
     from participant.effects.parked import Parked
     from participant.machine.events import Delivery, Event, LocalFailed, LocalPersisted, LocalProgressed
     from participant.runtime.control.activity import ActivityReporter
-    from participant.runtime.core import Core
-    from participant.runtime.event_stream import EventStream
-    from participant.runtime.observer import Observer
+    from participant.runtime.outputs.delivery import OutputDelivery
     from participant.runtime.outside.input_log import InputLog
-    from participant.runtime.outside.output_delivery import OutputDelivery
     from participant.runtime.outside.reads import Reads
     from participant.runtime.outside.replies import Replies
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.event_stream import EventStream
+    from participant.runtime.shared.observer import Observer
     from participant.runtime.steps.runner import StepRunner
     from participant.runtime.turn_log.log import TurnLog
     from protocol.envelope import Envelope

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from participant.logs.segment import CorruptLog
-from participant.runtime.steps.local_ledger import CLUSTER_FILE
+from participant.runtime.ledgers.local_ledger import CLUSTER_FILE
 
 if TYPE_CHECKING:
     from participant.runtime.disk.folder import LocalFolder
@@ -23,7 +23,7 @@ def earlier_owners(folder: LocalFolder) -> set[str]:
         return {named.decode("ascii", "replace")}
     if not folder.has("turns.json"):
         return set()
-    from participant.runtime.turn_log.base import read_base
+    from participant.runtime.disk.turn_base import read_base
 
     try:
         base = read_base(folder)

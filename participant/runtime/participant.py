@@ -26,10 +26,16 @@ from participant.events import ParticipantEvent
 from participant.hooks import Hook
 from participant.rules.rule import Rule
 from participant.runtime.base.clock import Clock
+from participant.runtime.base.own_loop import OwnLoop, on_own_loop
 from participant.runtime.base.plain_log import keep_logs_plain
+from participant.runtime.base.signals import SIGNALS
 from participant.runtime.base.trace import input_headers
 from participant.runtime.build import Resources, open_resources
-from participant.runtime.control.connection import Control
+from participant.runtime.calling.api_link import UNKNOWN_OUTCOME
+from participant.runtime.calling.going_back import GoingBack
+from participant.runtime.calling.quiet import look_from, until_quiet
+from participant.runtime.calling.stream import Stream
+from participant.runtime.connection.client import Control
 from participant.runtime.control.durability import (
     SecondStart,
     again_after_a_second_start,
@@ -39,22 +45,16 @@ from participant.runtime.control.durability import (
 from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.disk.processes import NOTED
 from participant.runtime.driver import Driver
-from participant.runtime.event_stream import EventStream
-from participant.runtime.going_back import GoingBack
-from participant.runtime.lifetime import Lifetime
-from participant.runtime.observer import Observer
 from participant.runtime.one_folder import open_folder
 from participant.runtime.one_folder.open_folder import OpenFolder
 from participant.runtime.one_folder.settings import NamedFolder
 from participant.runtime.operators.failures import Decided, dead_lettered, stop_reason
-from participant.runtime.outside.api_link import UNKNOWN_OUTCOME
 from participant.runtime.outside.input_log import Taken
-from participant.runtime.outside.listener import Stream
 from participant.runtime.outside.measures import measures
-from participant.runtime.outside.quiet import look_from, until_quiet
-from participant.runtime.own_loop import OwnLoop, on_own_loop
-from participant.runtime.program import Program
-from participant.runtime.signals import SIGNALS
+from participant.runtime.shared.event_stream import EventStream
+from participant.runtime.shared.lifetime import Lifetime
+from participant.runtime.shared.observer import Observer
+from participant.runtime.shared.program import Program
 from participant.runtime.steps.settlement import (
     AnswerResult,
     Question,

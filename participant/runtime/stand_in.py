@@ -19,8 +19,8 @@ from participant.runtime.build import open_resources
 from participant.runtime.disk.processes import NOTED
 from participant.runtime.driver import Driver
 from participant.runtime.epochs.beginning import Beginning
-from participant.runtime.event_stream import EventStream
-from participant.runtime.lifetime import Lifetime
+from participant.runtime.shared.event_stream import EventStream
+from participant.runtime.shared.lifetime import Lifetime
 from participant.state.encoding.serializers import allow_own_pickle
 from protocol.control.messages import StandInFailed
 from protocol.errors import ConfigError, FencedError, RecoveryError, SnapshotError
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from participant.config import ParticipantConfig
     from participant.machine.outbox import Receipt
     from participant.runtime.build import Resources
-    from participant.runtime.observer import Observer
-    from participant.runtime.program import Program
+    from participant.runtime.shared.observer import Observer
+    from participant.runtime.shared.program import Program
     from participant.sinks.base import SinkOutput
     from protocol.control.messages import StandIn
     from protocol.outputs.output import FencingToken

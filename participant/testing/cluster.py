@@ -41,16 +41,16 @@ from participant.events import ParticipantEvent
 from participant.hooks import Hook
 from participant.rules.cut import EpochView as EpochView  # noqa: PLC0414 - programs import it from here
 from participant.rules.rule import Rule, Verdict, listed_rules
-from participant.runtime.control.local import LocalControl
-from participant.runtime.going_back import GoingBack
+from participant.runtime.calling.going_back import GoingBack
+from participant.runtime.calling.quiet import QUIET_WANTED
+from participant.runtime.calling.stream import Stream
+from participant.runtime.connection.local import LocalControl
 from participant.runtime.operators.failures import Decided
-from participant.runtime.outside.listener import Stream
-from participant.runtime.outside.quiet import QUIET_WANTED
 from participant.runtime.participant import Participant
-from participant.runtime.program import hosted_classes
+from participant.runtime.shared.program import hosted_classes
 from participant.runtime.steps.settlement import AnswerResult, Question, Settlement
 from participant.runtime.transports.memory import Faults, MemoryHub, MemoryTransport
-from participant.runtime.turns.hooks import listed_hooks
+from participant.runtime.user_code.hooks import listed_hooks
 from participant.sinks.base import Sink
 from participant.sinks.memory import MemorySink
 from participant.testing.coordinator import coordinator_in_memory

@@ -15,7 +15,7 @@ import msgspec
 from participant.agents.agent import Agent
 from participant.agents.steps.rules import finished_of
 from participant.effects.reach import IN_DATABASE, SHARED, unnamed
-from participant.runtime.program import hosted_classes
+from participant.runtime.shared.program import hosted_classes
 from participant.testing.recorded import at_server, in_folder
 from protocol.epochs.journal import FinishedStep
 from protocol.errors import ConfigError

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
 from participant.effects.entries import Entry
-from participant.runtime.operators.folder_reader import read_effects, whole_effects
-from participant.runtime.steps.redis_ledger import RedisEffects
+from participant.runtime.ledgers.redis_ledger import RedisEffects
+from participant.runtime.offline.folder_reader import read_effects, whole_effects
 from protocol.errors import ConfigError, StoreError
 from protocol.ids import ClusterIdentity
 from protocol.postgres_url import names_postgres

@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from participant.effects import backend
 from participant.logs.parts import Life
+from participant.runtime.ledgers import postgres_ledger
 from participant.runtime.postgres import database, folder
-from participant.runtime.steps import ledger_client, postgres_ledger
+from participant.runtime.steps import ledger_client
 from simulations.cluster.lockstep import Lockstep
 from simulations.storage.local_disk import ROOT
 from simulations.storage.log_disk import ProcessDied

@@ -19,13 +19,13 @@ import participant.runtime.control.retention as retention
 import participant.runtime.disk.log as disk_log
 import participant.runtime.disk.log_files as log_files
 import participant.runtime.driver as participant_driver
-import participant.runtime.epochs.scrubber as scrubber
 import participant.runtime.epochs.writer as writer
 import participant.runtime.history as history
+import participant.runtime.hosting.scrubber as scrubber
+import participant.runtime.ledgers.local_ledger as local_ledger
 import participant.runtime.listeners as listeners
 import participant.runtime.operators.failures as failures
 import participant.runtime.steps.ledger_client as ledger_client
-import participant.runtime.steps.local_ledger as local_ledger
 import participant.runtime.turn_log.file as turn_logger
 import participant.runtime.turn_log.log as turn_keeper
 import protocol.history.segments as segments

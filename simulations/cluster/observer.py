@@ -33,8 +33,8 @@ from participant.machine.events import (
     ResumeAgents,
     TurnCommitted,
 )
+from participant.runtime.disk.turn_base import read_base
 from participant.runtime.epochs.loader import Loaded
-from participant.runtime.turn_log.base import read_base
 from participant.snapshots.filed import Filed
 from simulations.cluster.loop import Killed
 from simulations.world.violations import Violation
@@ -46,8 +46,8 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.machine.events import Effect, Event
     from participant.runtime.disk.folder import LocalFolder
+    from participant.runtime.disk.turn_base import Recovered, TurnBase
     from participant.runtime.driver import Driver
-    from participant.runtime.turn_log.base import Recovered, TurnBase
     from protocol.control.messages import Restore
     from simulations.cluster.participant import ParticipantLife
 

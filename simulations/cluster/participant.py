@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from participant.events import EpochAborted, EpochCommitted
 from participant.machine.machine import ParticipantMachine
-from participant.runtime.control.connection import ControlClient, ControlListener
+from participant.runtime.connection.client import ControlClient, ControlListener
 from participant.runtime.participant import Participant
 from protocol.control.messages import Consult, StartEpoch
 from protocol.errors import Overloaded, Refused, SnapshotError

@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from participant.runtime.disk.log_files import LogFiles
-from participant.runtime.turn_log.base import write_base
+from participant.runtime.disk.turn_base import write_base
 from protocol.errors import StoreError
 from simulations.cluster.loop import Killed
 from simulations.storage.local_disk import SimulatedFolder

@@ -25,7 +25,7 @@ from participant.logs.recovery import LogIdentity
 from participant.logs.turns.records import TurnRecord, encode_record
 from participant.runtime.disk.folder import OWNER_NAME
 from participant.runtime.disk.log_files import LogFiles
-from participant.runtime.operators import folder_reader
+from participant.runtime.offline import folder_reader
 from protocol.errors import SnapshotError
 from protocol.system.folder import LOG_NAME
 from simulations.storage.log_disk import SimulatedFiles

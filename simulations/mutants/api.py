@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 def new_token(patcher: Patcher) -> None:
     """A client that has made a token itself makes another one for each attempt."""
-    from participant.runtime.outside.api_link import ApiLink
+    from participant.runtime.calling.api_link import ApiLink
 
     def make(open_: Any) -> Any:
         def forgetful(self: ApiLink, method: str, path: str, *, body: Any = None, **more: Any) -> Any:

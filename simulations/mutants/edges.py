@@ -41,7 +41,7 @@ def batches_uncut(patcher: Patcher) -> None:
 
 def names_tell_changes(patcher: Patcher) -> None:
     """A reader takes a folder for unchanged if its files have the same names."""
-    from participant.runtime.operators import folder_reader
+    from participant.runtime.offline import folder_reader
 
     patcher.method(folder_reader, "_files_in", lambda files_in: lambda folder: sorted(files_in(folder)))
 

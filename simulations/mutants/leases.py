@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from coordinator.leader.effect_leases import EffectLeases
 from participant.machine.lease import EffectLease
-from participant.runtime import lease
+from participant.runtime.shared import lease
 
 if TYPE_CHECKING:
     from simulations.mutants.planted import Patcher

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from participant.agents import class_schedules
-from participant.runtime.hosting.schedules import Behind
+from participant.runtime.sleep.schedules import Behind
 
 if TYPE_CHECKING:
     from simulations.mutants.planted import Patcher

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any
 from coordinator.runtime.collector import work
 from participant.agents.shard_notes import ShardNotes
 from participant.runtime.epochs import loader
-from participant.runtime.hosting import forgetting, waker
-from participant.runtime.hosting.sleepers import Sleepers
+from participant.runtime.hosting import forgetting
+from participant.runtime.sleep import waker
+from participant.runtime.sleep.sleepers import Sleepers
 from participant.runtime.turn_log.log import TurnLog
 from participant.snapshots import filed
 from participant.snapshots.capture import Capturer

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, Final
 from coordinator.leader.stand_ins import StandIns
 from coordinator.ledger import registration
 from coordinator.ledger.records import ParticipantRecord
+from participant.runtime.ledgers.postgres_ledger import PostgresEffects
 from participant.runtime.postgres.database import Database
-from participant.runtime.steps.postgres_ledger import PostgresEffects
 from protocol.errors import FencedError
 from simulations.options import Fault
 from simulations.world.event_queue import MS, SECOND

@@ -134,7 +134,7 @@ def scrub_skips(check: str) -> Callable[[Patcher], None]:
         return 0
 
     def patch(patcher: Patcher) -> None:
-        from participant.runtime.epochs.scrubber import Scrubber
+        from participant.runtime.hosting.scrubber import Scrubber
 
         patcher.method(Scrubber, check, lambda _: skipped)
 
@@ -143,7 +143,7 @@ def scrub_skips(check: str) -> Callable[[Patcher], None]:
 
 def scrub_needs_commits(patcher: Patcher) -> None:
     """The scrub runs only after a commit."""
-    from participant.runtime.epochs.scrubber import Scrubber
+    from participant.runtime.hosting.scrubber import Scrubber
 
     patcher.method(Scrubber, "look", lambda _: lambda self: None)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from participant.runtime.hosting import waker
+from participant.runtime.sleep import waker
 from participant.runtime.steps.resting import RestingEntries
 from participant.runtime.steps.runner import StepRunner
 from participant.runtime.turns import only_waiting

@@ -16,7 +16,7 @@ from participant.logs.parts import PartName
 from participant.logs.recovery import contents_of, segments_of
 from participant.logs.segment import CorruptLog
 from participant.runtime.disk.log_files import LogFiles
-from participant.runtime.turn_log.base import BASE_NAME, TurnBase, decode_base
+from participant.runtime.disk.turn_base import BASE_NAME, TurnBase, decode_base
 from protocol.errors import FencedError
 from protocol.system.disk_space import DiskSpace
 from protocol.system.folder import LOG_NAME

@@ -12,9 +12,9 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from participant.logs.parts import PartName
+from participant.runtime.ledgers import postgres_ledger
 from participant.runtime.postgres import database, folder, gone_logs, log_rows
 from participant.runtime.postgres.schema import SCHEMA
-from participant.runtime.steps import postgres_ledger
 from protocol.data_format import DATA_FORMAT
 from protocol.postgres.statements import UNSAFE
 from simulations.storage import step_tables

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 from participant import Agent, Context, value
 from participant.agents.messages import MessageRegistry
 from participant.config import read_idle_after
-from participant.runtime.program import hosted_classes
+from participant.runtime.shared.program import hosted_classes
 from protocol.errors import ConfigError
 from protocol.ids import agent_id
 from simulations.users.workload import Cut, UserPlan, UserWorkload

@@ -21,9 +21,9 @@ from participant.effects.ledger import EffectLedger
 from participant.logs.parts import Life, PartName, Run
 from participant.runtime.disk.belonging import Belonging
 from participant.runtime.disk.log import Log
+from participant.runtime.ledgers import postgres_ledger
 from participant.runtime.postgres import database, log_rows, step_rows
 from participant.runtime.postgres.folder import DatabaseFolder
-from participant.runtime.steps import postgres_ledger
 from protocol.errors import FencedError, Refused, StoreError
 from protocol.outputs.output import FencingToken
 from protocol.restore.ancestry import Ancestry

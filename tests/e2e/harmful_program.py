@@ -17,7 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from participant import Agent, BlockingContext, Context, DeadLetter, Participant, Stop, handler
-from participant.runtime.turns import suspects, watch
+from participant.runtime.turns import suspects
+from participant.runtime.user_code import watch
 
 FOLDER, SCENARIO, WAY, DURABILITY = [*sys.argv[1:], "", ""][:4]
 MENDED = Path(FOLDER + ".mended")

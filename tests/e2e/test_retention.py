@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from participant.runtime.operators.folder_reader import read_effects
+from participant.runtime.offline.folder_reader import read_effects
 from protocol.epochs.walk import walk_epoch
 from protocol.restore.forks import make_fork
 from tests.e2e import real_cluster as real

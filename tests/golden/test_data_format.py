@@ -8,7 +8,7 @@ import pytest
 
 from cleancut import Participant
 from coordinator.runtime.data_folder import DataDir
-from participant.runtime.operators import folder_reader
+from participant.runtime.offline import folder_reader
 from protocol.data_format import DATA_FORMAT
 from protocol.errors import ConfigError, ObjectCorrupt
 from protocol.offline.archive import Archive

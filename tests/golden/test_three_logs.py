@@ -15,7 +15,7 @@ from participant.logs.recovery import LogIdentity
 from participant.logs.segment import CorruptLog
 from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.disk.old_logs import take_over_old_logs
-from participant.runtime.operators import folder_reader
+from participant.runtime.offline import folder_reader
 from protocol.errors import FencedError, StoreError
 from simulations.storage.log_disk import ProcessDied
 from tests.golden.till import CHARGED, Sale, Till

@@ -11,7 +11,7 @@ import pytest
 
 from coordinator.runtime.embedded.in_memory import InMemoryCoordinator
 from participant import Agent, Context, Participant, handler, value
-from participant.runtime.control.local import LocalControl
+from participant.runtime.connection.local import LocalControl
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
 from protocol.errors import FencedError
 from protocol.ids import cluster_name

@@ -7,8 +7,8 @@ import subprocess
 
 import pytest
 
-from participant.runtime.folders.folder import Folder
-from participant.runtime.folders.ignore import Rules
+from participant.runtime.workspaces.folder import Folder
+from participant.runtime.workspaces.ignore import Rules
 from protocol.errors import ConfigError
 from tests.folders import FOLDER, Blobs, stored, write
 from tests.prerequisites import program

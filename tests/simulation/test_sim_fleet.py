@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from participant.runtime.ledgers import postgres_ledger
 from participant.runtime.postgres import gone_logs
 from participant.runtime.postgres.folder import DatabaseFolder
-from participant.runtime.steps import postgres_ledger
 from simulations.faults.hosts import FLEET_KINDS
 from simulations.options import decode_run
 from simulations.run import run

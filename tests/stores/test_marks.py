@@ -8,7 +8,7 @@ import pytest
 from participant.agents.failures.deaths import Mark, State
 from participant.runtime.disk import marks
 from participant.runtime.disk.marks import Marks
-from participant.runtime.turns.watch import Watch
+from participant.runtime.user_code.watch import Watch
 from tests.e2e.test_store_trouble import fill
 from tests.prerequisites import small_disk
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from participant.runtime.folders.folder import Folder
-from participant.runtime.folders.scan import HALF_WRITTEN
+from participant.runtime.workspaces.folder import Folder
+from participant.runtime.workspaces.scan import HALF_WRITTEN
 from tests.folders import FOLDER, Blobs, read, write
 from tests.prerequisites import program
 
@@ -38,7 +38,7 @@ PRESENT = IGNORED | {
 }
 PROGRAM = """
 import os, sys, pathlib, msgspec
-from participant.runtime.folders.folder import Folder
+from participant.runtime.workspaces.folder import Folder
 from tests.folders import Blobs
 root, tree = pathlib.Path(sys.argv[1]), sys.argv[2]
 folder = Folder(root / "work", Blobs(msgspec.msgpack.decode((root / "blobs").read_bytes())))
@@ -78,8 +78,8 @@ class Scene:
 @pytest.fixture
 def scene(tmp_path, monkeypatch):
     # A kill loses nothing that is not synced, and these would wait for the files of all other tests.
-    monkeypatch.setattr("participant.runtime.folders.put_back._sync_file_system", lambda _: None)
-    monkeypatch.setattr("participant.runtime.folders.put_back.sync_file", lambda _: None)
+    monkeypatch.setattr("participant.runtime.workspaces.put_back._sync_file_system", lambda _: None)
+    monkeypatch.setattr("participant.runtime.workspaces.put_back.sync_file", lambda _: None)
     return Scene(tmp_path)
 
 

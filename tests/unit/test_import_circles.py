@@ -35,6 +35,8 @@ def test_only_those_who_start_a_participants_driver_import_it(graph):
 
 
 def test_what_all_parts_share_leads_to_no_part(graph):
-    parts = graph.find_modules_that_directly_import("participant.runtime.base.part") - {"participant.runtime.roster"}
+    parts = graph.find_modules_that_directly_import("participant.runtime.base.part") - {
+        "participant.runtime.shared.roster"
+    }
     assert parts
-    assert not parts & graph.find_upstream_modules("participant.runtime.core")
+    assert not parts & graph.find_upstream_modules("participant.runtime.shared.core")

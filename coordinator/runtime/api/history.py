@@ -171,10 +171,10 @@ class HistoryRoutes:
             for each in answers:
                 lookup.take(each.document or {})
             if local is not None and ((name := what.agent or what.origin) or what.tasks):
-                reader = importlib.import_module("participant.runtime.operators.folder_reader")
+                reader = importlib.import_module("participant.runtime.offline.folder_reader")
                 lookup.unstored += reader.history_records(local, name)
             if local is not None and (what.origin or what.tasks):
-                importlib.import_module("participant.runtime.operators.stored_turns").add_open_turns(
+                importlib.import_module("participant.runtime.offline.stored_turns").add_open_turns(
                     lookup,
                     config.data_dir.parent,
                     service.store,

@@ -4,7 +4,7 @@ A failure policy never learns of a segfault, or of a process that ran out of mem
 handled again after each start, and no other agent of the participant would ever be served.
 
 At a first death only the open turns are known. They are suspects, and are watched when they run again
-(`participant.runtime.turns.watch`). A further death counts only against those whose code was running, so a turn that waits
+(`participant.runtime.user_code.watch`). A further death counts only against those whose code was running, so a turn that waits
 for a model, a person or time is never blamed, however often somebody kills the process. A turn that has finished more
 steps than ever before is on its way, and its count begins anew. One that computes gets more chances while the deaths are known
 to be kills from outside.

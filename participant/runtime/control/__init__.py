@@ -1,1 +1,1 @@
-"""The connection to the coordinators: orders, reports and heartbeats, also while user code holds the event loop."""
+"""What a participant and the leader tell each other: orders, reports, heartbeats and requests."""

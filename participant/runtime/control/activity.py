@@ -12,8 +12,8 @@ if TYPE_CHECKING:
 
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Cancellable
-    from participant.runtime.control.connection import Control
-    from participant.runtime.core import Core
+    from participant.runtime.connection.client import Control
+    from participant.runtime.shared.core import Core
     from protocol.control.triggers import Triggers
     from protocol.ids import Epoch
 

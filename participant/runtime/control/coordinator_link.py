@@ -42,14 +42,14 @@ if TYPE_CHECKING:
     from participant.runtime.control.heartbeats import Heartbeats
     from participant.runtime.control.requests import Requests
     from participant.runtime.control.retention import Retention
-    from participant.runtime.core import Core
-    from participant.runtime.event_stream import EventStream
     from participant.runtime.history import Recorder
     from participant.runtime.hosting.departure import Departure
-    from participant.runtime.lease import LeaseKeeper
+    from participant.runtime.outputs.delivery import OutputDelivery
     from participant.runtime.outside.input_log import InputLog
-    from participant.runtime.outside.output_delivery import OutputDelivery
-    from participant.runtime.program import Program
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.event_stream import EventStream
+    from participant.runtime.shared.lease import LeaseKeeper
+    from participant.runtime.shared.program import Program
     from participant.runtime.steps.gaps import GapWatch
     from participant.runtime.turn_log.log import TurnLog
     from protocol.control.messages import FromCoordinator, Heartbeat

@@ -11,7 +11,7 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
-from participant.runtime.control.connection import CONNECT_SECONDS, ControlClient
+from participant.runtime.connection.client import CONNECT_SECONDS, ControlClient
 
 if TYPE_CHECKING:
     import ssl
@@ -59,7 +59,7 @@ async def clusters_durability(config: ParticipantConfig, resources: Resources, g
 
 async def has_log_of_turns(resources: Resources) -> bool:
     """Whether an earlier process has left one."""
-    from participant.runtime.turn_log.base import BASE_NAME
+    from participant.runtime.disk.turn_base import BASE_NAME
 
     return resources.folder is not None and await asyncio.to_thread(resources.folder.has, BASE_NAME)
 

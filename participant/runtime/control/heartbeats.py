@@ -12,14 +12,14 @@ from protocol.limits import WAITING_LISTED_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from participant.runtime.alerts import AlertCollector
-    from participant.runtime.control.connection import Control
+    from participant.runtime.connection.client import Control
     from participant.runtime.control.retention import Retention
-    from participant.runtime.core import Core
-    from participant.runtime.epochs.scrubber import Scrubber
     from participant.runtime.hosting.folder_check import FolderCheck
-    from participant.runtime.hosting.sleeping_turns import SleepingTurns
+    from participant.runtime.hosting.scrubber import Scrubber
     from participant.runtime.outside.replies import Replies
+    from participant.runtime.shared.alerts import AlertCollector
+    from participant.runtime.shared.core import Core
+    from participant.runtime.sleep.sleeping_turns import SleepingTurns
     from participant.runtime.turns.scheduler import TurnScheduler
     from protocol.control.messages import Heartbeat
     from protocol.control.restarts import Restart

@@ -20,14 +20,14 @@ from protocol.errors import SnapshotError
 from protocol.restore.plan import LaterInputs
 
 if TYPE_CHECKING:
-    from participant.runtime.control.connection import Control
+    from participant.runtime.connection.client import Control
     from participant.runtime.control.heartbeats import Heartbeats
-    from participant.runtime.core import Core
     from participant.runtime.operators.answers import OperatorAnswers
     from participant.runtime.operators.inspection import Inspection
     from participant.runtime.outside.input_gate import InputGate
     from participant.runtime.outside.replies import Replies
     from participant.runtime.outside.streams import Streams
+    from participant.runtime.shared.core import Core
     from protocol.control.messages import Consulted, Ingested
 
 

@@ -11,10 +11,10 @@ from participant.runtime.base.part import Part
 from protocol.errors import FencedError, StoreError
 
 if TYPE_CHECKING:
-    from participant.runtime.core import Core
     from participant.runtime.disk.folder import LocalFolder
-    from participant.runtime.outside.output_delivery import OutputDelivery
+    from participant.runtime.outputs.delivery import OutputDelivery
     from participant.runtime.postgres.folder import DatabaseFolder
+    from participant.runtime.shared.core import Core
     from participant.runtime.steps.runner import StepRunner
     from participant.runtime.turn_log.log import TurnLog
     from protocol.control.messages import EpochCommitted

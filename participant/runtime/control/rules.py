@@ -15,8 +15,8 @@ from protocol.control.rules import HELD, UNKNOWN
 
 if TYPE_CHECKING:
     from participant.rules.rule import Rule
-    from participant.runtime.control.connection import Control
-    from participant.runtime.core import Core
+    from participant.runtime.connection.client import Control
+    from participant.runtime.shared.core import Core
     from protocol.control.messages import AskRule
     from protocol.ports import ObjectStore
 

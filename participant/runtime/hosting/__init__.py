@@ -1,1 +1,1 @@
-"""Agents begin, sleep, wake, leave, arrive and are restored."""
+"""Agents begin, leave, arrive, are forgotten and are restored."""

@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 
     from participant.agents.fitness import Tried
     from participant.runtime.build import Resources
-    from participant.runtime.core import Core
     from participant.runtime.epochs.loader import Loaded
-    from participant.runtime.program import Program
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.program import Program
 
 log = logging.getLogger("cleancut.participant")
 
@@ -117,7 +117,7 @@ class Admission(Part):
 
     async def _unfit(self, epoch: int) -> dict[str, Tried]:
         from participant.agents.fitness import unfit_kinds
-        from participant.runtime.trial.states import try_samples
+        from participant.runtime.hosting.trial import try_samples
 
         store, keys, pickles = self._resources.store, self._resources.keys, self._allow_cloudpickle
         tried = await try_samples(

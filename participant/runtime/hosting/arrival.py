@@ -26,11 +26,11 @@ from protocol.system.uptime import Clocks, read_clocks
 if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.machine.events import AnnounceEarly, LoadSuspended, ResumeAgents
-    from participant.runtime.core import Core
     from participant.runtime.disk.folder import LocalFolder
     from participant.runtime.hosting.restorer import Restorer
-    from participant.runtime.hosting.sleepers import Sleepers
-    from participant.runtime.outside.output_delivery import OutputDelivery
+    from participant.runtime.outputs.delivery import OutputDelivery
+    from participant.runtime.shared.core import Core
+    from participant.runtime.sleep.sleepers import Sleepers
     from participant.runtime.steps.runner import StepRunner
     from participant.runtime.turn_log.log import TurnLog
     from protocol.epochs.manifest import AgentSnapshot

@@ -18,11 +18,11 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from participant.machine.events import EndSuspended
-    from participant.runtime.core import Core
-    from participant.runtime.hosting.sleepers import Sleepers
+    from participant.runtime.outputs.delivery import OutputDelivery
     from participant.runtime.outside.input_gate import InputGate
-    from participant.runtime.outside.output_delivery import OutputDelivery
-    from participant.runtime.program import Program
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.program import Program
+    from participant.runtime.sleep.sleepers import Sleepers
     from participant.runtime.steps.runner import StepRunner
     from participant.runtime.turn_log.log import TurnLog
     from participant.runtime.turns.scheduler import TurnScheduler

@@ -19,11 +19,11 @@ from protocol.control.written import NOTHING_WRITTEN, Written
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from participant.runtime.core import Core
     from participant.runtime.disk.folder import LocalFolder
     from participant.runtime.disk.log import LogPart
+    from participant.runtime.ledgers.backend_extras import BackendExtras
     from participant.runtime.outside.input_log import InputLog
-    from participant.runtime.steps.backend_extras import BackendExtras
+    from participant.runtime.shared.core import Core
 
 log = logging.getLogger("cleancut.participant")
 

@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 
     from participant.agents.host import AgentHost
     from participant.machine.events import Delivery
-    from participant.runtime.core import Core
     from participant.runtime.history import Recorder
-    from participant.runtime.hosting.sleepers import Sleepers
-    from participant.runtime.observer import Observer
     from participant.runtime.outside.replies import Replies
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.observer import Observer
+    from participant.runtime.sleep.sleepers import Sleepers
     from participant.runtime.steps.runner import StepRunner
     from participant.runtime.turn_log.log import TurnLog
     from participant.runtime.turns.scheduler import TurnScheduler

@@ -13,10 +13,10 @@ if TYPE_CHECKING:
 
     from participant.agents.host import AgentHost
     from participant.machine.events import ChangeShards
-    from participant.runtime.core import Core
     from participant.runtime.hosting.forgetting import Forgetting
-    from participant.runtime.hosting.sleepers import Sleepers
-    from participant.runtime.program import Program
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.program import Program
+    from participant.runtime.sleep.sleepers import Sleepers
     from participant.runtime.turn_log.log import TurnLog
     from protocol.envelope import Envelope
 

@@ -17,9 +17,9 @@ from protocol.shards import NO_SHARDS, Shards, fair_share
 
 if TYPE_CHECKING:
     from participant.machine.events import EnterTopology
-    from participant.runtime.core import Core
     from participant.runtime.hosting.departure import Departure
-    from participant.runtime.program import Program
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.program import Program
     from participant.runtime.turn_log.log import TurnLog
     from participant.runtime.turns.scheduler import TurnScheduler
 

@@ -19,7 +19,7 @@ from participant.runtime.base.part import Part
 from participant.runtime.disk.folder import Life
 from participant.runtime.epochs.beginning import Beginning
 from participant.runtime.epochs.loader import EpochLoader, failure_kind
-from participant.runtime.program import make_agent
+from participant.runtime.shared.program import make_agent
 from participant.snapshots.filed import Filed
 from participant.snapshots.takeover import Numbers
 from participant.state.encoding.serializers import allow_own_pickle
@@ -33,16 +33,16 @@ if TYPE_CHECKING:
     from participant.config import ParticipantConfig
     from participant.logs.inputs import TokenPair
     from participant.machine.events import EnterTopology
-    from participant.runtime.core import Core
+    from participant.runtime.disk.turn_base import Recovered
     from participant.runtime.epochs.loader import Loaded
     from participant.runtime.epochs.writer import EpochWriter
     from participant.runtime.hosting.admission import Admission
     from participant.runtime.hosting.folder_check import FolderCheck
-    from participant.runtime.hosting.sleepers import Sleepers
+    from participant.runtime.outputs.delivery import OutputDelivery
     from participant.runtime.outside.input_log import InputLog
-    from participant.runtime.outside.output_delivery import OutputDelivery
-    from participant.runtime.program import Program
-    from participant.runtime.turn_log.base import Recovered
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.program import Program
+    from participant.runtime.sleep.sleepers import Sleepers
     from participant.runtime.turn_log.log import TurnLog
     from protocol.control.messages import Restore, Resume
     from protocol.epochs.manifest import AgentSnapshot

@@ -14,7 +14,7 @@ from protocol.system.fsync import sync
 if TYPE_CHECKING:
     from participant.config import ParticipantConfig
     from participant.runtime.one_folder.settings import NamedFolder
-    from participant.runtime.program import Program
+    from participant.runtime.shared.program import Program
 
 _WEB_WORKERS: Final = "A process that only talks to the agents, as a web worker does, needs only Client(folder=...)"
 _DYING_SECONDS: Final = 0.5

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from participant.hidden import demand_package
 from participant.machine.events import EpochWanted
 from participant.runtime.base.plain_log import FOLDERS
-from participant.runtime.control.local import LocalControl
+from participant.runtime.connection.local import LocalControl
 from participant.runtime.one_folder.claim import FolderInUse, lock, set_up
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
 from protocol.errors import ConfigError, SnapshotError
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from participant.config import ParticipantConfig
     from participant.runtime.driver import Driver
     from participant.runtime.one_folder.settings import NamedFolder
-    from participant.runtime.program import Program
+    from participant.runtime.shared.program import Program
     from protocol.control.embedded import ApiPort, RunningFolder
 
 log = logging.getLogger("cleancut.participant")

@@ -7,7 +7,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from participant.runtime.base.backoff import Backoff
-from participant.runtime.control.connection import ControlClient, WebSocketDialer, problem_of
+from participant.runtime.connection.client import ControlClient, WebSocketDialer, problem_of
 from protocol.control.embedded import Whereabouts
 from protocol.errors import MalformedFrame, SnapshotError
 from protocol.limits import LEAD_NS
@@ -15,7 +15,7 @@ from protocol.limits import LEAD_NS
 if TYPE_CHECKING:
     import ssl
 
-    from participant.runtime.control.connection import ControlSocket, Dialer
+    from participant.runtime.connection.client import ControlSocket, Dialer
 
 log = logging.getLogger("cleancut.participant.control")
 

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from participant.agents.host import AgentHost
-    from participant.runtime.core import Core
-    from participant.runtime.hosting.sleepers import Sleepers
+    from participant.runtime.shared.core import Core
+    from participant.runtime.sleep.sleepers import Sleepers
     from participant.runtime.turns.calls import CallRunner
     from participant.runtime.turns.scheduler import TurnScheduler
     from protocol.control.operator_requests import ListAgents

@@ -61,8 +61,8 @@ if TYPE_CHECKING:
     from participant.effects.entries import Entry
     from participant.effects.parked import Parked
     from participant.runtime.base.clock import Clock
-    from participant.runtime.hosting.sleeping_turns import SleepingTurns
     from participant.runtime.operators.failures import Failures
+    from participant.runtime.sleep.sleeping_turns import SleepingTurns
     from participant.runtime.steps.runner import StepRunner
     from participant.runtime.steps.settlement import Settlement
     from participant.state.encoding.schema import Schema
@@ -270,7 +270,7 @@ class OperatorAnswers:
 
     async def _history(self, what: ReadHistory) -> dict[str, Any]:
         try:
-            from participant.runtime.operators import folder_reader
+            from participant.runtime.offline import folder_reader
         except OSError as error:  # Such as too many open files. A request must not end the participant.
             raise Refused("refused", f"{self._participant} cannot read its log now: {error}") from None
         folder = self._folder

@@ -34,11 +34,11 @@ if TYPE_CHECKING:
 
     from participant.agents.host import AgentHost
     from participant.machine.events import DeadLetter
-    from participant.runtime.core import Core
-    from participant.runtime.event_stream import EventStream
     from participant.runtime.hosting.forgetting import Forgetting
     from participant.runtime.hosting.on_demand import OnDemand
-    from participant.runtime.hosting.sleepers import Sleepers
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.event_stream import EventStream
+    from participant.runtime.sleep.sleepers import Sleepers
     from participant.runtime.turn_log.log import TurnLog
     from participant.runtime.turns.scheduler import TurnScheduler
 

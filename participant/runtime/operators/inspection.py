@@ -10,7 +10,7 @@ from participant.runtime.operators.state_check import check_states
 
 if TYPE_CHECKING:
     from participant.runtime.build import Resources
-    from participant.runtime.program import Program
+    from participant.runtime.shared.program import Program
     from participant.runtime.steps.runner import StepRunner
     from protocol.control.messages import Inspect, Inspected
 

@@ -9,8 +9,8 @@ from participant.runtime.base.threads import in_thread
 from protocol.control.timer_list import first_filed, overdue, timers_in, timers_page
 
 if TYPE_CHECKING:
-    from participant.runtime.core import Core
-    from participant.runtime.hosting.sleepers import Sleepers
+    from participant.runtime.shared.core import Core
+    from participant.runtime.sleep.sleepers import Sleepers
     from protocol.control.operator_requests import ListAgents
     from protocol.envelope import Envelope
 

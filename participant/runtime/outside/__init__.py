@@ -1,1 +1,1 @@
-"""Input from the world outside, and outputs to it."""
+"""The host's side of requests from outside: input, replies, reads and streams."""

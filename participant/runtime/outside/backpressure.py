@@ -17,7 +17,7 @@ from protocol.ids import AgentId
 from protocol.limits import UNROUTED_BYTES_MAX, UNROUTED_MESSAGES_MAX
 
 if TYPE_CHECKING:
-    from participant.runtime.core import Core
+    from participant.runtime.shared.core import Core
     from participant.runtime.turns.scheduler import TurnScheduler
 
 _RECOUNT_FACTOR: Final = 20

@@ -35,11 +35,11 @@ if TYPE_CHECKING:
 
     from participant.machine.events import EnterTopology
     from participant.runtime.build import Resources
-    from participant.runtime.core import Core
-    from participant.runtime.lease import LeaseKeeper
     from participant.runtime.outside.input_gate import InputGate
     from participant.runtime.outside.replies import Replies
     from participant.runtime.outside.streams import Streams
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.lease import LeaseKeeper
     from protocol.audit import Entry
     from protocol.control.hosts import HostServer
     from protocol.control.messages import Ingest

@@ -34,12 +34,12 @@ if TYPE_CHECKING:
 
     from participant.config import ParticipantConfig
     from participant.machine.events import Delivery
-    from participant.runtime.core import Core
     from participant.runtime.disk.folder import LocalFolder
     from participant.runtime.disk.log import Log
     from participant.runtime.outside.backpressure import Backpressure
     from participant.runtime.outside.reads import Reads
-    from participant.runtime.program import Program
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.program import Program
     from participant.runtime.turn_log.log import TurnLog
     from protocol.control.messages import Ingest
     from protocol.headers import Headers

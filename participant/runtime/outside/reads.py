@@ -33,7 +33,7 @@ from participant.agents.migration_turn import load_at_once
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
 from participant.runtime.outside.reply_json import document_of
-from participant.runtime.program import make_agent
+from participant.runtime.shared.program import make_agent
 from participant.snapshots.loading import read_agent
 from participant.state.encoding.serializers import allow_own_pickle
 from participant.state.fields import CutClock
@@ -60,9 +60,9 @@ if TYPE_CHECKING:
     from participant.agents.agent import Handler
     from participant.agents.host import AgentHost
     from participant.machine.events import EnterTopology
-    from participant.runtime.core import Core
-    from participant.runtime.hosting.sleepers import Sleepers
-    from participant.runtime.program import Program
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.program import Program
+    from participant.runtime.sleep.sleepers import Sleepers
     from participant.runtime.turns.scheduler import TurnScheduler
     from protocol.control.messages import Ingest
     from protocol.epochs.manifest import AgentSnapshot

@@ -16,8 +16,8 @@ from protocol.limits import RELAY_NOTE_NS, RELAY_WAITING_NOTE_NS
 
 if TYPE_CHECKING:
     from participant.runtime.base.clock import Cancellable
-    from participant.runtime.core import Core
     from participant.runtime.outside.input_log import InputLog
+    from participant.runtime.shared.core import Core
     from protocol.channels.fifo import SendingEnd
     from protocol.snapshot.topology import Topology
 

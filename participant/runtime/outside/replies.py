@@ -35,10 +35,10 @@ if TYPE_CHECKING:
     from participant.agents.agent import Agent
     from participant.agents.host import AgentHost
     from participant.machine.events import Delivery, EnterTopology
-    from participant.runtime.core import Core
-    from participant.runtime.hosting.sleepers import Sleepers
-    from participant.runtime.hosting.sleeping_turns import SleepingTurns
     from participant.runtime.outside.input_gate import InputGate
+    from participant.runtime.shared.core import Core
+    from participant.runtime.sleep.sleepers import Sleepers
+    from participant.runtime.sleep.sleeping_turns import SleepingTurns
     from participant.runtime.turn_log.log import TurnLog
     from participant.runtime.turns.scheduler import TurnScheduler
     from protocol.calls import Answer

@@ -17,8 +17,8 @@ from protocol.epochs.packs import ChunkReader
 from protocol.errors import SnapshotError
 
 if TYPE_CHECKING:
-    from participant.runtime.core import Core
-    from participant.runtime.hosting.sleepers import Sleepers
+    from participant.runtime.shared.core import Core
+    from participant.runtime.sleep.sleepers import Sleepers
     from protocol.epochs.manifest import AgentSnapshot
     from protocol.epochs.sleeper_files import View
     from protocol.ports import ObjectStore

@@ -55,8 +55,8 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.host import AgentHost
     from participant.agents.streaming import StepSource
-    from participant.runtime.core import Core
-    from participant.runtime.hosting.sleepers import Sleepers
+    from participant.runtime.shared.core import Core
+    from participant.runtime.sleep.sleepers import Sleepers
     from participant.runtime.transports.peer_link import PeerLink
     from protocol.channels.frames import FrameHeader
     from protocol.control.messages import Consult

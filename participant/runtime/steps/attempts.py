@@ -41,7 +41,7 @@ from participant.runtime.replay.mishaps import cut_off, has_raised, last_error
 from participant.runtime.replay.run import run_of
 from participant.runtime.steps.inner import InnerSteps
 from participant.runtime.steps.time_limit import LateTimers, TimeLimit
-from participant.runtime.turns.exits import EXITS, contained
+from participant.runtime.user_code.exits import EXITS, contained
 from protocol.epochs.course import IN_DOUBT, RAN, RESOLVED
 from protocol.errors import FencedError, Unsavable, describe
 from protocol.measures import TimesByName
@@ -55,10 +55,10 @@ if TYPE_CHECKING:
     from participant.agents.steps.rules import StepCall
     from participant.agents.steps.table import Do
     from participant.effects.entries import Entry
-    from participant.runtime.lease import LeaseKeeper
+    from participant.runtime.shared.lease import LeaseKeeper
     from participant.runtime.steps.ledger_client import LedgerClient
     from participant.runtime.steps.running import RunningStep
-    from participant.runtime.turns.hooks import Hooks
+    from participant.runtime.user_code.hooks import Hooks
     from protocol.epochs.course import Course
 
 log = logging.getLogger("cleancut.participant.steps")

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from participant.agents.host import AgentHost
     from participant.machine.events import EnterTopology
-    from participant.runtime.core import Core
+    from participant.runtime.shared.core import Core
     from participant.runtime.steps.runner import StepRunner
     from protocol.control.gaps import Gaps
 

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 from participant.agents.failures.policies import Backoff
 from participant.agents.trail import encode
 from participant.effects.entries import Entry, Kind, Place, State
-from participant.runtime.steps.backend_extras import BackendExtras
-from participant.runtime.steps.view import LedgerView
+from participant.runtime.ledgers.backend_extras import BackendExtras
+from participant.runtime.ledgers.view import LedgerView
 from protocol.errors import ConfigError, FencedError, Refused, SnapshotError, StoreError, Unreachable
 
 if TYPE_CHECKING:

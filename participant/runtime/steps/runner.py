@@ -46,9 +46,9 @@ if TYPE_CHECKING:
     from participant.effects.entries import Entry
     from participant.effects.ledger import Claimed, Known
     from participant.runtime.base.clock import Clock
-    from participant.runtime.lease import LeaseKeeper
+    from participant.runtime.shared.lease import LeaseKeeper
     from participant.runtime.steps.places import Expected
-    from participant.runtime.turns.hooks import Hooks
+    from participant.runtime.user_code.hooks import Hooks
     from participant.state.encoding.schema import Schema
     from protocol.epochs.sleeping_turns import SleepingTurn
     from protocol.ids import ClusterIdentity

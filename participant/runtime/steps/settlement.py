@@ -122,13 +122,13 @@ def make_backend(
     if not isinstance(effects, str):
         return effects
     if effects:
-        from participant.runtime.steps.redis_ledger import RedisEffects
+        from participant.runtime.ledgers.redis_ledger import RedisEffects
 
         path = None if folder is None else folder.path
         return RedisEffects(effects, cluster=cluster, identity=identity, settled=settled, folder=path)
     if folder is None:
         return None
-    from participant.runtime.steps.local_ledger import LocalEffects
+    from participant.runtime.ledgers.local_ledger import LocalEffects
 
     return LocalEffects(folder, cluster=cluster, participant=participant, identity=identity, log=log)
 
@@ -168,7 +168,7 @@ def dry_run_backend(
     from participant.sinks.dry_run import DryRunEffects
 
     if isinstance(effects, str) and effects:
-        from participant.runtime.steps.redis_ledger import RedisEffects
+        from participant.runtime.ledgers.redis_ledger import RedisEffects
 
         # Redis keeps each cluster's entries apart.
         return DryRunEffects(
@@ -205,7 +205,7 @@ class FolderEffects:
         )
 
     def _archived(self, token: str) -> Entry | None:
-        from participant.runtime.operators.folder_reader import whole_effects
+        from participant.runtime.offline.folder_reader import whole_effects
 
         with whole_effects(self._folder, self._ledger) as view:
             return view.get(token)
@@ -214,7 +214,7 @@ class FolderEffects:
         """See `KnownEffects.aclose`."""
 
     def _read(self) -> EffectLedger:
-        from participant.runtime.operators.folder_reader import read_effects
+        from participant.runtime.offline.folder_reader import read_effects
 
         try:
             return read_effects(self._folder)

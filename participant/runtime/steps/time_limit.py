@@ -13,7 +13,7 @@ import os
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from participant.runtime.base.threads import DaemonThreads
-from participant.runtime.turns.watch import watched
+from participant.runtime.user_code.watch import watched
 from protocol.limits import STEP_THREADS_MAX
 
 if TYPE_CHECKING:

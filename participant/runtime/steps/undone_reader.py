@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from participant.effects.entries import Entry
     from participant.effects.undone import History, UndoneEffects, Wanted
-    from participant.runtime.steps.view import LedgerView
+    from participant.runtime.ledgers.view import LedgerView
 
 
 class UndoneReader:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from participant.agents.blocking import BlockingContext
 from participant.agents.in_threads import call_hooked
 from participant.agents.running import IN_THREAD
-from participant.runtime.turns.watch import watched
+from participant.runtime.user_code.watch import watched
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

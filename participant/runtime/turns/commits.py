@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Protocol, cast
 
 from participant.agents.steps.rules import Parking
 from participant.runtime.replay.run import run_of
-from participant.runtime.turns.exits import contained
+from participant.runtime.user_code.exits import contained
 from participant.state.held import has_changed
 from participant.state.warn_once import warn_once
 from protocol.errors import LocalProtocolError

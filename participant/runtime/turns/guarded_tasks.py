@@ -17,9 +17,9 @@ from participant.agents.context import Context
 from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.steps.rules import IN_STEP
 from participant.runtime.replay.loop_hooks import in_own_lane, watch_timers
-from participant.runtime.turns.default_pool import split_default_pool
-from participant.runtime.turns.exits import EXITS, contained
-from participant.runtime.turns.watch import WATCH
+from participant.runtime.user_code.default_pool import split_default_pool
+from participant.runtime.user_code.exits import EXITS, contained
+from participant.runtime.user_code.watch import WATCH
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 from protocol.errors import LocalProtocolError
@@ -27,7 +27,7 @@ from protocol.errors import LocalProtocolError
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
 
-    from participant.runtime.turns.watch import Watch
+    from participant.runtime.user_code.watch import Watch
 
 
 def guard_tasks() -> None:

@@ -19,7 +19,7 @@ from participant.agents.steps.rules import INNER
 from participant.runtime.base.threads import DaemonThreads
 from participant.runtime.replay.run import run_of
 from participant.runtime.replay.strands import this_thread
-from participant.runtime.turns.default_pool import pool_of_turns
+from participant.runtime.user_code.default_pool import pool_of_turns
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 from protocol.errors import LocalProtocolError

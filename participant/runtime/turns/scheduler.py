@@ -42,11 +42,11 @@ from participant.runtime.turns.blocking import BlockingTurns
 from participant.runtime.turns.calls import CallRunner
 from participant.runtime.turns.cancelling import Cancelling
 from participant.runtime.turns.commits import Commits
-from participant.runtime.turns.exits import EXITS, contained
 from participant.runtime.turns.guarded_tasks import guard_tasks
 from participant.runtime.turns.only_waiting import waits_of
-from participant.runtime.turns.tracebacks import traceback_of
-from participant.runtime.turns.watch import WATCH
+from participant.runtime.user_code.exits import EXITS, contained
+from participant.runtime.user_code.tracebacks import traceback_of
+from participant.runtime.user_code.watch import WATCH
 from participant.snapshots.sleepers import without_bodies
 from participant.state.fields import TURN_CONTEXT
 from protocol.errors import NoHost, SnapshotError
@@ -62,9 +62,9 @@ if TYPE_CHECKING:
     from participant.runtime.base.clock import Cancellable, Clock
     from participant.runtime.base.tasks import TaskSet
     from participant.runtime.steps.runner import StepRunner
-    from participant.runtime.turns.hooks import Hooks
     from participant.runtime.turns.suspects import Suspect, Suspects
-    from participant.runtime.turns.watch import Watch
+    from participant.runtime.user_code.hooks import Hooks
+    from participant.runtime.user_code.watch import Watch
     from protocol.control.alerts import Alert
     from protocol.envelope import Envelope
     from protocol.ids import AgentId

@@ -16,8 +16,8 @@ from participant.agents.failures.deaths import DEATHS_MAX, NOT_COUNTED, Mark, St
 from participant.agents.messages import RESERVED_PREFIX
 from participant.runtime.disk.marks import Marks, Slot
 from participant.runtime.replay.run import run_of
-from participant.runtime.turns.cause_of_death import CauseOfDeath
-from participant.runtime.turns.watch import Watch
+from participant.runtime.user_code.cause_of_death import CauseOfDeath
+from participant.runtime.user_code.watch import Watch
 from protocol.ids import MESSAGE_ID_BYTES
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.machine.events import EnterTopology
     from participant.machine.router import Router
-    from participant.runtime.program import Program
+    from participant.runtime.shared.program import Program
     from protocol.ids import AgentId
 
 KINDS_NAMED_MAX = 20

@@ -27,11 +27,11 @@ from participant.agents.steps.rules import NotDone, Parking, StepCall, finished_
 from participant.agents.which_tree import Note
 from participant.effects.entries import intent_digest, plain_name
 from participant.runtime.base.threads import in_thread
-from participant.runtime.folders.place import claim, folder_of
 from participant.runtime.replay.run import run_of
 from participant.runtime.workspaces.book import LOST, Book
 from participant.runtime.workspaces.children import this_process
 from participant.runtime.workspaces.noted_folder import NotedFolder, read_note
+from participant.runtime.workspaces.place import claim, folder_of
 from participant.runtime.workspaces.space import Space, Step
 from participant.state.fields import TURN_CONTEXT
 from protocol.envelope import START_TYPE
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.files import AgentFiles
     from participant.agents.steps.rules import Call
-    from participant.runtime.folders.place import Claim
+    from participant.runtime.workspaces.place import Claim
     from participant.runtime.workspaces.site import Site
     from participant.state.workspace import WorkspaceField
     from protocol.epochs.journal import FinishedStep, Position

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Final, cast
 from participant.machine.events import EpochWanted
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
-from participant.runtime.folders.ignore import Rules
-from participant.runtime.folders.place import check_pattern
 from participant.runtime.workspaces.desk import Desk
+from participant.runtime.workspaces.ignore import Rules
 from participant.runtime.workspaces.into_epoch import write_files
 from participant.runtime.workspaces.noted_folder import read_note, remove_note
 from participant.runtime.workspaces.pages import Pages
+from participant.runtime.workspaces.place import check_pattern
 from participant.runtime.workspaces.site import Site
 from participant.snapshots.packing import ChunkWriter
 from participant.state.workspace import WorkspaceField
@@ -36,10 +36,10 @@ if TYPE_CHECKING:
     from participant.machine.events import EnterTopology
     from participant.runtime.build import Resources
     from participant.runtime.control.retention import Retention
-    from participant.runtime.core import Core
     from participant.runtime.epochs.writer import EpochWriter
-    from participant.runtime.hosting.sleepers import Sleepers
-    from participant.runtime.program import Program
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.program import Program
+    from participant.runtime.sleep.sleepers import Sleepers
     from participant.runtime.workspaces.pages import Page
     from participant.snapshots.packing import Pack
     from protocol.system.files import Files as FolderOfFiles

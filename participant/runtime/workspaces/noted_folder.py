@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from participant.agents.which_tree import Note
-from participant.runtime.folders.folder import Folder
+from participant.runtime.workspaces.folder import Folder
 from protocol.ids import Digest
 from protocol.system.files import write_durably
 from protocol.system.fsync import sync, sync_file

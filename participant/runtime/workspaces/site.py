@@ -9,8 +9,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from participant.runtime.folders.place import folder_of
 from participant.runtime.workspaces.pages import Pages
+from participant.runtime.workspaces.place import folder_of
 from protocol.system.files import FolderFiles
 from protocol.system.folder import WORKSPACES_NAME
 

@@ -20,7 +20,7 @@ from participant.agents.timers import is_tick
 from participant.agents.unmade import NO_STATE
 from participant.effects.entries import Kind, plain_name
 from participant.effects.reach import NONE, is_shared
-from participant.runtime.trial.states import try_state
+from participant.runtime.hosting.trial import try_state
 from participant.runtime.workspaces.desk import Desk
 from participant.runtime.workspaces.site import Site
 from participant.snapshots.loading import read_agent
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from participant.effects.entries import Entry
-    from participant.runtime.program import Program
+    from participant.runtime.shared.program import Program
     from participant.snapshots.loading import SavedAgent
     from participant.state.encoding.serializers import PickleAllowed
     from participant.testing.check.report import Report

@@ -18,8 +18,8 @@ from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.tasks import TaskSet
 from participant.runtime.steps.runner import StepRunner
 from participant.runtime.turns.calls import Surroundings
-from participant.runtime.turns.hooks import Hooks
 from participant.runtime.turns.scheduler import TurnScheduler
+from participant.runtime.user_code.hooks import Hooks
 from protocol.envelope import MIGRATION_TYPE
 from protocol.outputs.output import FencingToken
 from protocol.restore.ancestry import identity_of

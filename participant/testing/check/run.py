@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.runtime.disk.folder import elsewhere_of
-from participant.runtime.operators.folder_reader import has_turn_log, logged_sinks, participants_in
+from participant.runtime.offline.folder_reader import has_turn_log, logged_sinks, participants_in
 from participant.runtime.participant import Participant
-from participant.runtime.program import Program
+from participant.runtime.shared.program import Program
 from participant.sinks.memory import MemorySink
 from participant.state.encoding.serializers import allow_own_pickle
 from participant.testing.check.app import app_of

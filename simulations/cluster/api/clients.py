@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from participant.runtime.client import Client
+from participant.clients.client import Client
 from protocol.tokens import DAY_MS, new_grant, token_of
 from simulations.cluster.loop import DriverLoop
 from simulations.world.event_queue import MS, SECOND, Process

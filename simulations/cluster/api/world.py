@@ -34,9 +34,9 @@ _USERS_OF: Final = {
         *(f"coordinator.runtime.api.{name}" for name in _ROUTES),
         "coordinator.runtime.http.audit",
         "coordinator.runtime.http.named_tokens",
-        "participant.runtime.client",
-        "participant.runtime.outside.api_link",
-        "participant.runtime.outside.host_finder",
+        "participant.clients.client",
+        "participant.runtime.calling.api_link",
+        "participant.runtime.calling.host_finder",
     ),
     "monotonic": (
         "aiohttp.connector",
@@ -47,7 +47,7 @@ _USERS_OF: Final = {
         "participant.effects.backend",
         "participant.runtime.steps.ledger_client",
     ),
-    "secrets": ("coordinator.runtime.http.audit", "participant.runtime.client"),
+    "secrets": ("coordinator.runtime.http.audit", "participant.clients.client"),
     "asyncio": (
         "aiohttp.client_reqrep",
         "aiohttp.connector",
@@ -59,7 +59,7 @@ _USERS_OF: Final = {
     "TCPConnector": ("aiohttp",),
     "aiohttp": ("coordinator.runtime.http.leader_client",),
     "PlainPosts": ("coordinator.runtime.api.at_host",),
-    "_OPEN": ("participant.runtime.outside.api_link",),
+    "_OPEN": ("participant.runtime.calling.api_link",),
 }
 """Name -> the modules in which a run replaces it."""
 _END_NS: Final = 30 * SECOND

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.machine.events import Delivery
     from participant.machine.peers import ResumedStreams
-    from participant.runtime.turn_log.base import TurnBase
+    from participant.runtime.disk.turn_base import TurnBase
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.coordinator import CoordinatorLife
     from simulations.oracles.ghost import GhostLife, GhostLog

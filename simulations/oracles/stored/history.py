@@ -30,8 +30,8 @@ from simulations.world.violations import LivenessViolation, Violation
 
 if TYPE_CHECKING:
     from participant.agents.host import Turn
+    from participant.runtime.disk.turn_base import Recovered
     from participant.runtime.driver import Driver
-    from participant.runtime.turn_log.base import Recovered
     from protocol.ports import ObjectStore
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife

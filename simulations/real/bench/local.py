@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Self
 
 from coordinator.runtime.embedded.in_memory import InMemoryCoordinator
 from participant import Participant
-from participant.runtime.control.local import LocalControl
+from participant.runtime.connection.local import LocalControl
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
 from protocol.ids import ClusterName
 from protocol.keys import ClusterKeys

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from types import TracebackType
 
     from participant import Agent
-    from participant.runtime.control.connection import ControlListener
+    from participant.runtime.connection.client import ControlListener
     from protocol.control.messages import FromParticipant, ToParticipant
     from protocol.ports import ObjectStore
 

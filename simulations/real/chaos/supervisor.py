@@ -7,7 +7,7 @@ import signal
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from participant.runtime.control.connection import ID_TAKEN_SECONDS, REGISTER_SECONDS
+from participant.runtime.connection.client import ID_TAKEN_SECONDS, REGISTER_SECONDS
 from simulations.real.demo.process import EXIT_ENDED
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from participant.effects.entries import Entry, Kind, State, effect_token, intent_digest
 from participant.effects.ledger import Known
 from participant.runtime.disk.folder import LocalFolder
-from participant.runtime.steps.local_ledger import LocalEffects
+from participant.runtime.ledgers.local_ledger import LocalEffects
 from protocol.ids import ClusterIdentity
 from protocol.outputs.output import FencingToken
 from simulations.world.violations import Violation

@@ -31,8 +31,8 @@ from participant.effects.backend import MemoryEffects
 from participant.effects.entries import Entry, State
 from participant.effects.ledger import Claimed, Known
 from participant.runtime.disk.folder import LocalFolder
-from participant.runtime.steps.local_ledger import NAME_FILE
-from participant.runtime.turn_log.base import BASE_NAME, read_base
+from participant.runtime.disk.turn_base import BASE_NAME, read_base
+from participant.runtime.ledgers.local_ledger import NAME_FILE
 from participant.runtime.turn_log.log import TurnLog
 from participant.testing import Cluster, EpochView
 from protocol.epochs.documents import encode_local_snapshot

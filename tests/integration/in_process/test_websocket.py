@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 
 from coordinator.certificates import make_certificates
-from participant.runtime.control import connection as control
+from participant.runtime.connection import client as control
 from participant.runtime.transports.websocket import connection, opening
 from participant.runtime.transports.websocket.connection import WebSocket
 from participant.runtime.transports.websocket.framing import BINARY, PING, Closed, Parser, encode

@@ -16,9 +16,9 @@ import pytest
 
 from participant import Agent, DidNotHappen, Participant, handler, keyed
 from participant.effects.entries import Entry, Kind
-from participant.runtime.control.local import LocalControl
+from participant.runtime.connection.local import LocalControl
 from participant.runtime.disk.folder import LocalFolder
-from participant.runtime.steps.local_ledger import LocalEffects
+from participant.runtime.ledgers.local_ledger import LocalEffects
 from participant.runtime.transports.memory import MemoryTransport
 from participant.sinks import FileSink, MemorySink, SqlSink
 from participant.testing import Cluster

@@ -8,7 +8,7 @@ import sys
 
 from participant import Agent, Context, DeadLetter, Retry, Stop, handler
 from participant.agents.failures.policies import Backoff
-from participant.runtime.alerts import retry_alerts
+from participant.runtime.shared.alerts import retry_alerts
 from participant.testing import Cluster
 from tests.integration.with_servers.test_targets import Archive, Clerk, Forward, Note
 from tests.operator_world import shop

@@ -7,8 +7,8 @@ import pytest
 
 from participant.logs.parts import Life, PartName, Run
 from participant.runtime.disk.log import Log
+from participant.runtime.ledgers.postgres_ledger import PostgresEffects
 from participant.runtime.postgres.database import _TAKE_OVER
-from participant.runtime.steps.postgres_ledger import PostgresEffects
 from protocol.errors import FencedError, StoreError
 from protocol.outputs.output import FencingToken
 from tests.waiting import until

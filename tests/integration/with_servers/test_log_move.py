@@ -17,13 +17,13 @@ from participant.logs.parts import Extent, Life, PartName
 from participant.logs.recovery import LogIdentity
 from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.disk.log_files import LogFiles
-from participant.runtime.operators.log_move import move_folder
+from participant.runtime.ledgers import archiver
+from participant.runtime.ledgers.local_ledger import LocalEffects
+from participant.runtime.ledgers.redis_ledger import RedisEffects
+from participant.runtime.offline.log_move import move_folder
 from participant.runtime.postgres.database import Database
 from participant.runtime.postgres.folder import DatabaseFolder
 from participant.runtime.postgres.step_rows import StepRows
-from participant.runtime.steps import archiver
-from participant.runtime.steps.local_ledger import LocalEffects
-from participant.runtime.steps.redis_ledger import RedisEffects
 from protocol.errors import ConfigError, Refused, SnapshotError, StoreError
 from protocol.outputs.output import FencingToken
 from tests.conformance.test_effect_backends import entry

@@ -13,7 +13,7 @@ from coordinator.runtime.http.audit import now_ms
 from coordinator.runtime.http.order_log import BEGUN
 from coordinator.runtime.http.signed_requests import signer
 from docs.generate.openapi import routes
-from participant.runtime.control import guard_link
+from participant.runtime.shared import guard_link
 from protocol.audit import FURTHER, ROWS_OF_ONE_MAX
 from protocol.control.messages import Register, encode_control
 from protocol.epochs.digests import LEDGER_KEY

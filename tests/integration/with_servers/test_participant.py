@@ -25,7 +25,7 @@ from participant import (
     handler,
     value,
 )
-from participant.runtime.control.local import LocalControl
+from participant.runtime.connection.local import LocalControl
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
 from participant.runtime.transports.websocket.transport import WebSocketTransport
 from protocol.channels.frames import FrameCodec

@@ -9,7 +9,7 @@ import aiohttp
 
 from cleancut import Agent, Participant, handler
 from coordinator.runtime.api import at_host
-from participant.runtime.control import guard_link
+from participant.runtime.shared import guard_link
 from protocol.keys import ClusterKeys, read_secret
 from protocol.limits import METRIC_NAMES_MAX
 from tests.operator_world import shop

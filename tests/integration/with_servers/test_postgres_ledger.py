@@ -14,9 +14,9 @@ from participant.effects.shown import cursor
 from participant.logs.inputs import process_message_ids
 from participant.logs.parts import Extent, Life
 from participant.runtime.disk.log import Log
+from participant.runtime.ledgers import postgres_ledger
+from participant.runtime.ledgers.view import LedgerView
 from participant.runtime.postgres import database, step_rows
-from participant.runtime.steps import postgres_ledger
-from participant.runtime.steps.view import LedgerView
 from protocol.errors import FencedError, ObjectCorrupt, Refused, StoreError, Unreachable
 from protocol.outputs.output import FencingToken
 from protocol.postgres.connection import Connection

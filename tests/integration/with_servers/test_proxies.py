@@ -18,8 +18,8 @@ from aiohttp import web
 from coordinator.certificates import make_certificates
 from coordinator.runtime.http.signed_requests import signer
 from participant import Agent, Context, handler
-from participant.runtime.control.connection import ControlClient, WebSocketDialer
-from participant.runtime.control.watchdog import tell
+from participant.runtime.connection.client import ControlClient, WebSocketDialer
+from participant.runtime.connection.watchdog import tell
 from protocol.control.messages import RegisterRefused, encode_control
 from protocol.ids import coordinator_id
 from simulations.real.demo.ports import free_ports

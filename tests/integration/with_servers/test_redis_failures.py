@@ -11,8 +11,8 @@ from coordinator.certificates import make_certificates
 from participant import Agent, Context, DidNotHappen, handler, value
 from participant.effects.entries import State
 from participant.effects.ledger import Claimed, Known
-from participant.runtime.steps import redis_client
-from participant.runtime.steps.redis_ledger import RedisEffects
+from participant.runtime.ledgers import redis_client
+from participant.runtime.ledgers.redis_ledger import RedisEffects
 from participant.testing import Cluster
 from protocol.errors import ConfigError, Unreachable
 from protocol.ids import coordinator_id

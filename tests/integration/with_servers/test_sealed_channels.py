@@ -11,7 +11,7 @@ import pytest
 from aiohttp import web
 
 from coordinator.cli.root import run
-from participant.runtime.outside.api_link import ApiLink, Entrance
+from participant.runtime.calling.api_link import ApiLink, Entrance
 from participant.runtime.transports.mqtt import MqttSettings, MqttTransport
 from participant.runtime.transports.sealed import _NONCE_BYTES, PairKeys, SealedTransport
 from participant.runtime.transports.websocket.transport import WebSocketTransport

@@ -9,7 +9,7 @@ import pytest
 
 from cleancut import Client
 from coordinator.runtime.api import at_host
-from participant.runtime.outside import api_link
+from participant.runtime.calling import api_link
 from simulations.real.demo.ports import free_ports
 from tests.client_program import Line, Say, Speak, Talker
 from tests.integration.relay import Relay

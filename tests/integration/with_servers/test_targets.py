@@ -125,7 +125,7 @@ async def test_participants_start_in_any_order_whatever_the_failure_policy(tmp_p
 
 async def test_a_full_queue_refuses_turns_and_loses_nothing(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("participant.machine.router.UNROUTED_MESSAGES_MAX", 3)
-    monkeypatch.setattr("participant.runtime.alerts.MISSING_AGENT_NS", 0)
+    monkeypatch.setattr("participant.runtime.shared.alerts.MISSING_AGENT_NS", 0)
     caplog.set_level(logging.WARNING)
     late = Archive("late")
     async with shop(tmp_path) as world:

@@ -413,7 +413,7 @@ def test_participants_and_their_factories_know_a_class_by_its_old_kinds_too():
     class Store(Agent, kind="store", renamed_from=("shop",)):
         pass
 
-    from participant.runtime.program import agent_factories
+    from participant.runtime.shared.program import agent_factories
 
     made = agent_factories([Store])
     assert sorted(made) == ["shop", "store"]

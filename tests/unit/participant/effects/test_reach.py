@@ -14,8 +14,8 @@ from participant.effects.reach import (
     unnamed,
 )
 from participant.runtime.disk.folder import Life, LocalFolder
-from participant.runtime.steps.local_ledger import LATE_FILE, LOG_NAME, NAME_FILE, LocalEffects
-from participant.runtime.turn_log.base import TurnBase, read_base, write_base
+from participant.runtime.disk.turn_base import TurnBase, read_base, write_base
+from participant.runtime.ledgers.local_ledger import LATE_FILE, LOG_NAME, NAME_FILE, LocalEffects
 from protocol.errors import StoreError
 from protocol.limits import LEDGERS_CARRIED_MAX
 from protocol.outputs.output import FencingToken

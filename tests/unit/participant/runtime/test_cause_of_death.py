@@ -4,8 +4,8 @@ import faulthandler
 
 import pytest
 
-from participant.runtime.turns import cause_of_death
-from participant.runtime.turns.cause_of_death import FILE, CauseOfDeath
+from participant.runtime.user_code import cause_of_death
+from participant.runtime.user_code.cause_of_death import FILE, CauseOfDeath
 
 
 @pytest.fixture

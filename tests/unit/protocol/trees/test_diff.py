@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from participant.runtime.folders.folder import Folder
+from participant.runtime.workspaces.folder import Folder
 from protocol.limits import DIFF_CHARS_MAX, DIFF_FILE_BYTES_MAX, DIFF_FILES_MAX
 from protocol.trees import diff
 from tests.folders import FOLDER, Blobs, write

@@ -2,7 +2,7 @@
 
 import pytest
 
-from participant.runtime.folders.folder import Folder
+from participant.runtime.workspaces.folder import Folder
 from protocol.trees.merge import merge
 from tests.folders import FOLDER, Blobs, write
 

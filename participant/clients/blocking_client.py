@@ -1,0 +1,347 @@
+"""`BlockingClient`: a `Client` for threads. Its event loop runs in a thread of its own, one for each process."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+import weakref
+from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, Self, TypeVar, overload
+
+from participant.agents.cancelling import WhenBusy
+from participant.clients.client import Client
+from participant.clients.real_threads import Wakeup, start_thread, unpatched
+from participant.runtime.calling.stream import Stream
+from participant.runtime.outside.input_log import Taken
+from participant.runtime.steps.settlement import AnswerResult, Question
+from protocol.errors import Refused
+from protocol.undo.report import UndoReport
+
+T = TypeVar("T")
+
+_END_SECONDS: Final = 5.0
+
+
+class _LoopThread:
+    """Runs coroutines for other threads, until it is closed."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._process = os.getpid()
+        self.closed = False
+        self._failure: Exception | None = None
+        self._starting = unpatched("allocate_lock")()
+        self._starting.acquire()
+        self._join = start_thread(self._serve, "cleancut client")
+        self._starting.acquire()
+        if self._failure is not None:
+            raise self._failure
+
+    def _serve(self) -> None:
+        try:
+            # Under gevent, a loop's sockets belong to the thread that has made them.
+            self._loop = asyncio.new_event_loop()
+            self._stop, self._ident = self._loop.create_future(), unpatched("get_ident")()
+        except Exception as error:  # noqa: BLE001 - it is raised in the caller's thread
+            self._failure = error
+            return
+        finally:
+            self._starting.release()
+        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+            runner.get_loop().run_until_complete(self._stop)
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        ended = Refused("ended", "the client was closed meanwhile, or this process was forked")
+        if self._process != os.getpid():
+            work.close()
+            raise ended
+        tasks: list[asyncio.Task[T]] = []
+        done = Wakeup()
+
+        def begin() -> None:
+            tasks.append(self._loop.create_task(work))
+            tasks[0].add_done_callback(lambda task: task.cancelled() or task.exception())  # the caller may have gone
+            tasks[0].add_done_callback(lambda _: done.set())
+
+        with self._lock:
+            if self.closed:
+                work.close()
+                raise ended
+            self._loop.call_soon_threadsafe(begin)
+        try:
+            done.wait()
+        except BaseException:  # such as a KeyboardInterrupt, or a time limit of gevent
+            with suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(lambda: tasks[0].cancel())  # noqa: PLW0108 - made on the loop
+            raise
+        if tasks[0].cancelled():
+            raise ended
+        return tasks[0].result()
+
+    def close(self) -> None:
+        if self._process != os.getpid():
+            return
+        if unpatched("get_ident")() == self._ident:  # the garbage collector runs in any thread
+            self.closed = True
+            self._loop.call_soon(self._stop.set_result, None)
+            return
+        with self._lock:
+            self.closed = True
+            self._loop.call_soon_threadsafe(self._stop.set_result, None)
+        self._join(_END_SECONDS)
+
+
+class BlockingStream:
+    """What `BlockingClient.stream` returns: a `Stream` that is read with ``for``."""
+
+    def __init__(self, stream: Stream, thread: Callable[[], Any]) -> None:
+        self._stream = stream
+        self._thread = thread
+        self._last_id = stream.last_id
+
+    @property
+    def last_id(self) -> str:
+        """See `Stream.last_id`."""
+        return self._last_id
+
+    @property
+    def reply(self) -> Any:  # noqa: ANN401 - the handler's own type
+        """See `Stream.reply`."""
+        return self._stream.reply
+
+    def __iter__(self) -> Generator[Any, None, None]:
+        thread, stream, items = self._thread(), self._stream, self._stream.__aiter__()
+
+        async def fetch(into: list[tuple[Any, str]]) -> Exception | None:
+            """A change of threads costs more than an item, so all that have come are taken at once."""
+            try:
+                while not into or stream._at_hand:  # noqa: SLF001 - this is the same stream for threads
+                    into.append((await anext(items), stream.last_id))
+            except Exception as error:  # noqa: BLE001 - it is raised after the items before it
+                return error
+            return None
+
+        # If the loop is left early, the event loop closes `items` once nobody has it.
+        end = None
+        while end is None:
+            fetched: list[tuple[Any, str]] = []
+            end = thread.run(fetch(fetched))
+            for item, self._last_id in fetched:
+                yield item
+        if not isinstance(end, StopAsyncIteration):
+            raise end
+
+
+class BlockingClient:
+    """A `Client` without ``await``, for Flask, Django, scripts and task queues. It takes the same arguments.
+
+    ::
+
+        team = BlockingClient(folder="./chat")
+        reply = team.call("chat/ann", Say("hello"))
+
+    One is enough for a program. All its threads may use it at once, and so may processes that are forked from it.
+    """
+
+    def __init__(
+        self,
+        *,
+        folder: str | os.PathLike[str] | None = None,
+        coordinators: str | Sequence[str] = (),
+        token: str = "",
+        ca_file: str | os.PathLike[str] | None = None,
+        direct: bool = True,
+    ) -> None:
+        self._client = Client(folder=folder, coordinators=coordinators, token=token, ca_file=ca_file, direct=direct)
+        self._threads: dict[int, _LoopThread] = {}
+        """By process."""
+        weakref.finalize(self, _close, self._threads)
+
+    def _thread(self) -> _LoopThread:
+        # No lock here, since a fork could copy it while it is held.
+        if (found := self._threads.get(os.getpid())) is None:
+            made = _LoopThread()
+            if (found := self._threads.setdefault(os.getpid(), made)) is not made:
+                made.close()
+        return found
+
+    def __enter__(self) -> Self:
+        """Nothing is opened yet."""
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """See `close`."""
+        self.close()
+
+    def close(self) -> None:
+        """Close the connections. Calls that wait raise `Refused`, and their turns go on. A later use opens new ones."""
+        _close(self._threads)
+
+    def ingest(
+        self,
+        agent: str,
+        message: object,
+        *,
+        token: str = "",
+        when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
+        call: bool = False,
+        timeout: float | None = 30,
+    ) -> Taken:
+        """See `Client.ingest`."""
+        return self._thread().run(
+            self._client.ingest(
+                agent,
+                message,
+                token=token,
+                when_busy=when_busy,
+                headers=headers,
+                labels=labels,
+                call=call,
+                timeout=timeout,
+            )
+        )
+
+    @overload
+    def call(
+        self,
+        agent: str,
+        message: object,
+        *,
+        answer: type[T],
+        token: str = "",
+        timeout: float | None = 60,
+        when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
+    ) -> T: ...
+    @overload
+    def call(
+        self,
+        agent: str,
+        message: object,
+        *,
+        answer: object = None,
+        token: str = "",
+        timeout: float | None = 60,
+        when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
+    ) -> Any: ...  # noqa: ANN401 - the handler's own type
+    def call(
+        self,
+        agent: str,
+        message: object,
+        *,
+        answer: object = None,
+        token: str = "",
+        timeout: float | None = 60,
+        when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
+    ) -> Any:
+        """See `Client.call`."""
+        return self._thread().run(
+            self._client.call(
+                agent,
+                message,
+                answer=answer,
+                token=token,
+                timeout=timeout,
+                when_busy=when_busy,
+                headers=headers,
+                labels=labels,
+            )
+        )
+
+    def stream(
+        self,
+        agent: str,
+        message: object,
+        *,
+        answer: object = None,
+        item: object = None,
+        token: str = "",
+        after: str = "",
+        timeout: float | None = None,
+        when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
+    ) -> BlockingStream:
+        """See `Client.stream`."""
+        stream = self._client.stream(
+            agent,
+            message,
+            answer=answer,
+            item=item,
+            token=token,
+            after=after,
+            timeout=timeout,
+            when_busy=when_busy,
+            headers=headers,
+            labels=labels,
+        )
+        return BlockingStream(stream, self._thread)
+
+    def cancel(self, agent: str, token: str | None = None, *, timeout: float | None = 30) -> bool:
+        """See `Client.cancel`."""
+        return self._thread().run(self._client.cancel(agent, token, timeout=timeout))
+
+    def undo(
+        self,
+        agent: str,
+        before: str | None = None,
+        *,
+        check: bool = False,
+        alone: bool = False,
+        when_busy: WhenBusy = "refuse",
+        token: str = "",
+        timeout: float | None = 60,
+    ) -> UndoReport:
+        """See `Client.undo`."""
+        return self._thread().run(
+            self._client.undo(
+                agent, before, check=check, alone=alone, when_busy=when_busy, token=token, timeout=timeout
+            )
+        )
+
+    def redo(
+        self,
+        agent: str,
+        *,
+        check: bool = False,
+        alone: bool = False,
+        when_busy: WhenBusy = "refuse",
+        token: str = "",
+        timeout: float | None = 60,
+    ) -> UndoReport:
+        """See `Client.redo`."""
+        return self._thread().run(
+            self._client.redo(agent, check=check, alone=alone, when_busy=when_busy, token=token, timeout=timeout)
+        )
+
+    def copy(
+        self, agent: str, to: str, *, before: str | None = None, token: str = "", timeout: float | None = 60
+    ) -> UndoReport:
+        """See `Client.copy`."""
+        return self._thread().run(self._client.copy(agent, to, before=before, token=token, timeout=timeout))
+
+    def questions(self, agent: str = "", *, partial: bool = False, timeout: float | None = 30) -> tuple[Question, ...]:
+        """See `Client.questions`."""
+        return self._thread().run(self._client.questions(agent, partial=partial, timeout=timeout))
+
+    def answer(self, token: str, value: object, *, timeout: float | None = 30) -> AnswerResult:
+        """See `Client.answer`."""
+        return self._thread().run(self._client.answer(token, value, timeout=timeout))
+
+    def wait_quiet(self, *, timers: bool = False, timeout: float | None = 60) -> int:
+        """See `Client.wait_quiet`."""
+        return self._thread().run(self._client.wait_quiet(timers=timers, timeout=timeout))
+
+
+def _close(threads: dict[int, _LoopThread]) -> None:
+    with suppress(KeyError):
+        threads.pop(os.getpid()).close()

@@ -1,0 +1,421 @@
+"""`Client`: talks to the agents of a program or a cluster from any process."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import secrets
+import time
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Any, Final, Self, TypeVar, overload
+from urllib.parse import quote
+
+import msgspec
+
+from participant.agents.calls.answer_types import schema_of
+from participant.agents.calls.answers import value_of
+from participant.agents.calls.errors import CallCancelled, CallFailed, CallTimeout
+from participant.agents.cancelling import WhenBusy, check_when_busy
+from participant.agents.messages import MessageRegistry
+from participant.agents.steps.rules import nanoseconds
+from participant.logs.inputs import check_token
+from participant.runtime.base.trace import input_headers
+from participant.runtime.calling.api_link import NOT_REACHED, UNKNOWN_OUTCOME, ApiLink, Entrance
+from participant.runtime.calling.going_back import GoingBack
+from participant.runtime.calling.quiet import QUIET_WANTED, until_quiet
+from participant.runtime.calling.remote import Awaited, Feed, Remote
+from participant.runtime.calling.stream import Stream
+from participant.runtime.one_folder.settings import NamedFolder
+from participant.runtime.outside.input_log import Taken
+from participant.runtime.outside.replies import Outcome
+from participant.runtime.outside.reply_json import model_json
+from participant.runtime.steps.settlement import AnswerResult, Question
+from participant.state.encoding.schema import type_name
+from protocol.calls import CANCELLED, PENDING
+from protocol.errors import ConfigError, Refused, Unsavable, describe
+from protocol.headers import Headers
+from protocol.ids import agent_id
+from protocol.keys import ClusterKeys, read_secret, trust
+from protocol.lazy import import_quickly
+from protocol.limits import CONSULT_ROWS_MAX
+from protocol.offline.work import Work
+from protocol.settings import bare, read_api_address, read_bool, read_list
+from protocol.system.folder import SECRET_NAME
+
+T = TypeVar("T")
+
+_SOCKET: Final = "coordinator.runtime.embedded.api_socket"
+"""Loaded by name when it is needed, because the two packages do not import each other."""
+_TURN_SECONDS: Final = 5.0
+"""A question is in the effect ledger before its turn waits for it, above all after a restart. The turn gets so long."""
+_FIRST_WAIT_SECONDS: Final = 1.0
+"""The request that brings a call waits so long for its reply. Then the client knows that it is taken, and can ask what holds it up."""
+_GRACE_SECONDS: Final = 1.0
+"""An attempt that is under way when the time is up gets so long."""
+
+
+class Client(GoingBack):
+    """Talks to agents from any process, such as a web worker. `BlockingClient` is the same for threads.
+
+    ::
+
+        async with Client(folder="./chat") as team:
+            reply = await team.call("chat/ann", Say("hello"))
+
+    A client has no id, disk or agents, and its end means nothing to anybody. It connects when it is used, so it may be
+    made before the program starts, and before a fork. Any event loop may use it. Within their time limits its methods wait
+    for a program that starts or restarts, for an election, and for room.
+
+    Args:
+        folder: The folder of a program that runs alone, or of ``cleancut keys init``. It has all other settings.
+        coordinators: ``host:port`` or ``https://host:port`` of each coordinator's API, or the `api` of a program.
+        token: From ``cleancut keys token operator``. A participant's token is enough for all but questions.
+        ca_file: Authority that has signed the coordinators' ``https://`` certificates.
+        direct: Go straight to each agent's host where that is reached. False: always go through the coordinators.
+
+    Raises:
+        ConfigError: A setting is wrong or missing.
+    """
+
+    def __init__(
+        self,
+        *,
+        folder: str | os.PathLike[str] | None = None,
+        coordinators: str | Sequence[str] = (),
+        token: str = "",
+        ca_file: str | os.PathLike[str] | None = None,
+        direct: bool = True,
+    ) -> None:
+        self._folder = None if folder is None else NamedFolder(folder)
+        self._urls = _urls(coordinators)
+        self._token = bare(token)
+        self._tls = None if ca_file is None else trust("ca_file", ca_file)
+        if folder is None and not self._urls:
+            raise ConfigError("folder", "missing: give folder='./shop', or coordinators and token")
+        if (folder is None or token) and not (self._token and self._token.isascii() and self._token.isprintable()):
+            raise ConfigError("token", "give the line that `cleancut keys token operator --dir FOLDER` prints")
+        self._registry = MessageRegistry()
+        self._unclaimed: dict[str, float] = {}
+        """Question that no turn waits for -> when that was first seen."""
+        self._link = ApiLink(self._find, patient=True, direct=read_bool("direct", direct))
+
+    def _find(self) -> Entrance:
+        folder = self._folder
+        if folder is None:
+            return Entrance(self._urls, self._token, self._tls)
+        described = folder.read()
+        if not described:
+            raise Refused(NOT_REACHED, f"no program has begun in {folder.path} yet")
+        if "grown_into" in described:
+            raise ConfigError("folder", f"{folder.path} has grown into a cluster: name {described['grown_into']}")
+        secret_file = described.get("secret_file", folder.path / SECRET_NAME)
+        token = self._token or ClusterKeys.from_secret(read_secret(secret_file)).strongest_token()
+        if described.get("embedded") and not self._urls:
+            connect = partial(import_quickly(_SOCKET).connect, folder.path)
+            return Entrance(("http://localhost",), token, connect=connect, name=f"the program of {folder.path}")
+        if self._tls is None and described.get("ca"):
+            self._tls = trust("folder", described["ca"])
+        if not (urls := self._urls or _urls(described.get("coordinators") or ())):
+            raise ConfigError("coordinators", f"missing, and {folder.path} names none")
+        return Entrance(urls, token, self._tls)
+
+    async def __aenter__(self) -> Self:
+        """Nothing is opened yet."""
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        """See `close`."""
+        await self.close()
+
+    async def close(self) -> None:
+        """Close the connections of this event loop. The end of ``asyncio.run`` does so, too. A later use opens new ones."""
+        await self._link.close()
+
+    async def ingest(
+        self,
+        agent: str,
+        message: object,
+        *,
+        token: str = "",
+        when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
+        call: bool = False,
+        timeout: float | None = 30,
+    ) -> Taken:
+        """Give a message to an agent, as `Participant.ingest` does. It is durable when this returns.
+
+        Without a `token` the client makes one, so that the input is taken once however often it must be sent.
+        With `call`, the agent keeps its reply and its stream: `call` or `stream` with the same token gets them later.
+
+        Raises:
+            Refused: As there. When the time is up: ``not-reached``, or ``unknown-outcome`` if it may have been taken.
+            Overloaded: There was no room within the time.
+        """
+        async with self._within(timeout, "ingest"):
+            taken = await self._post(
+                agent, message, token, when_busy, input_headers(headers, labels), seconds=timeout, call=call
+            )
+        if not isinstance(taken, Taken):
+            raise Refused("bad-message", f"{agent} only reads for {type_name(message)}, and keeps no reply: use call")
+        return taken
+
+    async def _post(
+        self,
+        agent: str,
+        message: object,
+        token: str,
+        when_busy: WhenBusy,
+        headers: Headers,
+        *,
+        seconds: float | None,
+        call: bool,
+        wait: float = 0,
+    ) -> Taken | Outcome | Awaited:
+        check_when_busy(when_busy)
+        remote, encoded = Remote(self._link, agent_id(agent)), self._registry.encode(message)
+        post = partial(
+            remote.post,
+            encoded,
+            seconds=seconds,
+            wait=wait,
+            once=not token,
+            call=call,
+            when_busy=when_busy,
+            headers=headers,
+        )
+        if token:
+            return await post(token=check_token(token))
+        try:
+            found = await post(token=f"client-{secrets.token_hex(16)}")
+        except Refused as error:
+            if error.code != "no-input-log":
+                raise
+            return await post()
+        return found._replace(duplicate=False) if isinstance(found, Taken) else found
+
+    @overload
+    async def call(
+        self,
+        agent: str,
+        message: object,
+        *,
+        answer: type[T],
+        token: str = "",
+        timeout: float | None = 60,
+        when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
+    ) -> T: ...
+    @overload
+    async def call(
+        self,
+        agent: str,
+        message: object,
+        *,
+        answer: object = None,
+        token: str = "",
+        timeout: float | None = 60,
+        when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
+    ) -> Any: ...  # noqa: ANN401 - the handler's own type
+    async def call(
+        self,
+        agent: str,
+        message: object,
+        *,
+        answer: object = None,
+        token: str = "",
+        timeout: float | None = 60,
+        when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
+    ) -> Any:
+        """Return what the agent's handler returns, with the arguments and errors of `Participant.call`."""
+        return await self._call(agent, message, answer, token, timeout, when_busy, input_headers(headers, labels))
+
+    async def _call(
+        self,
+        agent: str,
+        message: object,
+        wanted: object,
+        token: str,
+        seconds: float | None,
+        when_busy: WhenBusy,
+        headers: Headers,
+        feed: Feed | None = None,
+        told: Callable[[bytes], None] = lambda _: None,
+    ) -> Any:  # noqa: ANN401 - the handler's own type
+        if seconds is not None:
+            nanoseconds(seconds, "call")
+        if wanted is not None:
+            schema_of(wanted)
+        remote, request, outcome = Remote(self._link, agent_id(agent)), b"", Outcome(PENDING)
+        try:
+            async with asyncio.timeout(seconds):
+                wait = 0 if feed is not None else min(_FIRST_WAIT_SECONDS, (seconds or math.inf) / 2)
+                found = await self._post(agent, message, token, when_busy, headers, seconds=None, call=True, wait=wait)
+                if isinstance(found, Outcome):
+                    outcome = found
+                else:
+                    told(request := found.id)
+                while outcome.state == PENDING:
+                    outcome = await (remote.reply(request, token) if feed is None else feed.reply())
+        except TimeoutError:
+            why = await remote.last_error(request, token or "-") if request else self._link.trouble
+            why = why or outcome.reason or "`cleancut status` says what holds it up"
+            again = "Call again with the same token" if token else "With token=... you could ask for the reply again"
+            raise CallTimeout(f"{agent} has not answered within {seconds:g} s: {why}. {again}") from None
+        if outcome.answer is None:
+            raise (CallCancelled if outcome.state == CANCELLED else CallFailed)(outcome.reason)
+        return value_of(outcome.answer, agent, wanted=wanted, request=type(message), module="__main__")
+
+    def stream(
+        self,
+        agent: str,
+        message: object,
+        *,
+        answer: object = None,
+        item: object = None,
+        token: str = "",
+        after: str = "",
+        timeout: float | None = None,
+        when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
+    ) -> Stream:
+        """As `call`, with what the agent streams meanwhile. The arguments are those of `Participant.stream`."""
+        feed = Feed(Remote(self._link, agent_id(agent)), token)
+        call = partial(
+            self._call, agent, message, answer, token, timeout, when_busy, input_headers(headers, labels), feed
+        )
+        return Stream(agent, message, call=call, read=feed.read, close=feed.close, item=item, after=after)
+
+    async def cancel(self, agent: str, token: str | None = None, *, timeout: float | None = 30) -> bool:
+        """Cancel an agent's current turn, or the input with this token, as `Participant.cancel` does."""
+        if token is not None:
+            check_token(token)  # an empty one must not hit whatever runs
+        async with self._within(timeout, "cancel"):
+            return await Remote(self._link, agent_id(agent)).cancel(token, timeout)
+
+    async def questions(
+        self, agent: str = "", *, partial: bool = False, timeout: float | None = 30
+    ) -> tuple[Question, ...]:
+        """The open questions of the whole cluster, oldest first. Each has its text as JSON data, and its `input_token`.
+
+        Args:
+            agent: Only this agent's.
+            partial: Do not wait for participants that are away or start, and leave their questions out.
+            timeout: Seconds; None: no limit.
+
+        Raises:
+            Refused: ``not-reached``: a participant that may have questions has not answered in time.
+        """
+        rows: list[dict[str, Any]] = []
+        query, began = {"agent": agent and agent_id(agent), "limit": str(CONSULT_ROWS_MAX)}, time.monotonic()
+        async with self._within(timeout, "questions"):
+            while True:
+                left = None if timeout is None else timeout - (time.monotonic() - began)
+                page = await self._link.ask("GET", "questions", query=query, seconds=left)
+                if page["unanswered"] and not partial:
+                    if timeout is not None and time.monotonic() - began >= timeout:
+                        silent = "; ".join(f"{each['participant']}: {each['why']}" for each in page["unanswered"][:5])
+                        raise Refused(NOT_REACHED, f"questions may be missing ({silent}). partial=True gives the rest")
+                    await self._link.pause()
+                    continue
+                if not partial and (left is None or left > 0) and self._turns_may_come(page["questions"]):
+                    await self._link.pause()
+                    continue
+                rows += (each for each in page["questions"] if each["waits"])
+                if not page["before"]:
+                    return tuple(map(_question, reversed(rows)))
+                query["before"] = page["before"]
+
+    def _turns_may_come(self, rows: list[dict[str, Any]]) -> bool:
+        """Only a turn that waits knows the token of its input, and the type of its answer."""
+        now, known = time.monotonic(), self._unclaimed
+        if len(known) > 10 * CONSULT_ROWS_MAX:
+            known.clear()
+        since = [known.setdefault(each["token"], now) for each in rows if not each["waits"]]
+        for each in rows:
+            if each["waits"]:
+                known.pop(each["token"], None)
+        return bool(since) and now < max(since) + _TURN_SECONDS
+
+    async def answer(self, token: str, value: object, *, timeout: float | None = 30) -> AnswerResult:
+        """Answer a question anywhere in the cluster, as `Participant.answer` does. The value travels as JSON."""
+        try:
+            body = {"answer": msgspec.Raw(msgspec.json.encode(value, enc_hook=model_json))}
+        except Exception as error:  # noqa: BLE001 - a class's own code may raise anything
+            raise Unsavable("", "answer", type_name(value), f"JSON has no form for it: {describe(error)}") from None
+        if not (token.isascii() and token.isalnum()):
+            raise Refused("no-question", f"there is no question {token[:64]!a}")
+        try:
+            async with self._within(timeout, "answer"):
+                found = await self._link.ask("POST", f"questions/{quote(token)}/answer", body=body, seconds=timeout)
+        except Refused as error:
+            if error.code == "bad-value" and len(token) <= 64:  # of a longer token, the route refuses that
+                problem = str(error).partition("cannot be saved: ")[2] or str(error)
+                raise Unsavable("", "answer", type_name(value), problem) from None
+            if error.code not in {"answered-before", "expired"}:
+                raise
+            return AnswerResult.LATE if error.code == "expired" else AnswerResult.DUPLICATE
+        return AnswerResult.DUPLICATE if found["duplicate"] else AnswerResult.TAKEN
+
+    async def wait_quiet(self, *, timers: bool = False, timeout: float | None = 60) -> int:
+        """Wait until a cut shows that the team has nothing left to do, in any mailbox, turn or channel. Returns its epoch.
+
+        This takes epochs, so it needs an operator's token. A turn that waits for the answer to a question is work.
+
+        Args:
+            timers: Also wait until no timer is set. Otherwise only a timer that is due counts as work.
+            timeout: Seconds; None: no limit.
+
+        Raises:
+            TimeoutError: It names the work that is left.
+        """
+        return await until_quiet(partial(self._look_for_work, timers=timers), timeout)
+
+    async def _look_for_work(self, *, timers: bool) -> Work:
+        ask = partial(self._link.ask, seconds=None)
+        try:
+            epoch = (await ask("POST", "epochs", body={"reason": QUIET_WANTED, "wait": True}))["epoch"]
+            found = await ask("GET", f"epochs/{epoch}/work", query={"timers": str(int(timers))})
+        except Refused as error:
+            if error.code not in {"epoch-open", "too-soon", "no-members", "not-ready", "not-committed", "still-open"}:
+                raise
+            return Work(0, [str(error)])
+        return Work(epoch, found["left"], found["inputs"])
+
+    @asynccontextmanager
+    async def _within(self, seconds: float | None, what: str) -> AsyncIterator[None]:
+        if seconds is not None:
+            nanoseconds(seconds, what)
+        try:
+            async with asyncio.timeout(seconds and seconds + _GRACE_SECONDS):
+                yield
+        except TimeoutError:
+            why = self._link.trouble or "`cleancut status` says what holds it up"
+            raise Refused(UNKNOWN_OUTCOME, f"{what} has no answer after {seconds:g} s: {why}") from None
+
+
+def _urls(coordinators: str | Sequence[str]) -> tuple[str, ...]:
+    places = (read_api_address("coordinators", each) for each in read_list("coordinators", coordinators))
+    return tuple(
+        f"{'https' if tls else 'http'}://{f'[{host}]' if ':' in host else host}:{port}" for host, port, tls in places
+    )
+
+
+def _question(row: dict[str, Any]) -> Question:
+    return Question(
+        agent=row["agent"],
+        token=row["token"],
+        question=row["question"],
+        asked_for=max(0.0, time.time() - row["claimed_at_ms"] / 1000),
+        expires_in=None if row["expires_in_ms"] is None else row["expires_in_ms"] / 1000,
+        input_token=row["input_token"] or "",
+    )

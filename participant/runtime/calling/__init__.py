@@ -1,0 +1,1 @@
+"""The caller's side of input, calls and streams, for participants and clients alike."""

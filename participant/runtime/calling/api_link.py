@@ -1,0 +1,399 @@
+"""The way to the HTTP API: straight to an agent's host if that is reached, and else to a coordinator, if possible the leader.
+
+Whatever a client or a participant asks about an agent elsewhere goes through `ApiLink.open`. It asks again where that is safe.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+import logging
+import os
+import time
+from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from participant.runtime.calling.host_finder import HostFinder
+from protocol.control.hosts import CLUSTER_HEADER, HOST_HEADER, Hosts, is_plain_loopback
+from protocol.errors import ConfigError, Overloaded, Refused, describe
+from protocol.streams import Pace
+from protocol.system.slow_links import seconds_for
+
+if TYPE_CHECKING:
+    import socket
+    import ssl
+    from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+
+    import aiohttp
+
+log = logging.getLogger("cleancut.client")
+
+WAIT_SECONDS: Final = 10
+"""One wait. Soon after it a coordinator that has gone silent is given up, and the next one is asked."""
+NOT_REACHED: Final = "not-reached"
+UNKNOWN_OUTCOME: Final = "unknown-outcome"
+_PAUSE_SECONDS: Final = 0.2
+_QUIET_SECONDS: Final = 10.0
+"""A client's trouble goes into the log when it has lasted so long. An election and most restarts take less."""
+_HOSTS_COME_SECONDS: Final = 10.0
+"""A client that has seen a cluster start waits so long after the first participant for the one that it needs."""
+_HOST_SECONDS: Final = 4.0
+"""A host gets so long to answer an input that can be sent again. It may be frozen, and its agents elsewhere by now."""
+_LIST_SECONDS: Final = 3.0
+_PROBE_SECONDS: Final = 10.0
+"""A host loads its routes with the first request."""
+_SMALL_BYTES: Final = 64 << 10
+"""A larger body is written in pieces, so that it does not hold the event loop."""
+_OPEN: Final[set[aiohttp.ClientSession]] = set()
+"""Sessions stay here until they are closed. So a link that nobody has any more is closed in order, by its loop."""
+
+
+class Entrance(NamedTuple):
+    """Where the API is, and how to be let in."""
+
+    urls: tuple[str, ...]
+    """``http://host:port`` of each coordinator."""
+    token: str
+    tls: ssl.SSLContext | None = None
+    connect: Callable[[], socket.socket] | None = None
+    """Connects to the socket in a program's folder, in place of TCP."""
+    name: str = ""
+    """What people call the other end of that socket."""
+
+
+class ApiLink:
+    """Any event loop of any process may use it. Each has connections of its own.
+
+    Args:
+        find: Called before the first request, and again after a failure. It may raise `Refused` with `NOT_REACHED`.
+        patient: Also wait while the cluster is overloaded, or its participants are still to come.
+        direct: Go straight to the agents' hosts.
+        hosts: Says who they are, in place of the coordinators. See `hosts_of` for its argument.
+    """
+
+    def __init__(
+        self,
+        find: Callable[[], Entrance],
+        *,
+        patient: bool = False,
+        direct: bool = True,
+        hosts: Callable[[bool], Awaitable[Hosts]] | None = None,
+    ) -> None:
+        self._given = find
+        self._told: tuple[str, ...] = ()
+        """The coordinators, as one of them has named them. The group may have changed since the settings were made."""
+        self._hosts = hosts
+        advice = "" if not patient else ". With direct=False a client does not try"
+        self._finder = HostFinder(self._list_hosts, self._probe, advice) if direct else None
+        self._patient = patient
+        self._entrance: Entrance | None = None
+        self._turn = self._hops = 0
+        self._pace = Pace()
+        self._sessions: dict[tuple[int, asyncio.AbstractEventLoop], tuple[aiohttp.ClientSession, Any]] = {}
+        """By process and loop."""
+        self.trouble = ""
+        """Why the last request has failed; "": it has not."""
+        self._warn_at: float | None = None
+
+    def _find(self) -> Entrance:
+        entrance = self._given()
+        plain = all(url.startswith("http://") for url in entrance.urls)
+        told = (url for url in self._told if url.startswith("https://") or (plain and url.startswith("http://")))
+        return entrance._replace(urls=tuple(dict.fromkeys((*entrance.urls, *told))))
+
+    async def ask(
+        self,
+        method: str,
+        path: str,
+        *,
+        agent: str = "",
+        query: Mapping[str, str] | None = None,
+        first_query: Mapping[str, str] | None = None,
+        body: Mapping[str, object] | None = None,
+        repeatable: bool = True,
+        brief: bool = False,
+        seconds: float | None = 0,
+    ) -> dict[str, Any]:
+        """The answer to a request, which is tried for so many seconds. None: without a limit.
+
+        Unless it is `repeatable`, it is sent again only if it cannot have arrived. A `first_query` is for the first
+        attempt only. For `agent` and `brief`, see `open`.
+
+        Raises:
+            Refused: With the API's code, `NOT_REACHED` or `UNKNOWN_OUTCOME`.
+            Overloaded: Nothing has happened.
+        """
+        loop, unsure = asyncio.get_running_loop(), False
+        end = None if seconds is None else loop.time() + seconds
+        hosts_come_until = 0.0
+        while True:
+            try:
+                opened = self.open(method, path, agent=agent, query=first_query or query, body=body, brief=brief)
+                async with opened as response:
+                    return dict(json.loads((await response.read()).decode()))
+            except (Overloaded, Refused) as error:
+                first_query = None
+                code = getattr(error, "code", NOT_REACHED if self._patient else "")
+                unsure |= code == UNKNOWN_OUTCOME
+                if code in {NOT_REACHED, UNKNOWN_OUTCOME}:
+                    hosts_come_until = loop.time() + _HOSTS_COME_SECONDS * self._patient
+                elif code != "no-agent" or loop.time() >= hosts_come_until:
+                    raise
+                if (unsure and not repeatable) or (end is not None and loop.time() >= end):
+                    raise (Refused(UNKNOWN_OUTCOME, str(error)) if unsure else error) from None
+            await self.pause()
+
+    async def pause(self) -> None:
+        """Wait before another attempt. Hundreds of callers that try again must not keep a new leader from its work."""
+        await asyncio.sleep(_PAUSE_SECONDS + self._pace.wait(asyncio.get_running_loop().time()))
+
+    @asynccontextmanager
+    async def open(
+        self,
+        method: str,
+        path: str,
+        *,
+        agent: str = "",
+        query: Mapping[str, str] | None,
+        body: Mapping[str, object] | None = None,
+        brief: bool = False,
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """One attempt: at the host of `agent`, or if nothing happens there, at one coordinator.
+
+        It raises as `ask` does, also while the answer is read. If the request is `brief`, a silent host is soon given up.
+        """
+        import aiohttp
+
+        try:
+            entrance = self._entrance = self._entrance or self._find()
+        except Refused as error:
+            raise self._failed(self._turn, error) from None
+        data, finder = None if body is None else msgspec.json.encode(body), self._finder
+        if agent and finder is not None and entrance.connect is None and (url := await finder.url(agent)):
+            try:
+                silence = _HOST_SECONDS + seconds_for(len(data or b"")) if brief else 0
+                sending = self._send(entrance, method, f"{url}/v1/{path}", query, data, finder, silence)
+                async with await sending as response:
+                    if response.status < 300 and HOST_HEADER in response.headers:
+                        self.trouble = ""
+                        yield response
+                        return
+                    await self._refused_by_host(finder, url, response)
+            except (TimeoutError, aiohttp.ClientError, ValueError) as error:
+                finder.directory.failed(url, time.monotonic(), probe=False)
+                if not _was_not_sent(error):
+                    self.trouble = f"the host of {agent} at {url}: {describe(error)}"
+                    raise Refused(UNKNOWN_OUTCOME, self.trouble) from None
+        turn = self._turn
+        url = entrance.urls[turn % len(entrance.urls)]
+        name = entrance.name or f"coordinator {url.partition('//')[2]}"
+        try:
+            async with await self._send(entrance, method, f"{url}/v1/{path}", query, data) as response:
+                if response.status >= 300:
+                    raise self._refusal(turn, name, response.status, await response.read())
+                self._answered(turn, len(entrance.urls), response.headers.get("Cleancut-Leader"))
+                yield response
+        except aiohttp.ClientConnectorCertificateError as error:
+            why = f"{name} has a certificate that is not trusted ({error.certificate_error}): is ca_file the cluster's?"
+            raise self._failed(turn, Refused(NOT_REACHED, why)) from None
+        except (TimeoutError, aiohttp.ClientError, ValueError) as error:
+            why = f"{name} {error}" if isinstance(error, _NoProgram) else f"{name}: {describe(error)}"
+            raise self._failed(turn, Refused(NOT_REACHED if _was_not_sent(error) else UNKNOWN_OUTCOME, why)) from None
+
+    async def _send(
+        self,
+        entrance: Entrance,
+        method: str,
+        url: str,
+        query: Mapping[str, str] | None,
+        data: bytes | None = None,
+        to_host: HostFinder | None = None,
+        silence: float = 0,
+    ) -> aiohttp.ClientResponse:
+        import aiohttp
+
+        token, tls = (entrance.token, entrance.tls) if to_host is None else to_host.credentials(url, entrance.token)
+        headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+        if to_host is not None and to_host.directory.hosts is not None:
+            headers[CLUSTER_HEADER] = to_host.directory.hosts.cluster
+        if to_host is not None and url.endswith("/v1/hosts"):
+            headers["Connection"] = "close"  # a host serves a connection more cheaply if it has brought only posts
+        response = await (await self._session(entrance)).request(
+            method,
+            url,
+            params=query,
+            data=io.BytesIO(data) if data and len(data) > _SMALL_BYTES else data,
+            headers=headers,
+            ssl=tls or True,
+            allow_redirects=False,
+            timeout=aiohttp.ClientTimeout(sock_connect=2, sock_read=silence or WAIT_SECONDS + 5),
+        )
+        if to_host is None and (told := response.headers.get("Cleancut-Coordinators")):
+            self._told = tuple(told.split(","))
+        return response
+
+    async def _refused_by_host(self, finder: HostFinder, url: str, response: aiohttp.ClientResponse) -> None:
+        """Raise what a host has answered. Return if nothing has happened, and the coordinators may know better."""
+        if HOST_HEADER not in response.headers:
+            raise ValueError(f"it answers with HTTP status {response.status}, and not as a participant does")
+        if response.status == 421:
+            finder.directory.misdirected()
+        elif response.status == 401:
+            finder.directory.failed(url, time.monotonic(), probe=False)  # another cluster may have that port by now
+        else:
+            raise self._refusal(-1, url, response.status, await response.read())
+
+    async def _list_hosts(self) -> tuple[Hosts, bool]:
+        try:
+            entrance = self._entrance or self._find()
+        except ConfigError as error:
+            raise Refused(NOT_REACHED, str(error)) from None
+        plain = all(map(is_plain_loopback, entrance.urls))
+        if self._hosts is not None:
+            return await self._hosts(plain), plain
+        first = self._turn % len(entrance.urls)
+        for url in entrance.urls[first:] + entrance.urls[:first]:
+            with suppress(Refused):
+                return await self._get_hosts(entrance, url, {"tls": str(int(not plain))}, _LIST_SECONDS), plain
+        raise Refused(NOT_REACHED, "no coordinator says who hosts what")
+
+    async def _probe(self, url: str, agent: str) -> None:
+        await self._get_hosts(self._entrance or self._find(), url, {"agent": agent}, _PROBE_SECONDS, self._finder)
+
+    async def _get_hosts(
+        self, entrance: Entrance, url: str, query: Mapping[str, str], seconds: float, to_host: HostFinder | None = None
+    ) -> Hosts:
+        import aiohttp
+
+        try:
+            async with (
+                asyncio.timeout(seconds),
+                await self._send(entrance, "GET", f"{url}/v1/hosts", query, None, to_host) as response,
+            ):
+                if response.status == 404 and to_host is not None and HOST_HEADER in response.headers:
+                    return Hosts(cluster="", hosts=())  # the agent has just left, and the host may have others
+                if response.status != 200:
+                    said = response.headers.get("Cleancut-Refusal", "")[:200]
+                    raise Refused(NOT_REACHED, f"{url} answers with HTTP status {response.status} {said}".rstrip())
+                return msgspec.json.decode(await response.read(), type=Hosts)
+        except (TimeoutError, aiohttp.ClientError, ValueError, msgspec.DecodeError) as error:
+            raise Refused(NOT_REACHED, f"{url}: {describe(error)}") from None
+
+    def _refusal(self, turn: int, name: str, status: int, answer: bytes) -> Refused | Overloaded:
+        try:
+            error = msgspec.json.decode(answer)["error"]
+            code, reason = str(error["code"]), str(error["message"])
+        except (msgspec.DecodeError, KeyError, TypeError):
+            error, code = {}, f"http-{status}"
+            reason = f"{name} answers with HTTP status {status}, and not as a coordinator does"
+        if status >= 500:
+            not_sent = status == 503 and code not in {"leader-unreachable", "ledger-unreachable", "http-503"}
+            return self._failed(turn, Refused(NOT_REACHED if not_sent else UNKNOWN_OUTCOME, reason))
+        if self._patient and error.get("starting"):
+            return self._failed(turn, Refused(NOT_REACHED, reason))
+        if status == 401:
+            self._entrance = None  # a folder may have been made anew
+        self.trouble = reason if code == "overloaded" else ""
+        return Overloaded(reason) if code == "overloaded" else Refused(code, reason)
+
+    def _failed(self, turn: int, error: Refused) -> Refused:
+        now = asyncio.get_running_loop().time()
+        if not self.trouble:
+            self._warn_at = now + _QUIET_SECONDS
+        elif self._patient and self._warn_at is not None and now > self._warn_at:
+            self._warn_at = None
+            log.warning("a client has waited for %g s, and goes on trying: %s", _QUIET_SECONDS, error)
+        self.trouble, self._entrance = str(error), None
+        self._turn += self._turn == turn
+        return error
+
+    def _answered(self, turn: int, count: int, leads: str | None) -> None:
+        """The leader saves a hop, so each coordinator is tried once. It may not be among them, as behind a proxy."""
+        self.trouble = ""
+        if leads == "1":
+            self._hops = 0
+        elif self._turn == turn and self._hops < count - 1:
+            self._turn, self._hops = turn + 1, self._hops + 1
+
+    async def _session(self, entrance: Entrance) -> aiohttp.ClientSession:
+        key = os.getpid(), asyncio.get_running_loop()
+        if key not in self._sessions:
+            for other, (session, _) in list(self._sessions.items()):
+                if other[0] == key[0] and other[1].is_closed():
+                    self._sessions.pop(other, None)
+                    _OPEN.discard(session)
+            keeper = self._keep(key, entrance)
+            self._sessions[key] = await anext(keeper), keeper
+        return self._sessions[key][0]
+
+    async def _keep(
+        self, key: tuple[int, asyncio.AbstractEventLoop], entrance: Entrance
+    ) -> AsyncGenerator[aiohttp.ClientSession, None]:
+        """``asyncio.run`` closes open generators. So a loop that a web server makes for one request leaves no socket."""
+        import aiohttp
+
+        # Each waiting call and each stream has a connection. With a limit, they would hold up the calls that end them.
+        session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0) if entrance.connect is None else _connector(entrance.connect),
+            cookie_jar=aiohttp.DummyCookieJar(),
+        )
+        _OPEN.add(session)
+        try:
+            yield session
+        finally:
+            _OPEN.discard(session)
+            self._sessions.pop(key, None)
+            await session.close()
+
+    async def close(self) -> None:
+        """Close the connections of this event loop."""
+        if self._finder is not None:
+            await self._finder.close()
+        if kept := self._sessions.pop((os.getpid(), asyncio.get_running_loop()), None):
+            await kept[1].aclose()
+
+
+def _was_not_sent(error: Exception) -> bool:
+    import aiohttp
+
+    return isinstance(
+        error,
+        aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError | aiohttp.ServerFingerprintMismatch | _NoProgram,
+    )
+
+
+def _leave_to_parent() -> None:
+    """A child that freed its parent's sessions, even at its exit, would take their sockets out of the parent's selector."""
+    if _OPEN:
+        import ctypes
+
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(tuple(_OPEN)))
+        _OPEN.clear()
+
+
+os.register_at_fork(after_in_child=_leave_to_parent)
+
+
+class _NoProgram(ValueError):
+    """Nobody takes a connection at the socket in a folder."""
+
+
+def _connector(connect: Callable[[], socket.socket]) -> aiohttp.BaseConnector:
+    import aiohttp
+
+    class FolderConnector(aiohttp.BaseConnector):
+        """The path of a folder may be too long for the connector that aiohttp has for Unix sockets."""
+
+        async def _create_connection(self, *_: object, **__: object) -> Any:  # noqa: ANN401 - aiohttp's own class
+            try:
+                connected = connect()
+            except (FileNotFoundError, ConnectionRefusedError):
+                raise _NoProgram("does not run") from None
+            except OSError as error:
+                raise _NoProgram(f"takes no connection: {describe(error)}") from None
+            return (await self._loop.create_unix_connection(self._factory, sock=connected))[1]
+
+    return FolderConnector(limit=0)

@@ -1,0 +1,378 @@
+"""Reads the effect ledger and the turns in a participant's local folder, for people. It writes nothing.
+
+The participant may be running. If its log grows while it is read, the reading ends with the last whole batch. If
+records are dropped meanwhile, the log is read again. The folder may still have the three logs of an earlier version.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing, contextmanager, nullcontext, suppress
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from participant.agents.host import decode_envelope
+from participant.agents.steps.courses import errors_of_doubts
+from participant.effects.entries import Kind, State, plain_name
+from participant.effects.ledger import EffectLedger, decode_changes
+from participant.effects.shown import cursor, shown_effect, shown_question, standing
+from participant.logs import inputs
+from participant.logs.later_input import Sieve, cuts_in, later_inputs
+from participant.logs.parts import PartName
+from participant.logs.segment import CorruptLog
+from participant.logs.turns.history import agent_history
+from participant.logs.turns.records import EndedRecord, HistoryRecord, TurnRecord, decode_records, history_in
+from participant.runtime.disk.folder import OWNER_NAME, elsewhere_of, refuse_later, store_error
+from participant.runtime.disk.log_files import LogFiles
+from participant.runtime.disk.old_logs import old_batches
+from participant.runtime.disk.turn_base import BASE_NAME
+from participant.runtime.ledgers.archiver import ARCHIVE_FILE
+from participant.runtime.ledgers.local_ledger import NAME_FILE
+from participant.runtime.ledgers.view import LedgerView
+from protocol.control.operator_requests import Page, cursor_of, page_of
+from protocol.errors import ObjectCorrupt, StoreError
+from protocol.history.records import FORGOTTEN, Turn, decode_turn
+from protocol.system.files import FolderFiles
+from protocol.system.folder import LOG_NAME, OLD_LOG_NAMES
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from pathlib import Path
+
+    from participant.logs.segment import Batch
+    from participant.logs.turns.records import Record
+    from protocol.envelope import Envelope
+    from protocol.restore.ancestry import LeftOut
+    from protocol.restore.plan import LaterInputs
+
+TRIES: Final = 20
+"""After so many readings that were disturbed, reading the log is given up."""
+EFFECTS: Final = PartName.EFFECTS
+TURNS: Final = PartName.TURNS
+
+T = TypeVar("T")
+
+
+class _Records:
+    """One part of the log in a participant's folder."""
+
+    def __init__(self, participant: Path, part: PartName) -> None:
+        folder = _folder_of(participant, part)
+        self.where, self._part = str(folder), part
+        self._old = FolderFiles(folder) if folder.name != LOG_NAME and folder.is_dir() else None
+        self.log = LogFiles(FolderFiles(folder), None)
+        if folder.name == LOG_NAME:
+            self.log.open()
+
+    def batches(self) -> Iterable[Batch]:
+        """All that are still there."""
+        if self._old is not None:
+            return old_batches(self._old, self._part, None)
+        return self.log.read(self._part, self.log.extent(self._part).first - 1)
+
+    def newest_first(self, before: int) -> Iterator[Iterable[Batch]]:
+        """The batches of each segment. So ten turns can be found without reading the whole log."""
+        if self._old is not None:
+            yield self.batches()
+        end = self.log.extent(self._part).next
+        for first in reversed(self.log.beginnings(self._part)):
+            if not before or first < before:
+                yield self.log.read(self._part, first - 1, end)
+            end = first
+
+
+def participants_in(folder: Path) -> list[Path]:
+    """The folders of participants in a folder for local files. If the folder itself belongs to a participant, only this one.
+
+    Raises:
+        StoreError: There is no such folder.
+    """
+    try:
+        if _is_participant(folder):
+            return [folder]
+        return sorted(each for each in folder.iterdir() if each.is_dir() and _is_participant(each))
+    except OSError as error:
+        raise store_error("open", str(folder), error) from error
+
+
+def effects_page(
+    folder: Path, *, in_doubt: bool = False, agent: str = "", before: str = "", limit: int = 100
+) -> dict[str, Any]:
+    """Steps in the effect ledgers under a folder, newest first. If the participant runs, steps under way are shown as in doubt.
+
+    Raises:
+        ObjectCorrupt: A log is damaged.
+        StoreError: It cannot be read, or there is none.
+    """
+    rows: list[tuple[Any, dict[str, Any]]] = []
+    oldest = cursor_of(before)
+    participants = _with_log(folder, EFFECTS)
+    for each in participants:
+        with whole_effects(each) as view:
+            entries = list(view.recent.values()) if in_doubt else view.newest_steps(oldest, agent, limit)
+            errors = errors_of_doubts(view.recent.values())
+        for entry in entries:
+            if entry.kind is not Kind.STEP or (agent and entry.agent != agent):
+                continue
+            stands = standing(entry, entry.participant, (), {})
+            if (in_doubt and not stands) or (oldest is not None and cursor(entry) >= oldest):
+                continue
+            row = shown_effect(entry, stands)
+            if stands and (error := errors.get(entry.claim_id)):
+                row["why"] = f"`{plain_name(entry.name)}` raised {error}, so it may or may not have happened."
+            rows.append((cursor(entry), row))
+    rows.sort(key=lambda row: row[0], reverse=True)
+    page = page_of((row for _, row in rows), limit)
+    return {"effects": page.rows, "more": page.more, "participants": [each.name for each in participants]}
+
+
+def questions_page(folder: Path, *, agent: str = "", before: str = "", limit: int = 100) -> dict[str, Any]:
+    """Questions without an answer in the effect ledgers under a folder, newest first.
+
+    Raises:
+        ObjectCorrupt: A log is damaged.
+        StoreError: It cannot be read, or there is none.
+    """
+    oldest = cursor_of(before)
+    participants = _with_log(folder, EFFECTS)
+    entries = [
+        entry
+        for each in participants
+        for entry in read_effects(each).entries.values()
+        if entry.kind is Kind.QUESTION and entry.state is State.CLAIMED and entry.closed_after < 0
+        if (not agent or entry.agent == agent) and (oldest is None or cursor(entry) < oldest)
+    ]
+    entries.sort(key=cursor, reverse=True)
+    page = page_of((shown_question(entry, waits=False, expires_in=None) for entry in entries), limit)
+    return {"questions": page.rows, "more": page.more, "participants": [each.name for each in participants]}
+
+
+@contextmanager
+def whole_effects(participant: Path, ledger: EffectLedger | None = None) -> Iterator[LedgerView]:
+    """`read_effects`, or its earlier result, with the archive."""
+    from participant.runtime.ledgers.archive import Archive
+
+    ledger = ledger or read_effects(participant)
+    path = _folder_of(participant, EFFECTS) / ARCHIVE_FILE
+    with closing(Archive(path, ledger.archived)) if ledger.archived else nullcontext() as archive:
+        yield LedgerView(ledger.entries, archive)
+
+
+def read_effects(participant: Path) -> EffectLedger:
+    """The effect ledger in a participant's folder, without archived entries.
+
+    Raises:
+        ObjectCorrupt: The ledger is damaged.
+        StoreError: The ledger cannot be read.
+    """
+
+    def read(files: _Records) -> EffectLedger:
+        ledger = EffectLedger()
+        for batch in files.batches():
+            try:
+                for change in decode_changes(batch.body):
+                    ledger.apply(change)
+            except (ValueError, KeyError) as error:
+                raise ObjectCorrupt("get", files.where, f"records from {batch.first} on: {error!r}") from None
+        return ledger
+
+    return _read(participant, EFFECTS, read)
+
+
+def history_page(participant: Path, agent: str, *, before: int = 0, limit: int = 50) -> Page:
+    """The newest turns of an agent in a participant's log of turns. The oldest of them comes first.
+
+    Args:
+        participant: The participant's folder.
+        agent: The agent's id.
+        before: Number of a record. Only older turns are returned; 0: up to the newest.
+        limit: The highest number of turns.
+
+    Raises:
+        ObjectCorrupt: The log is damaged.
+        StoreError: It cannot be read.
+    """
+
+    def read(files: _Records) -> Page:
+        page = page_of(_newest_first(files, agent, before), limit)
+        page.rows.reverse()
+        return page
+
+    return _read(participant, TURNS, read)
+
+
+def history_document(folder: Path, agent: str, *, before: int = 0, limit: int = 50) -> dict[str, Any] | None:
+    """As `history_page`, for all participants in a folder, in the form of the API. None: no log has a turn of the agent.
+
+    Raises:
+        ObjectCorrupt: A log is damaged.
+        StoreError: It cannot be read, or there is none.
+    """
+    for each in _with_log(folder, TURNS):
+        page = history_page(each, agent, before=before, limit=limit)
+        if page.rows:
+            return {"agent": agent, "participant": each.name, "turns": page.rows, "more": page.more}
+    return None
+
+
+def history_records(folder: Path, name: str) -> list[Turn]:
+    """Records of the history in the logs under a folder, which the store may lack: tombstones, and those with this text.
+
+    Raises:
+        ObjectCorrupt: A log is damaged.
+        StoreError: It cannot be read.
+    """
+    words: tuple[bytes, ...] = name.encode(errors="replace"), FORGOTTEN.encode()
+    with suppress(ValueError):  # an input without a token has only its id
+        words += (bytes.fromhex(name),)
+
+    def read(files: _Records) -> list[Turn]:
+        return [decode_turn(each) for each in history_in(files.batches()) if any(word in each for word in words)]
+
+    logs = [each for each in participants_in(folder) if _has(each, TURNS)] if folder.is_dir() else []
+    return [turn for each in logs for turn in _read(each, TURNS, read)]
+
+
+def logged_agents(folder: Path) -> list[dict[str, Any]]:
+    """Agents that have turns in the logs under a folder.
+
+    Raises:
+        ObjectCorrupt: A log is damaged.
+        StoreError: It cannot be read, or there is none.
+    """
+    found = []
+    for each in _with_log(folder, TURNS):
+        for agent, (turns, at) in sorted(_read(each, TURNS, _agents).items()):
+            found.append({"agent": agent, "participant": each.name, "turns": turns, "last_turn_at_ms": at // 1_000_000})
+    return found
+
+
+def records_after(participant: Path, position: int, *, turns: bool = False) -> list[Record]:
+    """Records of a participant's log of turns after this number; the turns themselves only with `turns`. Raises as `history_page`."""
+    left_out = HistoryRecord if turns else (TurnRecord, HistoryRecord)
+
+    def read(files: _Records) -> list[Record]:
+        return [
+            record
+            for batch in files.batches()
+            for number, record in enumerate(decode_records(batch.body), batch.first)
+            if number > position and not isinstance(record, left_out)
+        ]
+
+    return _read(participant, TURNS, read)
+
+
+def later_input(folder: Path, epoch: int, rules: Sequence[LeftOut]) -> dict[str, LaterInputs | str]:
+    """For the preview of a restore: what the participants under a folder have taken after an epoch. Raises as `history_page`."""
+
+    def read(files: _Records) -> LaterInputs:
+        return later_inputs(lambda: inputs.numbered(files.batches(), files.where), epoch, rules)
+
+    return {
+        each.name: "its log is not in this folder" if elsewhere_of(each) else _read(each, PartName.INPUTS, read)
+        for each in (participants_in(folder) if folder.is_dir() else ())
+    }
+
+
+def inputs_after(participant: Path, position: int, rules: Sequence[LeftOut] = ()) -> list[Envelope]:
+    """The messages in a participant's input log after this position, as they would enter. Raises as `history_page`."""
+
+    def read(files: _Records) -> list[Envelope]:
+        def records() -> Iterator[tuple[int, inputs.LogRecord]]:
+            return inputs.numbered(files.batches(), files.where)
+
+        sieve = Sieve(rules, cuts_in(records, {rule.epoch for rule in rules}))
+        return [
+            sieve.marked(number, (decode_envelope(record.envelope), record.envelope))[0]
+            for number, record in records()
+            if number > position and isinstance(record, inputs.InputRecord)
+        ]
+
+    return _read(participant, PartName.INPUTS, read)
+
+
+def logged_sinks(participant: Path) -> set[str]:
+    """Names of the sinks to which the turns in a participant's log have emitted. Raises as `history_page`."""
+
+    def read(files: _Records) -> set[str]:
+        records = (record for batch in files.batches() for record in decode_records(batch.body))
+        return {output[1] for record in records if isinstance(record, TurnRecord) for output in record.outputs}
+
+    return _read(participant, TURNS, read)
+
+
+def has_turn_log(participant: Path) -> bool:
+    """Whether a participant's folder has a log of turns."""
+    return elsewhere_of(participant) is None and _has(participant, TURNS)
+
+
+def _agents(files: _Records) -> dict[str, tuple[int, int]]:
+    found: dict[str, tuple[int, int]] = {}
+    for batch in files.batches():
+        try:
+            records = decode_records(batch.body)
+        except ValueError as error:
+            raise ObjectCorrupt("get", files.where, f"records from {batch.first} on: {error}") from None
+        for record in records:
+            if isinstance(record, TurnRecord | EndedRecord):
+                turns, at = found.get(record.agent, (0, 0))
+                found[record.agent] = (turns + isinstance(record, TurnRecord), max(at, record.at))
+    return found
+
+
+def _newest_first(files: _Records, agent: str, before: int) -> Iterator[dict[str, Any]]:
+    for batches in files.newest_first(before):
+        rows = [row for row in agent_history(batches, agent) if not before or row["number"] < before]
+        yield from reversed(rows)
+
+
+def _read(participant: Path, part: PartName, read: Callable[[_Records], T]) -> T:
+    """Read a log that may be in use, again if it was disturbed."""
+    attempt, folder = 1, participant / LOG_NAME
+    while True:
+        files = _files_in(folder)
+        try:
+            return read(_Records(participant, part))
+        except CorruptLog as error:
+            if attempt == TRIES or (attempt > 1 and files == _files_in(folder)):
+                raise ObjectCorrupt("get", error.key, error.reason) from None
+        except OSError as error:
+            # Old logs may be deleted meanwhile, because they were taken over.
+            if attempt == TRIES or not isinstance(error, FileNotFoundError):
+                raise store_error("get", str(participant), error) from error
+        attempt += 1
+
+
+def _files_in(folder: Path) -> dict[str, int]:
+    """Names and inodes, since a segment that is written again keeps its name."""
+    with suppress(OSError), os.scandir(folder) as entries:
+        return {entry.name: entry.inode() for entry in entries}
+    return {}
+
+
+def _folder_of(participant: Path, part: PartName) -> Path:
+    refuse_later(participant)
+    return participant / (LOG_NAME if (participant / LOG_NAME).is_dir() else OLD_LOG_NAMES[part])
+
+
+def _has(participant: Path, part: PartName) -> bool:
+    if (note := elsewhere_of(participant)) is not None:
+        raise StoreError("open", str(participant), note.sentence)
+    folder = _folder_of(participant, part)
+    if folder.name != LOG_NAME:
+        return folder.is_dir()
+    if (part is EFFECTS and (folder / NAME_FILE).exists()) or (part is TURNS and (participant / BASE_NAME).exists()):
+        return True
+    return _read(participant, part, lambda found: found.log.extent(part).size > 0)
+
+
+def _with_log(folder: Path, part: PartName) -> list[Path]:
+    found = [each for each in participants_in(folder) if _has(each, part)]
+    if not found:
+        raise StoreError("open", str(folder), f"no participant's {part} log is here", errno_name="ENOENT")
+    return found
+
+
+def _is_participant(folder: Path) -> bool:
+    if (folder / OWNER_NAME).is_file() or any((folder / OLD_LOG_NAMES[part]).is_dir() for part in (EFFECTS, TURNS)):
+        return True
+    return any(path.is_file() for path in (folder / LOG_NAME).glob("*.log"))

@@ -1,0 +1,178 @@
+"""Moves participants' logs from their folders, and an effect ledger from Redis, into PostgreSQL.
+
+First the old home is closed: whoever still writes there acknowledges nothing more, and nobody starts from it. Then it is copied, and
+last both homes are told that the copy is whole. Until then no participant starts from the database either. So a move may be killed at
+any point, and is simply made again. Nothing is deleted in the old home.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from contextlib import AsyncExitStack, ExitStack, closing
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from participant.effects.ledger import Lasts
+from participant.effects.reach import SHARED
+from participant.logs.input_summary import SUMMARY_NAME
+from participant.logs.parts import Life, PartName, Run
+from participant.logs.recovery import LogIdentity
+from participant.logs.segment import CorruptLog
+from participant.runtime.disk import processes
+from participant.runtime.disk.belonging import Belonging
+from participant.runtime.disk.folder import OWNER_NAME, Elsewhere, LocalFolder, elsewhere_of, store_error
+from participant.runtime.disk.log_files import LogFiles
+from participant.runtime.disk.old_logs import joined, take_over_old_logs
+from participant.runtime.disk.turn_base import BASE_NAME
+from participant.runtime.ledgers.local_ledger import CLUSTER_FILE, COPY_FILE, NAME_FILE
+from participant.runtime.offline.folder_reader import read_effects, whole_effects
+from participant.runtime.owners import earlier_owners, owners_of
+from participant.runtime.postgres.database import Database
+from participant.runtime.postgres.folder import MOVED_NAME, MOVING_NAME, DatabaseFolder
+from participant.runtime.postgres.step_rows import StepRows
+from protocol.errors import ConfigError, Refused
+from protocol.ids import ClusterIdentity
+from protocol.limits import INPUT_LOG_BYTES_MAX, MIB
+from protocol.postgres import connection  # noqa: F401 - without psycopg, the command fails before it begins
+from protocol.system.files import FolderFiles
+from protocol.system.folder import LOG_NAME, OLD_LOG_NAMES, WORKSPACES_NAME
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+    from pathlib import Path
+
+log = logging.getLogger("cleancut.participant.log")
+
+
+def move_folder(path: Path, url: str, cluster: str) -> dict[str, Any]:
+    """Move the log in one participant's folder. Returns how many records and steps that were; none if it was moved before.
+
+    Raises:
+        Refused: The database has another log of this participant, or this one went to another database.
+        SnapshotError: The folder or the database cannot be used.
+    """
+    identity = LogIdentity(cluster, path.name)
+    with ExitStack() as stack:
+        old = stack.enter_context(closing(LocalFolder(path.parent, path.name)))
+        belonging = _one_of(earlier_owners(old) if elsewhere_of(path) else owners_of(old), cluster)
+        new = DatabaseFolder(url, None, cluster=cluster, participant=path.name, belonging=belonging, moving=True)
+        stack.callback(new.close)
+        note, where = elsewhere_of(path), new.home.where
+        counts: dict[str, int] = {}
+        if note is None or new.get(MOVED_NAME) != note.move.encode() or new.has(MOVING_NAME):
+            if note is not None and note.whole:
+                if not note.move and new.highest() is not None:
+                    return {"from": str(path), "to": where}  # it has always been there
+                raise Refused("moved", f"the log of {path} is in {note.log}, and {where} does not have it")
+            if new.highest() is not None and not new.has(MOVING_NAME):
+                raise Refused("exists", f"{where} has a log already; move {path} away if that is the one that counts")
+            if note is None:
+                if any(map(old.has, OLD_LOG_NAMES)):
+                    take_over_old_logs(old, identity, input_bytes_max=INPUT_LOG_BYTES_MAX, turn_base=BASE_NAME)
+                LogFiles(FolderFiles(path / LOG_NAME), identity).open()  # refuses the log of another cluster
+            life = (old.highest() or Life(0, 0)) if note is None else note.life
+            note = Elsewhere.of(where, move=secrets.token_hex(8), life=life, whole=False)
+            new.replace(MOVING_NAME, b"")
+            old.replace(OWNER_NAME, msgspec.json.encode(note))
+            new.take_over(life)
+            counts = _copy(old, new, identity)
+            if elsewhere_of(path) != note:
+                raise Refused("in-use", f"a participant has started in {path} meanwhile: end it, and move again")
+            new.replace(MOVED_NAME, note.move.encode())
+            new.remove([MOVING_NAME])
+        old.replace(OWNER_NAME, msgspec.json.encode(Elsewhere.of(where, move=note.move, life=note.life)))
+        return {"from": str(path), "to": where, **counts}
+
+
+def _one_of(owners: Collection[str], cluster: str) -> Belonging | None:
+    """The move speaks for the cluster that the old home names."""
+    return next((Belonging(cluster, owner, told=partial(str, owner)) for owner in owners), None)
+
+
+def _copy(old: LocalFolder, new: DatabaseFolder, identity: LogIdentity) -> dict[str, int]:
+    counts: dict[str, int] = {}
+    beside = [BASE_NAME, SUMMARY_NAME, processes.FILE, f"{WORKSPACES_NAME}/[!.]*"]
+    with closing(LogFiles(FolderFiles(old.path / LOG_NAME), identity)) as files:
+        files.open()
+        counts["inputs"] = _copy_part(files, new, PartName.INPUTS)
+        try:
+            counts["turns"] = _copy_part(files, new, PartName.TURNS)
+        except CorruptLog as error:
+            log.error("everybody goes back to an epoch, since the log of turns is of no use: %s", error)  # noqa: TRY400 - its sentence says it all
+            beside.remove(BASE_NAME)
+        new.database.commit(steps=files.extent(PartName.EFFECTS).next - 1)  # the coordinators know this number
+    new.remove([name for name in new.names("") if name != MOVING_NAME])
+    try:
+        for file in (each for pattern in beside for each in old.path.glob(pattern)):
+            new.replace(file.relative_to(old.path).as_posix(), file.read_bytes())
+    except OSError as error:
+        raise store_error("get", str(old.path), error) from error
+    ledger, rows = (
+        read_effects(old.path),
+        StepRows(new.database, (old.get(CLUSTER_FILE) or b"").decode() or identity.cluster),
+    )
+    with whole_effects(old.path, ledger) as view:
+
+        def is_spared(token: str) -> bool:
+            if token in ledger.entries or view.archive is None:
+                return ledger.lasts(ledger.entries[token]) is Lasts.SPARED
+            return view.archive.is_spared(token)
+
+        counts["steps"] = rows.add(view.all(), is_spared)
+    if (named := old.get(f"{LOG_NAME}/{NAME_FILE}")) is not None:
+        copy = old.get(COPY_FILE)
+        name = f"{identity.participant}/{msgspec.json.decode(named)['id']}"
+        new.database.stand_for(name if copy is None else f"{name}.{copy.decode('ascii', 'replace')}")
+    return counts
+
+
+def _copy_part(files: LogFiles, new: DatabaseFolder, part: PartName) -> int:
+    extent = files.extent(part)
+    # Epochs and the base of the turns name records by number, so the numbers go on even if no record is left.
+    new.home.write({part: Run(extent.next, 0, b"", anew=True)}, sync=True)
+    for run in joined(files.read(part, extent.first - 1), MIB):
+        new.home.write({part: run}, sync=True)
+    return extent.next - extent.first
+
+
+def move_redis(redis_url: str, url: str, cluster: str) -> dict[str, Any]:
+    """Move the effect ledger of a cluster from Redis. Returns and raises as `move_folder`."""
+    with closing(Database(url, f"{cluster}/")) as database:
+        return asyncio.run(_move_redis(redis_url, database, cluster))
+
+
+async def _move_redis(redis_url: str, database: Database, cluster: str) -> dict[str, Any]:
+    from participant.runtime.ledgers.redis_ledger import RedisEffects
+
+    async with AsyncExitStack() as stack:
+
+        def ledger_of(identity: str) -> RedisEffects:
+            ledger = RedisEffects(redis_url, cluster=cluster, identity=lambda: ClusterIdentity(identity))
+            stack.push_async_callback(ledger.aclose)
+            return ledger
+
+        source, where = ledger_of(cluster), database.where.removesuffix("/")
+        moved: dict[str, Any] = {"from": source.shown, "to": where}
+        if not (found := await source.identities()):
+            raise ConfigError("--redis", f"{source.shown} has no effect ledger of cluster {cluster}")
+        if (owners := database.owners()[0]) and found.keys().isdisjoint(owners):
+            raise Refused(
+                "exists", f"{where} belongs to another cluster named {cluster}: name a schema or database of this one"
+            )
+        if (before := max(found.values())) and SHARED not in database.ledger_names():
+            raise Refused("moved", f"the ledger of {source.shown} is in {before}, and {where} does not have it")
+        ledgers = {identity: ledger_of(identity) for identity, whole_in in found.items() if not whole_in}
+        for identity, ledger in ledgers.items():
+            entries, spared, has_gap = await ledger.hand_over(where)
+            moved["steps"] = moved.get("steps", 0) + StepRows(database, identity).add(entries, spared.__contains__)
+            if has_gap:
+                database.ledger_names()
+                database.note_gap()
+        database.stand_for(SHARED)
+        for ledger in ledgers.values():
+            await ledger.handed_over(where)
+    return moved

@@ -1,0 +1,278 @@
+"""The open turns of a program that does not run: the messages that its next start would handle, and how far each has come.
+
+An epoch has the messages that waited at its cut. The log has those that came or were handled since, and the effect ledger has
+their steps and questions. No class of the user's is needed, so none can redact: values are shown only where the folder says
+that the class has no secrets.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from participant.agents.cancelling import why_left_out
+from participant.agents.history import RECORD_BYTES_MAX, shortened, without_values
+from participant.agents.steps.rules import finished_of
+from participant.agents.trail import decode_traits, mishaps_in
+from participant.effects.entries import Kind, State
+from participant.effects.reach import is_shared
+from participant.logs.turns import records as logged
+from participant.runtime.disk.folder import elsewhere_of
+from participant.runtime.offline import folder_reader
+from participant.runtime.offline.stored_dead_letters import base_of
+from protocol.calls import ANSWER_TYPE, CALL, CANCELLED, decode_answer, noted
+from protocol.envelope import Envelope
+from protocol.epochs import contents, layers
+from protocol.epochs.course import IN_DOUBT, Course
+from protocol.epochs.journal import CANCEL, TRAIL
+from protocol.epochs.packs import ChunkReader
+from protocol.epochs.sleeper_files import record_in
+from protocol.epochs.stored import StoredEpoch, read_objects, read_outline, with_members
+from protocol.errors import StoreError
+from protocol.history.records import Step, Turn, encode_turn, step_of
+from protocol.offline.history import Unanswered
+from protocol.offline.reader import EpochReader
+from protocol.restore.last_program import read_last_program
+from protocol.system.folder import LOCAL_NAME, local_root
+from protocol.system.uptime import read_clocks
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from pathlib import Path
+
+    from participant.effects.entries import Entry
+    from protocol.epochs.journal import FinishedStep, OpenQuestion, Position
+    from protocol.epochs.manifest import AgentSnapshot
+    from protocol.offline.history import Lookup
+    from protocol.ports import ObjectStore
+    from protocol.restore.ancestry import LeftOut
+
+_decode: Final = msgspec.msgpack.Decoder(Envelope).decode
+
+
+def add_open_turns(
+    lookup: Lookup,
+    folder: Path | None,
+    store: ObjectStore,
+    *,
+    cluster: str,
+    epoch: int,
+    incarnation: int,
+    origin: str = "",
+    left_out: Sequence[LeftOut] = (),
+) -> None:
+    """Give a lookup the open turns, and tell it what could not be read. Blocks.
+
+    Args:
+        lookup: Gets them.
+        folder: Of the program or the cluster; None: there is only the store.
+        store: The cluster's.
+        cluster: Its name.
+        epoch: The newest epoch of this incarnation, or the one that it began from; 0: none.
+        incarnation: Logs of other incarnations do not count.
+        origin: Only those of this task; "": of all tasks.
+        left_out: What restores have left out.
+    """
+    local = folder and local_root(folder / LOCAL_NAME, cluster)
+    work = _Work(store, origin)
+    try:
+        here = folder_reader.participants_in(local) if local and local.is_dir() else []
+        work.read({each.name: each for each in here if elsewhere_of(each) is None}, epoch, incarnation, left_out)
+        lookup.unanswered += unseen(local, store, epoch=epoch, steps=True)
+    except StoreError as error:
+        lookup.unanswered.append(Unanswered("open work", f"it cannot be read: {error}"))
+        return
+    program = folder and read_last_program(folder)
+    lookup.unstored += work.turns(program.history if program else {}, epoch, incarnation)
+
+
+def unseen(local: Path | None, store: ObjectStore, *, epoch: int, steps: bool) -> list[Unanswered]:
+    """The participants of an epoch whose later turns, or with `steps` also whose steps, the local files cannot tell."""
+    found = []
+    for row in with_members(store, read_outline(store, epoch)).members if epoch else ():
+        own = local and local / row.participant
+        if not row.left and not (own and own.is_dir() and elsewhere_of(own) is None):
+            why = f"its log is not in this folder, so what it did after epoch {epoch} may be missing"
+            found.append(Unanswered(row.participant, why))
+        elif steps and _ledger_is_elsewhere(store, row.snapshot):
+            why = "its steps and questions are kept outside of this folder, and are read only while it runs"
+            found.append(Unanswered(row.participant, why))
+    return found
+
+
+def _ledger_is_elsewhere(store: ObjectStore, snapshot: str) -> bool:
+    """An effect ledger of the user's own has no name. Nor had any in early snapshots, which are in one piece."""
+    first = next(read_objects(store, snapshot))
+    return is_shared(name) if (name := first.head.snapshot.ledger) else first.data.startswith(layers.MAGIC)
+
+
+class _Work:
+    """Collects the messages of one task, or of all, and what is known of their turns."""
+
+    def __init__(self, store: ObjectStore, origin: str) -> None:
+        self._store = store
+        self._origin = origin
+        self._now = self._time = read_clocks().wall
+        self._messages: dict[bytes, tuple[Envelope, int]] = {}
+        """Each with the time at which it was first seen. Timers and dead letters are among them."""
+        self._open: dict[bytes, bool] = {}
+        """Whether a message waits. Nothing is said of a timer, since the log does not say when one fires."""
+        self._failed: dict[bytes, tuple[int, str]] = {}
+        self._answers: dict[bytes, bytes] = {}
+        self._journals: defaultdict[bytes, dict[Position, FinishedStep]] = defaultdict(dict)
+        self._questions: defaultdict[bytes, list[OpenQuestion]] = defaultdict(list)
+        self._pages: defaultdict[bytes, list[Entry]] = defaultdict(list)
+        self._entries: defaultdict[bytes, list[Entry]] = defaultdict(list)
+
+    def read(self, folders: Mapping[str, Path], epoch: int, incarnation: int, left_out: Sequence[LeftOut]) -> None:
+        """Read the epoch and these participants' folders."""
+        newest = StoredEpoch(self._store, read_outline(self._store, epoch)) if epoch else None
+        rows = {} if newest is None else newest.rows
+        bases = {name: base_of(own, incarnation) for name, own in folders.items()}
+        inputs = {} if epoch else dict.fromkeys(folders, 0)
+        for name in rows:
+            assert newest is not None
+            stored, base = newest, bases.get(name)
+            if base is not None and base.snapshot and base.epoch != epoch:
+                # The process has ended before it heard of the newest epoch, so its log begins earlier.
+                stored = StoredEpoch(self._store, read_outline(self._store, base.epoch))
+            self._cut(stored, name)
+            if isinstance(position := stored.without_sleepers(name).input_position, int):
+                inputs[name] = position
+        for name, own in folders.items():
+            if (base := bases[name]) is not None:
+                self._time = base.at
+                for record in folder_reader.records_after(own, base.position, turns=True):
+                    self._logged(record)
+            if name in inputs:
+                entered = max(inputs[name], 0 if base is None else base.input_from)
+                self._add(folder_reader.inputs_after(own, entered, left_out))
+            for entry in folder_reader.read_effects(own).entries.values():
+                if entry.kind is Kind.TRAIL:
+                    self._pages[entry.message_id].append(entry)
+                elif entry.state is not State.RELEASED:
+                    self._entries[entry.had_by[-1].message_id].append(entry)
+
+    def _add(self, messages: Iterable[Envelope], *, waiting: bool = True) -> None:
+        for each in messages:
+            if each.type == ANSWER_TYPE:
+                self._answers[decode_answer(each.body).request] = each.body
+            elif each.version and each.origin and self._origin in {"", each.origin}:
+                self._messages.setdefault(each.id, (each, self._time))
+                if waiting:  # the receiver's log may have been read before the sender's
+                    self._open.setdefault(each.id, True)
+
+    def _cut(self, stored: StoredEpoch, name: str) -> None:
+        reader, part = EpochReader(self._store, stored.outline, samples=True), stored.without_sleepers(name)
+        self._time = stored.outline.started_at
+        asleep = {each.agent for each in stored.sleeping(name, self._origin)} if self._origin else set()
+        filed = (record_in(part, each, ChunkReader(self._store)) for each in sorted(asleep))
+        for agent in {each.id: each for each in (*stored.unfiled(name), *filter(None, filed))}.values():
+            self._agent(reader, agent)
+        if part.unrouted:
+            self._add(reader.unrouted(name))
+        for channel in () if stored.rows[name].left else part.incoming:
+            self._add(reader.channel(channel.source, name) if channel.messages else ())
+
+    def _agent(self, reader: EpochReader, agent: AgentSnapshot) -> None:
+        known = len(self._messages)
+        if agent.mailbox:
+            self._add(contents.decode_mailbox(reader.read(agent.mailbox), agent.id))
+        if agent.timers:
+            timers = [each for _, each in contents.decode_timers(reader.read(agent.timers), agent.id)]
+            self._add(timers, waiting=False)
+        if agent.letters:
+            letters = [each.message for each in contents.decode_letters(reader.read(agent.letters), agent.id)]
+            self._add(letters, waiting=False)
+            self._open.update((each.id, False) for each in letters)
+        if len(self._messages) > known:
+            for step in contents.decode_journal(reader.read(agent.journal), agent.id):
+                self._journals[step.message_id][step.position] = step
+            for question in contents.decode_questions(reader.read(agent.questions), agent.id):
+                self._questions[question.message_id].append(question)
+
+    def _logged(self, record: logged.Record) -> None:
+        self._time = getattr(record, "at", self._time)
+        if isinstance(record, logged.TurnRecord | logged.CallRecord):
+            self._add(_decode(each[2]) for each in record.sends)
+        match record:
+            case logged.TakenRecord() | logged.ReceivedRecord():
+                self._add([_decode(record.envelope)])
+            case logged.TurnRecord():
+                self._add((_decode(each) for _, each in record.timers), waiting=False)
+                self._failed.pop(record.message, None)
+                self._open[record.message] = goes_on = isinstance(record, logged.CommitRecord)
+                if goes_on and record.message in self._messages:
+                    message, _ = self._messages[record.message]
+                    self._messages[message.id] = replace(message, commits=message.commits + 1), record.at
+            case logged.CallRecord() if record.entry is not None:
+                self._journals[record.entry.message_id][record.entry.position] = record.entry
+            case logged.FailedRecord():
+                self._open[record.message], self._failed[record.message] = True, (record.attempts, record.reason)
+            case logged.EndedRecord():
+                self._add([record.letter.message] if record.letter else ())
+                self._open[record.message], self._failed[record.message] = record.stopped, (0, record.reason)
+            case logged.UndeliveredRecord():
+                self._open[record.letter.message.id] = False
+            case logged.DecidedRecord():
+                self._open[record.message] = record.retried
+            case logged.ForgottenRecord() if record.with_mailbox:
+                gone = (each for each, _ in self._messages.values() if each.target == record.agent)
+                self._open.update((each.id, False) for each in gone)
+            case _:
+                pass
+
+    def turns(self, history: Mapping[str, bool], epoch: int, incarnation: int) -> Iterator[Turn]:
+        """A record for each message that waits. See `LastProgram.history`."""
+        for number, (message, since) in enumerate(self._messages.values(), self._now // 1000):
+            begun = message.attempts or any(each.closed_after < 0 for each in self._entries.get(message.turn_id, ()))
+            whole = history.get(message.target.partition("/")[0])
+            if whole is False or not self._open.get(message.id, begun or message.turn_id in self._journals):
+                continue
+            failed, reason = self._failed.get(message.id, (message.attempts, ""))
+            steps = self._steps(message.turn_id)
+            since = min((each.began for each in steps if each.began), default=since)  # noqa: PLW2901 - known better
+            took = max(0, number * 1000 - since)
+            turn = Turn(number, took, incarnation, epoch, message, "open", reason, failed + 1, steps=steps)
+            if why := why_left_out(message):
+                turn = Turn(number, 0, incarnation, epoch, message, CANCELLED, why, 1)
+            turn = turn if whole else without_values(turn)
+            yield turn if len(encode_turn(turn)) <= RECORD_BYTES_MAX else shortened(turn)[0]
+
+    def _steps(self, turn: bytes) -> list[Step]:
+        entries = self._entries.get(turn, [])
+        steps = {(each.kind.value, each.name, each.ordinal, each.key): _step(each) for each in entries}
+        for position, entry in self._journals.get(turn, {}).items():
+            if entry.kind == CALL and entry.state == "open" and entry.key in self._answers:
+                steps[position] = step_of(noted(entry, answer=decode_answer(self._answers[entry.key])), {})
+            elif entry.kind not in {TRAIL, CANCEL} and (entry.state == "done" or position not in steps):
+                steps[position] = step_of(entry, {})
+        pages = *self._journals.get(turn, {}).values(), *map(finished_of, self._pages.get(turn, ()))
+        for position, seen in mishaps_in(pages).items():
+            step = steps.get(position)
+            if step and step.in_doubt and step.course and seen.course and seen.course.claim == step.course.claim:
+                steps[position] = replace(seen, state="open")  # the trail has its error and its count
+        known = {each.token for each in entries}
+        asked = (each for each in self._questions.get(turn, ()) if each.token not in known)
+        return [*steps.values(), *(Step("question", "", x.ordinal, "open", 0, 0, "", x.question, "") for x in asked)]
+
+
+def _step(entry: Entry) -> Step:
+    if entry.ended:
+        return step_of(finished_of(entry), {})
+    harmless = entry.kind is Kind.QUESTION or (entry.traits and decode_traits(entry.traits).repeatable)
+    step = Step(
+        entry.kind.value,
+        entry.name,
+        entry.ordinal,
+        "open",
+        entry.claimed_at,
+        0,
+        entry.shown,
+        entry.payload,
+        entry.reason,
+    )
+    return step if harmless else replace(step, course=Course(IN_DOUBT, exact=False, claim=entry.claim_id))

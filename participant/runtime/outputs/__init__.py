@@ -1,0 +1,1 @@
+"""Delivers outputs to their sinks."""

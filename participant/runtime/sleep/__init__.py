@@ -1,0 +1,1 @@
+"""Idle agents leave the memory, and wake from the store."""

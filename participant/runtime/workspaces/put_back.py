@@ -1,0 +1,208 @@
+"""Makes a folder that has just been saved equal to a tree.
+
+Rules:
+    * Only what was saved is replaced or deleted. So what is ignored now stays, and so does a file that was written since.
+    * What the tree's own ``.gitignore`` files ignore is not deleted: the tree says nothing about it.
+    * A folder that must stay for its ignored files keeps its ``.gitignore``. Otherwise the next save would take them in.
+    * A file is written under another name, and then renamed. A kill leaves it old or new, and a hard link carries no write
+      out of the folder.
+    * Every name is reached from the descriptor of its folder, and never through a link.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import stat
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Final, NamedTuple
+
+from participant.runtime.workspaces.ignore import IGNORE_FILE, Rules
+from participant.runtime.workspaces.scan import AS_FOLDER, HALF_WRITTEN, REPLACED, SeenFile, SeenFolder, mark_of
+from protocol.ids import Digest
+from protocol.limits import IGNORE_FILE_BYTES_MAX
+from protocol.system.fsync import sync_file
+from protocol.trees.nodes import Entry, Get, below, content, listing
+
+_SINGLE_SYNCS_MAX: Final = 100
+"""With more files and folders, one sync of the whole file system is quicker."""
+
+
+class ChangedMeanwhile(Exception):
+    """Somebody has written to this path since it was saved."""
+
+
+class _View(NamedTuple):
+    """One folder as a tree has it, with the rules that held there."""
+
+    prefix: str
+    entries: dict[str, Entry]
+    rules: Rules
+
+    def ignores(self, name: str, *, folder: bool) -> bool:
+        entry = self.entries.get(name)
+        kept = entry is not None and (entry.kind == "folder") == folder
+        return not kept and self.rules.ignores(self.prefix, name, folder=folder)
+
+
+class PuttingBack:
+    """One pass over a folder."""
+
+    def __init__(self, get: Get, rules: Rules) -> None:
+        self._get = get
+        self._rules = rules
+        self._syncs = 0
+        self.in_the_way: list[str] = []
+        """Paths of the tree at which something else stays."""
+
+    def run(self, folder: int, seen: SeenFolder, tree: Digest, earlier: Sequence[Digest]) -> None:
+        """Put `tree` back, durably. What the `earlier` trees ignore stays too: passes that were cut off began from them."""
+        self._fill(folder, seen, [self._view(each, self._rules, "") for each in (tree, *earlier)])
+        if earlier or self._syncs > _SINGLE_SYNCS_MAX:
+            _sync_file_system(folder)
+
+    def _view(self, tree: Digest, rules: Rules, prefix: str) -> _View:
+        entries = {os.fsdecode(name): entry for name, entry in listing(self._get, tree, prefix.count("/")).items()}
+        file = entries.get(IGNORE_FILE)
+        if file and file.kind in {"file", "executable"} and file.size <= IGNORE_FILE_BYTES_MAX:
+            rules = rules.with_file(prefix, b"".join(content(self._get, file)))
+        return _View(prefix, entries, rules)
+
+    def _fill(self, folder: int, seen: SeenFolder, views: list[_View], *, goes: bool = False) -> None:
+        """Make one folder as the first of `views` has it."""
+        prefix, wanted, _ = views[0]
+        files = {
+            name: each for name, each in seen.files.items() if not any(v.ignores(name, folder=False) for v in views)
+        }
+        folders = {
+            name: each for name, each in seen.folders.items() if not any(v.ignores(name, folder=True) for v in views)
+        }
+        with _writable(folder):
+            # Deleting comes first: on some file systems `readme` is in the way of `README`.
+            for name, inner in folders.items():
+                if name not in wanted or wanted[name].kind != "folder":
+                    self._enter(folder, name, inner, views, goes=True)
+                    _remove_if_empty(folder, name)
+            for name in sorted(files, key=lambda name: name == IGNORE_FILE):
+                needed = goes and name == IGNORE_FILE and len(os.listdir(folder)) > 1
+                if not needed and (name not in wanted or wanted[name].kind == "folder"):
+                    _check(folder, prefix, name, files.pop(name))
+                    os.unlink(name, dir_fd=folder)
+            for name, entry in wanted.items():
+                known = files.get(name) or folders.get(name)
+                if (known and known.entry == entry) or self._rules.ignores(prefix, name, folder=entry.kind == "folder"):
+                    continue
+                there = _status(folder, name)
+                if (
+                    entry.kind == "folder"
+                    and (there is None or stat.S_ISDIR(there.st_mode))
+                    and name not in seen.passed_over
+                ):
+                    if there is None:
+                        os.mkdir(name, dir_fd=folder)
+                    self._enter(folder, name, folders.get(name) or SeenFolder(), views)
+                elif entry.kind != "folder" and (there is None or name in files):
+                    self._replace(folder, prefix, entry, files.get(name), there)
+                else:
+                    self.in_the_way.append(prefix + name)
+        self._sync(folder)
+
+    def _enter(self, folder: int, name: str, seen: SeenFolder, views: list[_View], *, goes: bool = False) -> None:
+        path = views[0].prefix + name
+        inner = [self._view(below(view.entries.get(name)), view.rules, path + "/") for view in views]
+        try:
+            opened = os.open(name, AS_FOLDER, dir_fd=folder)
+        except OSError as error:
+            if error.errno in REPLACED:
+                raise ChangedMeanwhile(path) from None
+            raise
+        try:
+            self._fill(opened, seen, inner, goes=goes)
+        finally:
+            os.close(opened)
+
+    def _replace(
+        self, folder: int, prefix: str, entry: Entry, saved: SeenFile | None, old: os.stat_result | None
+    ) -> None:
+        name = os.fsdecode(entry.name)
+        with suppress(FileNotFoundError):
+            os.unlink(HALF_WRITTEN, dir_fd=folder)
+        try:
+            if entry.kind == "link":
+                os.symlink(b"".join(content(self._get, entry)), HALF_WRITTEN, dir_fd=folder)
+            else:
+                self._write(folder, entry, old)
+            _check(folder, prefix, name, saved)
+            os.rename(HALF_WRITTEN, name, src_dir_fd=folder, dst_dir_fd=folder)
+        except BaseException as error:
+            with suppress(OSError):
+                os.unlink(HALF_WRITTEN, dir_fd=folder)
+            if isinstance(error, OSError) and error.errno and error.filename in {None, HALF_WRITTEN}:
+                raise OSError(error.errno, error.strerror, prefix + name) from None
+            raise
+
+    def _write(self, folder: int, entry: Entry, old: os.stat_result | None) -> None:
+        executable = entry.kind == "executable"
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+        with open(os.open(HALF_WRITTEN, flags, 0o777 if executable else 0o666, dir_fd=folder), "wb") as file:
+            if old is not None and stat.S_ISREG(old.st_mode):  # a private file stays private, and its owner's
+                with suppress(OSError):
+                    os.fchown(file.fileno(), old.st_uid, old.st_gid)
+                os.fchmod(file.fileno(), old.st_mode & 0o666 | (0o100 | (old.st_mode & 0o44) >> 2 if executable else 0))
+            file.writelines(content(self._get, entry))
+            file.flush()
+            self._sync(file.fileno())
+
+    def _sync(self, descriptor: int) -> None:
+        self._syncs += 1
+        if self._syncs <= _SINGLE_SYNCS_MAX:
+            sync_file(descriptor)
+
+
+def _status(folder: int, name: str) -> os.stat_result | None:
+    try:
+        return os.lstat(name, dir_fd=folder)
+    except FileNotFoundError:
+        return None
+
+
+def _check(folder: int, prefix: str, name: str, saved: SeenFile | None) -> None:
+    """Raises `ChangedMeanwhile` unless the name is as it was saved."""
+    there = _status(folder, name)
+    marks = mark_of(there) if there else None, saved.mark if saved else None
+    # The inode's time does not count here: it moves when this pass deletes another hard link to the file.
+    now, then = (mark and (*mark[:3], mark[4]) for mark in marks)
+    if now != then:
+        raise ChangedMeanwhile(prefix + name)
+
+
+def _remove_if_empty(folder: int, name: str) -> None:
+    try:
+        os.rmdir(name, dir_fd=folder)
+    except OSError as error:
+        if error.errno not in {errno.ENOTEMPTY, errno.EEXIST, errno.EBUSY}:
+            raise
+
+
+@contextmanager
+def _writable(folder: int) -> Iterator[None]:
+    """Some tools take the permission to write from the folders that they make."""
+    found = os.fstat(folder)
+    closed = found.st_uid == os.geteuid() and not found.st_mode & stat.S_IWUSR
+    if closed:
+        os.fchmod(folder, stat.S_IMODE(found.st_mode) | stat.S_IWUSR)
+    try:
+        yield
+    finally:
+        if closed:
+            os.fchmod(folder, stat.S_IMODE(found.st_mode))
+
+
+def _sync_file_system(folder: int) -> None:
+    syncfs = getattr(ctypes.CDLL(None, use_errno=True), "syncfs", None)
+    if syncfs is None:
+        os.sync()
+    elif syncfs(folder):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

@@ -1,0 +1,257 @@
+"""Finds what has changed in a folder, and stores it.
+
+`look` takes the *mark* of every file: its mode, size, times and inode. It reads nothing but ``.gitignore`` files, so a folder that is
+too large is refused before anything is stored. `keep` then reads the files whose marks are new.
+
+Two writes within one tick of the file system's clock leave the same mark. So a mark stands for a content only if the file was read
+at least one tick after that mark was first seen. Until then the file is read each time. This compares no clock with another one,
+and so it holds for a file server whose clock is wrong.
+
+Every name is opened from the descriptor of its folder, and never through a link.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from operator import attrgetter
+from typing import Final, TypeAlias
+
+import msgspec
+
+from participant.runtime.workspaces.ignore import IGNORE_FILE, Rules
+from protocol.errors import LimitExceeded
+from protocol.limits import IGNORE_FILE_BYTES_MAX, MIB, WORKSPACE_DEPTH_MAX
+from protocol.trees.nodes import PIECE_BYTES_MAX, Entry, Kind, Put, write_bytes, write_list
+
+Mark: TypeAlias = tuple[int, int, int, int, int]
+mark_of: Final = attrgetter("st_mode", "st_size", "st_mtime_ns", "st_ctime_ns", "st_ino")
+
+HALF_WRITTEN: Final = ".cleancut-half-written"
+"""A file that is put back has this name until it is whole. What a kill leaves of it is deleted at the next look."""
+AS_FOLDER: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+_AS_FILE: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
+REPLACED: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO})
+"""A name is no longer what it was a moment ago."""
+_TICK_SECONDS: Final = 0.02
+"""Kernels move the clock of files at least every 10 ms, and servers with Windows every 16 ms."""
+_COARSE_TICK_SECONDS: Final = 2.0
+"""Where times have no fraction of a second."""
+_WORTH_A_TICK_BYTES: Final = 16 * MIB
+"""To read such a file a second time takes longer than to wait for a tick."""
+_NOT_READABLE: Final = "this user may not read it"
+
+
+class SeenFile(msgspec.Struct, gc=False):
+    """What is known of a file or a link."""
+
+    mark: Mark
+    tick_ends: float
+    """By `time.monotonic`. Whatever is written later changes the mark."""
+    entry: Entry | None = None
+    settled: bool = False
+    """The entry holds for as long as the mark does."""
+
+
+class SeenFolder(msgspec.Struct):
+    """What is known of a folder. Ignored names are only in `marks`."""
+
+    marks: dict[str, Mark] = {}
+    rules: Rules | None = None
+    files: dict[str, SeenFile] = {}
+    folders: dict[str, SeenFolder] = {}
+    passed_over: dict[str, str] = {}
+    file_bytes: int = 0
+    size: int = 0
+    """Bytes of all that is in it, at any depth."""
+    count: int = 0
+    """Files, links and folders in it, at any depth."""
+    whole: bool = True
+    """Nothing is passed over in it, at any depth."""
+    entry: Entry | None = None
+    settled: bool = False
+
+
+def look(folder: int, seen: SeenFolder, rules: Rules, prefix: str = "") -> None:
+    """Bring `seen` up to date with the open `folder`, whose path within the workspace is `prefix`."""
+    if prefix.count("/") > WORKSPACE_DEPTH_MAX:
+        raise LimitExceeded(f"{prefix[:100]!r}... has more than {WORKSPACE_DEPTH_MAX} folders within each other")
+    marks = {}
+    for name in os.listdir(folder):
+        try:
+            marks[name] = mark_of(os.lstat(name, dir_fd=folder))
+        except FileNotFoundError:
+            continue
+    if IGNORE_FILE in marks and stat.S_ISREG(marks[IGNORE_FILE][0]):
+        rules = rules.with_file(prefix, _ignore_file(folder, prefix))
+    if marks != seen.marks or rules != seen.rules:
+        if marks.pop(HALF_WRITTEN, None):
+            with suppress(OSError):
+                os.unlink(HALF_WRITTEN, dir_fd=folder)
+        _sort_out(seen, marks, rules, prefix)
+    seen.size, seen.count = seen.file_bytes, len(seen.files)
+    for name, inner in list(seen.folders.items()):
+        try:
+            opened = os.open(name, AS_FOLDER, dir_fd=folder)
+            try:
+                look(opened, inner, rules, f"{prefix}{name}/")
+            finally:
+                os.close(opened)
+        except OSError as error:
+            _leave_out(seen, name, error)
+        else:
+            seen.size += inner.size
+            seen.count += inner.count + 1
+            seen.settled &= inner.settled
+
+
+def _ignore_file(folder: int, prefix: str) -> bytes:
+    try:
+        with open(os.open(IGNORE_FILE, _AS_FILE, dir_fd=folder), "rb") as file:
+            data = file.read(IGNORE_FILE_BYTES_MAX + 1)
+    except OSError as error:
+        if error.errno in REPLACED:
+            return b""
+        raise
+    if len(data) > IGNORE_FILE_BYTES_MAX:
+        raise LimitExceeded(f"{prefix + IGNORE_FILE!r} has more than {IGNORE_FILE_BYTES_MAX:,} bytes")
+    return data
+
+
+def _sort_out(seen: SeenFolder, marks: dict[str, Mark], rules: Rules, prefix: str) -> None:
+    files, folders, passed_over = {}, {}, {}
+    now, same_rules = time.monotonic(), rules == seen.rules
+    for name, mark in marks.items():
+        mode, _, _, changed_ns, _ = mark
+        known = seen.files.get(name)
+        if stat.S_ISDIR(mode):
+            if (same_rules and name in seen.folders) or not rules.ignores(prefix, name, folder=True):
+                folders[name] = seen.folders.get(name) or SeenFolder()
+        elif not (same_rules and known) and rules.ignores(prefix, name, folder=False):
+            continue
+        elif known and known.mark == mark:
+            known.mark = mark  # one copy in memory
+            files[name] = known
+        elif stat.S_ISREG(mode) or stat.S_ISLNK(mode):
+            files[name] = SeenFile(mark, now + (_TICK_SECONDS if changed_ns % 10**9 else _COARSE_TICK_SECONDS))
+        else:
+            passed_over[name] = (
+                f"it is a {'socket' if stat.S_ISSOCK(mode) else 'pipe' if stat.S_ISFIFO(mode) else 'device'}"
+            )
+    seen.marks, seen.rules, seen.files, seen.folders, seen.passed_over = marks, rules, files, folders, passed_over
+    seen.file_bytes = sum(file.mark[1] for file in files.values())
+    seen.settled = False
+
+
+def _leave_out(seen: SeenFolder, name: str, error: OSError) -> None:
+    """A name cannot be read. The next look tries it again."""
+    if isinstance(error, PermissionError):
+        seen.passed_over[name] = _NOT_READABLE
+    elif error.errno not in REPLACED:
+        raise error
+    seen.files.pop(name, None)
+    seen.folders.pop(name, None)
+    seen.rules, seen.settled = None, False
+
+
+def keep(folder: int, seen: SeenFolder, put: Put, own_name: str = "") -> Entry:
+    """Store what `look` has found to be new, and return the folder's entry."""
+    for name, file in [each for each in seen.files.items() if not each[1].settled]:
+        if file.mark[1] >= _WORTH_A_TICK_BYTES:
+            time.sleep(min(_TICK_SECONDS, max(0, file.tick_ends - time.monotonic())))
+        settled = time.monotonic() >= file.tick_ends
+        file.entry = (_keep_link if stat.S_ISLNK(file.mark[0]) else _keep_file)(folder, seen, name, put)
+        file.settled = settled and file.entry is not None
+    for name, inner in [each for each in seen.folders.items() if not each[1].settled]:
+        if (opened := _open(folder, seen, name, AS_FOLDER)) is not None:
+            try:
+                keep(opened, inner, put, name)
+            finally:
+                os.close(opened)
+    within: list[SeenFile | SeenFolder] = [*seen.files.values(), *seen.folders.values()]
+    entries = sorted((each.entry for each in within if each.entry), key=attrgetter("name"))
+    seen.entry = write_list(put, os.fsencode(own_name), "folder", entries)
+    seen.whole = not seen.passed_over and all(inner.whole for inner in seen.folders.values())
+    seen.settled = all(each.settled for each in within)
+    return seen.entry
+
+
+def _open(folder: int, seen: SeenFolder, name: str, flags: int) -> int | None:
+    try:
+        return os.open(name, flags, dir_fd=folder)
+    except OSError as error:
+        _leave_out(seen, name, error)
+        return None
+
+
+def _keep_link(folder: int, seen: SeenFolder, name: str, put: Put) -> Entry | None:
+    try:
+        target = os.readlink(os.fsencode(name), dir_fd=folder)
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # it is a link no longer
+            _leave_out(seen, name, error)
+        return None
+    return Entry(os.fsencode(name), "link", len(target), write_bytes(put, target))
+
+
+def _keep_file(folder: int, seen: SeenFolder, name: str, put: Put) -> Entry | None:
+    if (file := _open(folder, seen, name, _AS_FILE)) is None:
+        return None
+    try:
+        found = os.fstat(file)
+        if not stat.S_ISREG(found.st_mode):
+            return None
+        kind: Kind = "executable" if found.st_mode & stat.S_IXUSR else "file"
+        data = _read(file, min(found.st_size, 4 * PIECE_BYTES_MAX))
+        if len(data) <= PIECE_BYTES_MAX:
+            return Entry(os.fsencode(name), kind, len(data), write_bytes(put, data))
+        pieces = [Entry(b"", "piece", len(each), write_bytes(put, each)) for each in _pieces(file, data, found.st_size)]
+        return write_list(put, os.fsencode(name), kind, pieces)
+    finally:
+        os.close(file)
+
+
+def _read(file: int, size: int) -> bytes:
+    data = b""
+    while len(data) < size and (more := os.read(file, size - len(data))):
+        data += more
+    return data
+
+
+def _pieces(file: int, data: bytes, size: int) -> Iterator[memoryview]:
+    """Cut a file that begins with `data` where its content says, so that an insertion moves no later cut.
+
+    It ends after `size` bytes, because a program may write faster than this reads.
+    """
+    from pyfastcdc import FastCDC
+
+    cutter = FastCDC(PIECE_BYTES_MAX // 4, min_size=PIECE_BYTES_MAX // 8, max_size=PIECE_BYTES_MAX)
+    left = size - len(data)
+    while True:
+        *whole, last = (piece.data for piece in cutter.cut_buf(data))
+        yield from whole
+        if not (more := _read(file, min(left, 4 * PIECE_BYTES_MAX))):
+            yield last
+            return
+        data, left = bytes(last) + more, left - len(more)
+
+
+def passed_over(seen: SeenFolder, prefix: str = "") -> Iterator[tuple[str, str]]:
+    """The paths that are neither ignored nor kept, each with the reason."""
+    if not seen.whole:
+        yield from ((prefix + name, why) for name, why in seen.passed_over.items())
+        for name, inner in seen.folders.items():
+            yield from passed_over(inner, f"{prefix}{name}/")
+
+
+def weights(seen: SeenFolder, *, by_count: bool, prefix: str = "") -> Iterator[tuple[int, str]]:
+    """The bytes, or the number of files, of each name in a folder. If one path makes up most of a folder, it stands for it."""
+    yield from ((1 if by_count else file.mark[1], prefix + name) for name, file in seen.files.items())
+    for name, inner in seen.folders.items():
+        weight, path = inner.count if by_count else inner.size, f"{prefix}{name}/"
+        largest = max(weights(inner, by_count=by_count, prefix=path), default=(0, path))
+        yield largest if largest[0] > 0.9 * weight else (weight, path)

@@ -1,0 +1,74 @@
+"""The roster: who is here, in which order, and what the parts learn of it."""
+
+from participant import Agent
+from participant.agents.forgetting import forgotten_host
+from participant.agents.host import AgentHost
+from participant.agents.messages import MessageRegistry
+from participant.agents.shard_notes import ShardNotes
+from participant.runtime.base.part import Part
+from participant.runtime.shared.roster import Roster
+from participant.state.fields import CutClock
+
+REGISTRY = MessageRegistry.of_agents((), ())
+
+
+class Guest(Agent):
+    kind = "guest"
+
+
+class Witness(Part):
+    """Notes what it is told, and who the roster has at that moment."""
+
+    def __init__(self, roster):
+        self.roster, self.told = roster, []
+
+    def added(self, hosts):
+        self.told.append(("added", names(hosts), names(self.roster.hosts)))
+
+    def removed(self, hosts):
+        self.told.append(("removed", names(hosts), names(self.roster.hosts)))
+
+
+def hosts_of(letters):
+    return [AgentHost(Guest(letter), REGISTRY, CutClock()) for letter in letters]
+
+
+def names(hosts):
+    return "".join(host.id[-1] for host in hosts)
+
+
+def test_parts_learn_of_each_change_when_the_roster_has_made_it():
+    a, b, c, d = hosts_of("abcd")
+    roster = Roster([a])
+    part, same_list, notes = Witness(roster), roster.hosts, ShardNotes()
+    roster.serve([part])
+    roster.add([b, c])
+    roster.remove([b])
+    roster.remove([])
+    roster.replace([d, a], notes)
+    assert part.told == [
+        ("added", "a", "a"),
+        ("added", "bc", "abc"),
+        ("removed", "b", "ac"),
+        ("removed", "ac", ""),
+        ("added", "da", "da"),
+    ]
+    assert roster.by_id == {"guest/d": d, "guest/a": a}
+    assert roster.hosts is same_list
+    assert roster.notes is notes
+
+
+def test_declared_agents_that_come_back_take_their_places_in_the_program():
+    b, a, x, y = hosts_of("baxy")
+    roster = Roster([b, a])
+    roster.replace([y], ShardNotes())
+    roster.add([a, x])
+    roster.add([b])
+    assert names(roster.hosts) == "bayx"
+
+
+def test_the_host_of_a_forgotten_agents_outputs_is_saved_but_is_no_agent():
+    roster, holder = Roster(()), forgotten_host("guest/a", REGISTRY, CutClock())
+    roster.add([holder])
+    assert roster.hosts == [holder]
+    assert roster.get("guest/a") is None
