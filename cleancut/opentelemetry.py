@@ -50,7 +50,6 @@ class Tracing(Hook):
 
     @contextmanager
     def turn(self, turn: TurnInfo, /) -> Iterator[None]:
-        """See `Hook.turn`."""
         if turn.internal:
             yield
             return
@@ -72,7 +71,6 @@ class Tracing(Hook):
 
     @contextmanager
     def wait(self, wait: WaitInfo, /) -> Iterator[None]:
-        """See `Hook.wait`."""
         attributes: dict[str, Any] = {"cleancut.agent": wait.agent, "cleancut.again": wait.again}
         if wait.kind == "call":
             attributes["cleancut.target"] = wait.target

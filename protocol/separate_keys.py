@@ -69,7 +69,6 @@ class SeparateKeys(ClusterKeys):
         return is_signed(self.public_key(), _PURPOSE, data, raw)
 
     def vouches_for(self, data: bytes) -> bool:
-        """See `ClusterKeys`."""
         return former_digest(data) in self._former
 
     def frame_key(self, channel: ChannelId) -> bytes:
@@ -103,7 +102,6 @@ class ParticipantKey(SeparateKeys):
         self._authority = authority
 
     def covers(self, participant: str) -> bool:
-        """See `ClusterKeys`."""
         return is_named(participant, self.name)
 
     def lent_to(self, participant: str) -> ClusterKeys:

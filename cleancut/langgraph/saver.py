@@ -1,6 +1,6 @@
 """LangGraph's contract for checkpointers, over the messages of `cleancut.langgraph.threads`."""
 
-# ruff: noqa: ANN401, TC002, D102 - the values of any graph, and names for help(); `BaseCheckpointSaver` describes the methods
+# ruff: noqa: ANN401, TC002 - the values of any graph, and names for help(); `BaseCheckpointSaver` describes the methods
 
 from __future__ import annotations
 

@@ -109,7 +109,6 @@ class Thread:
     blobs: MutableMapping[bytes, bytes] = field(default_factory=dict)
 
     def add(self, rows: Rows) -> bool:
-        """See `Rows`."""
         needed = (*rows.refs(), *(ref for blob in rows.blobs.values() for ref in children(blob)))
         if any(ref[:1] == b"#" and ref not in rows.blobs and ref not in self.blobs for ref in needed):
             return False
@@ -122,7 +121,6 @@ class Thread:
         return True
 
     def find(self, find: Find) -> Rows:
-        """See `Find`."""
         keys = self.checkpoints.keys() if find.id is None or find.ns is None else [(find.id, find.ns)]
         fit = (key for key in keys if find.ns in (None, key[1]) and find.id in (None, key[0]))
         newest = heapq.nlargest(find.limit, (key for key in fit if find.before is None or key < find.before))
@@ -131,7 +129,6 @@ class Thread:
         return Rows(found, [write for each in found for _, write in scan(each.key)])
 
     def fetch(self, fetch: Fetch) -> Rows:
-        """See `Fetch`."""
         found, size = {}, 0
         for ref in fetch.refs:
             if size < BATCH_BYTES and (blob := self.blobs.get(ref)) is not None:

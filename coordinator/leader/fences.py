@@ -49,7 +49,6 @@ class StoreFence:
         self._cluster = cluster
 
     def raise_to(self, incarnation: int, epoch: int) -> None:
-        """See `Fence`."""
         self._store.put(fence_key(incarnation), fence_document(self._cluster, incarnation))
 
 

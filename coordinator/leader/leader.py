@@ -737,7 +737,6 @@ class Leader:
 
     @property
     def _leaving(self) -> str:
-        """See `TopologyRecord.leaving`."""
         topology = self._ledger.state.topology
         if self._looked_at[0] is not topology:
             self._looked_at = topology, topology.leaving
@@ -849,7 +848,6 @@ class LiveNotes:
         self._now = now
 
     def schedule(self) -> dict[str, object] | None:
-        """See `Schedule.document`."""
         return self._schedule.document()
 
     def heartbeat_age_ms(self, session: int) -> int | None:

@@ -197,7 +197,6 @@ class Members:
             self._written[participant] = written
 
     def _known_written(self, participant: str) -> Written:
-        """See `protocol.control.written`."""
         state, heard = self._context.ledger.state, self._written.get(participant, NOTHING_WRITTEN)
         for epoch in sorted(state.epochs, reverse=True) if participant in state.participants else ():
             member = state.epochs[epoch].members.get(participant)

@@ -223,7 +223,6 @@ class Restoring:
         )
 
     def _ages(self, epoch: int) -> dict[int, int]:
-        """See `Restore.ages`."""
         since = self._context.ages.since
         began = since.get(epoch_started(epoch))
         return {

@@ -411,7 +411,6 @@ class Service:
         return tuple(f"{self.scheme}://{seat.http}" for seat in staying)
 
     async def change_group(self, name: str, seat: Seat | None) -> None:
-        """See `RaftGroup.change`."""
         for other, each in self.group.members.seats.items() if seat else ():
             for address in (each.raft, each.http):
                 if not parse_address(other, address).is_target:

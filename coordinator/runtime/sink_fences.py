@@ -48,7 +48,6 @@ class SqliteFence:
         self._table = FenceTable()
 
     def raise_to(self, incarnation: int, epoch: int) -> None:
-        """See `coordinator.leader.fences.Fence`."""
         folder = os.path.dirname(self._path) or "."
         try:
             if not os.path.isdir(folder):
@@ -82,7 +81,6 @@ class HttpFence:
         self._tls = tls
 
     def raise_to(self, incarnation: int, epoch: int) -> None:
-        """See `coordinator.leader.fences.Fence`."""
         body = json.dumps({"incarnation": incarnation, "epoch": epoch, "cluster": self._identity()}).encode()
         request = urllib.request.Request(  # noqa: S310 - the scheme was checked
             self._url, data=body, method="PUT", headers={"Content-Type": "application/json"}

@@ -137,8 +137,6 @@ def too_long(name: str, size: int) -> LimitExceeded:
 
 
 class CallSettings(NamedTuple):
-    """See `Context.call`."""
-
     answer: Any
     timeout_ns: int | None
     diverged: str
@@ -170,9 +168,7 @@ class Caller(Protocol):
         """Serves other threads than the event loop's."""
         ...
 
-    def call(self, context: Context, target: AgentId, message: object, settings: CallSettings) -> Awaitable[Any]:
-        """See `Context.call`."""
-        ...
+    def call(self, context: Context, target: AgentId, message: object, settings: CallSettings) -> Awaitable[Any]: ...
 
     def now(self, context: Context) -> int:
         """See `Context.now`; nanoseconds since 1970."""
@@ -186,13 +182,9 @@ class Caller(Protocol):
         """Driver time, in which timers are due."""
         ...
 
-    def sleep(self, context: Context, ns: int) -> Awaitable[None]:
-        """See `Context.sleep`."""
-        ...
+    def sleep(self, context: Context, ns: int) -> Awaitable[None]: ...
 
-    def commit(self, context: Context) -> Awaitable[None]:
-        """See `Context.commit`."""
-        ...
+    def commit(self, context: Context) -> Awaitable[None]: ...
 
     def interrupt(self, context: Context) -> None:
         """Raise `asyncio.CancelledError` in the handler of a cancelled turn, and cancel what it has asked others for."""
@@ -217,9 +209,7 @@ class TurnRun(Protocol):
         ...
 
     @property
-    def cancelled(self) -> bool:
-        """See `Context.cancelled`."""
-        ...
+    def cancelled(self) -> bool: ...
 
     @property
     def in_ledger(self) -> bool:

@@ -1,7 +1,5 @@
 """What a host knows of its agent's workspaces, and what a cut takes of them. Pure: `desk` does all that touches a disk."""
 
-# ruff: noqa: D102 - see `Desk`
-
 from __future__ import annotations
 
 import re

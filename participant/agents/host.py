@@ -674,7 +674,6 @@ class AgentHost:
             warn_of_kept(self)
 
     def forget_refused(self) -> str:
-        """See `ContextHost`."""
         if not self.on_demand:
             return "the program has declared it by its name; only agents of hosts=[...] can be"
         if self.mailbox[0][0].type == START_TYPE:

@@ -60,7 +60,6 @@ class InnerContext(Context):
 
     @property
     def cancelled(self) -> bool:
-        """See `Context.cancelled`."""
         return self.top.cancelled
 
     def use(self) -> InnerContext:

@@ -35,14 +35,10 @@ class Asked(Protocol):
     origin: str
 
     @property
-    def headers(self) -> Mapping[str, str]:
-        """See `Context.headers`."""
-        ...
+    def headers(self) -> Mapping[str, str]: ...
 
     @property
-    def message_id(self) -> bytes:
-        """See `Context.message_id`."""
-        ...
+    def message_id(self) -> bytes: ...
 
     def now(self) -> Any:  # noqa: ANN401 - a datetime
         """The time."""

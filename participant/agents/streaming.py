@@ -143,7 +143,6 @@ class Streamer(Protocol):
     """The newest turns that have streamed. Only these need `turn_begins`."""
 
     def stream(self, context: Any, item: object) -> None:  # noqa: ANN401 - see the class
-        """See `Context.stream`."""
         ...
 
     def turn_begins(self, context: Any) -> None:  # noqa: ANN401 - see the class

@@ -173,7 +173,6 @@ class MemoryEffects(RuledEffects):
         self.ledger = EffectLedger()
 
     async def open(self, fence: FencingToken) -> None:
-        """See `EffectBackend.open`."""
         self.ledger.admit(fence)
 
     async def _decide(self, what: Operation, token: str, fence: FencingToken, rule: Rule) -> Claimed | Known:
@@ -181,41 +180,33 @@ class MemoryEffects(RuledEffects):
         return rule(self.ledger)[1]
 
     async def entry(self, token: str) -> Entry | None:
-        """See `EffectBackend.entry`."""
         return self.ledger.entries.get(token)
 
     async def entries(self, states: Collection[State] = (State.CLAIMED,)) -> list[Entry]:
-        """See `EffectBackend.entries`."""
         return by_time(self.ledger.entries.values(), states)
 
     async def loose(self) -> list[Entry]:
-        """See `EffectBackend.loose`."""
         return by_time(self.ledger.loose(), tuple(State))
 
     async def close_turn(self, tokens: Iterable[str], after: int, fence: FencingToken) -> None:
-        """See `EffectBackend.close_turn`."""
         self.ledger.close(tokens, after, fence)
 
     async def reopen(self, base: int, fence: FencingToken) -> None:
-        """See `EffectBackend.reopen`."""
         self.ledger.reopen(base, fence)
 
     async def prune(self, oldest: int, fence: FencingToken) -> int:
-        """See `EffectBackend.prune`."""
         before = len(self.ledger.entries)
         self.ledger.prune(oldest, fence)
         return before - len(self.ledger.entries)
 
     async def expire(self, oldest: int, fence: FencingToken, *, keys: bool = False) -> None:
-        """See `EffectLedger.expire`."""
         self.ledger.expire(oldest, fence, keys=keys)
 
     async def spare(self, tokens: Iterable[str], fence: FencingToken) -> None:
-        """See `EffectLedger.spare`."""
         self.ledger.spare(tokens, fence)
 
     async def aclose(self) -> None:
-        """See `EffectBackend.aclose`."""
+        pass
 
 
 def by_time(entries: Iterable[Entry], states: Collection[State]) -> list[Entry]:

@@ -166,7 +166,6 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
 
     @property
     def loose(self) -> bool:
-        """See `participant.effects.ledger.EffectLedger.loose`."""
         return self.closed_after < 0 or bool(self.places)
 
     @property

@@ -227,7 +227,6 @@ class Series:
 
     @property
     def slow(self) -> str:
-        """See `Sums.not_kept`."""
         return "" if self._kept is None else self._kept[1].not_kept
 
     def cut(self, outline: Manifest) -> EpochView:

@@ -73,7 +73,6 @@ class Resources:
 
     @property
     def dry_run(self) -> bool:
-        """See `Participant.dry_run`."""
         return self.fork is not None and self.fork.dry_run
 
 

@@ -193,7 +193,6 @@ class Recorder(Part):
                     self.waits(host, next((each.question for each in host.questions.values()), b""))
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`."""
         for host in hosts:
             cls = type(host.agent)
             host.history = self if self.on and cls.__cleancut_history__ is not False else None
@@ -206,7 +205,6 @@ class Recorder(Part):
             self._mishaps.pop(host.id, None)
 
     def entered(self, effect: EnterTopology) -> None:
-        """See `Part`."""
         if not effect.first:
             return
         machine, turn_log = self._core.machine, self._turn_log
@@ -222,7 +220,6 @@ class Recorder(Part):
     # --- as things happen ---------------------------------------------------------------------------------------------
 
     def closing(self, host: AgentHost, run: TurnRun) -> None:
-        """See `Historian`."""
         if found := run.mishaps(over=True):
             self._mishaps[host.id] = found
 
@@ -264,12 +261,10 @@ class Recorder(Part):
         self._add(host, turn)
 
     def decided(self, host: AgentHost, message: Envelope, outcome: str, by: str, reason: str = "") -> None:
-        """See `Historian`."""
         number = self._next(self._now())
         self._add(host, Turn(number, 0, self._incarnation, self._after, message, outcome, reason, 1, by=by))
 
     def waits(self, host: AgentHost, question: bytes = b"", since: int = 0) -> None:
-        """See `Historian`."""
         if (message := host.mailbox[0][0]).origin:
             note = self._note(message, WAITING, since // 1000 or self._next(self._now()))
             if question:
@@ -279,7 +274,6 @@ class Recorder(Part):
             self._add(host, note)
 
     def sleeps(self, host: AgentHost) -> None:
-        """See `Historian`."""
         for message in _running_at(host):
             # A timer that has fired can still be cancelled, and no record would end its note then.
             if message.timer is None or message.id == host.mailbox[0][0].id:
@@ -506,7 +500,6 @@ class Recorder(Part):
         return len(data)
 
     def stop(self) -> None:
-        """See `Part`."""
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
@@ -530,7 +523,6 @@ class Recorder(Part):
         return [Alert(kind=INCOMPLETE_HISTORY, detail="; ".join(details))] if details else []
 
     def statistics(self) -> dict[str, int]:
-        """See `Part`."""
         return {**self._counts, "history_waiting_bytes": self._turns.bytes + self._turns.open.bytes}
 
     # --- for people ---------------------------------------------------------------------------------------------------

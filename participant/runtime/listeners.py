@@ -53,8 +53,6 @@ class _Listener:
 
 
 class TurnOutcomes(_Listener):
-    """See `TurnListener`."""
-
     def __init__(
         self,
         core: Core,
@@ -82,29 +80,24 @@ class TurnOutcomes(_Listener):
         self.wake = core.wake  # no method of our own, to save a call: this runs with each delivery
 
     def turn_committed(self, sends: list[Delivery]) -> None:
-        """See `TurnListener`."""
         self._step(TurnCommitted(sends))
 
     def outputs_emitted(self, host: AgentHost, outputs: Sequence[tuple[bytes, str, bytes]]) -> None:
-        """See `TurnListener`."""
         if self._observer is not None:
             self._observer.outputs_emitted(outputs)
         self._output_delivery.emitted(host, outputs)
         self._activity.emitted()
 
     def turn_failed(self, outcome: DeadLettered | Stopped) -> None:
-        """See `TurnListener`."""
         if self._observer is not None:
             self._observer.turn_failed(outcome)
         self._failed(outcome)
 
     def turn_to_retry(self, message: Envelope, outcome: RetryAfter) -> None:
-        """See `TurnListener`."""
         if self._turn_log is not None:
             self._turn_log.failed(message, outcome)
 
     def turn_parked(self, outcome: Parked) -> None:
-        """See `TurnListener`."""
         if self._observer is not None:
             self._observer.turn_failed(outcome)
         if self._steps is not None:
@@ -120,8 +113,6 @@ class TurnOutcomes(_Listener):
 
 
 class CallSurroundings(_Listener, Surroundings):
-    """See `Surroundings`."""
-
     def __init__(self, core: Core, *, replies: Replies, reads: Reads, turn_log: TurnLog | None) -> None:
         super().__init__(core)
         self._replies = replies
@@ -129,15 +120,12 @@ class CallSurroundings(_Listener, Surroundings):
         self._turn_log = turn_log
 
     def wall(self) -> int:
-        """See `Surroundings`."""
         return read_clocks().wall
 
     def is_there(self, agent: str) -> bool:
-        """See `Surroundings`."""
         return self._core.machine.router.reaches(agent)
 
     def no_way(self, agent: AgentId) -> str:
-        """See `Surroundings`."""
         me, topology = self._core.id, self._core.machine.topology
         host = None if topology is None else topology.host_of(agent)
         if topology is None or host in {None, me} or self._core.machine.router.is_away(agent):
@@ -147,12 +135,10 @@ class CallSurroundings(_Listener, Surroundings):
         return f"a call needs channels from {me} to {host} and back; name each in the other's targets="
 
     def log_call(self, agent: str, entry: FinishedStep | None, sends: list[Delivery]) -> None:
-        """See `Surroundings`."""
         if self._turn_log is not None:
             self._turn_log.called(agent, entry, self._turn_log.route(sends, self._core.machine))
 
     def log_signals(self, agent: str, signals: list[Delivery]) -> None:
-        """See `Surroundings`."""
         if self._turn_log is not None:
             self._turn_log.signals(agent, signals)
         host = self._core.roster.by_id.get(agent)
@@ -160,74 +146,56 @@ class CallSurroundings(_Listener, Surroundings):
             host.history.answers(host, signals)
 
     def ended(self, request: bytes) -> None:
-        """See `Surroundings`."""
         self._replies.ended(request)
 
     def failing(self, request: bytes, reason: str) -> None:
-        """See `Surroundings`."""
         self._replies.failing(request, reason)
 
     def is_read(self, request: Envelope, message: type) -> bool:
-        """See `Surroundings`."""
         return bool(self._reads.is_read(request.target, request.type, -request.version, message))
 
     def was_read(self, request: Envelope) -> None:
-        """See `Surroundings`."""
         self._reads.told(request.target, request.type, is_read=True)
 
     def takes_read(self, message: Envelope) -> bool:
-        """See `Surroundings`."""
         return self._reads.take(message)
 
 
 class StepOutcomes(_Listener):
-    """See `StepListener`."""
-
     def __init__(self, core: Core, *, settled: Callable[[str], None], events: EventStream) -> None:
         super().__init__(core)
         self._settled = settled
         self._events = events
 
     def question_asked(self, agent: str, token: str, question: object, expires_in: float | None) -> None:
-        """See `StepListener`."""
         self._events.tell(QuestionAsked(agent=agent, token=token, question=question, expires_in=expires_in))
 
     def step_settled(self, token: str) -> None:
-        """See `StepListener`."""
         self._settled(token)
 
     def effects_failed(self, error: SnapshotError) -> None:
-        """See `LedgerListener`."""
         self._core.end(error)
 
 
 class DeliveryOutcomes(_Listener):
-    """See `DeliveryListener`."""
-
     def __init__(self, core: Core, *, events: EventStream) -> None:
         super().__init__(core)
         self._events = events
 
     def output_refused(self, output: Output, reason: str) -> None:
-        """See `DeliveryListener`."""
         self._events.tell(OutputRefused(output=output, reason=reason))
 
     def output_diverged(self, output: Output) -> None:
-        """See `DeliveryListener`."""
         self._events.tell(OutputDiverged(output=output))
 
     def sink_failing(self, sink: str, reason: str) -> None:
-        """See `DeliveryListener`."""
         self._events.tell(SinkFailing(sink=sink, reason=reason))
 
     def sink_fenced(self, reason: str) -> None:
-        """See `DeliveryListener`."""
         self._core.end(FencedError(reason))
 
 
 class TurnLogOutcomes(_Listener):
-    """See `TurnLogListener`."""
-
     def __init__(self, core: Core, *, output_delivery: OutputDelivery, outputs_through: Callable[[int], int]) -> None:
         super().__init__(core)
         self._output_delivery = output_delivery
@@ -241,13 +209,10 @@ class TurnLogOutcomes(_Listener):
         self._core.feed(LogSynced(number))
 
     def turns_failed(self, error: SnapshotError) -> None:
-        """See `TurnLogListener`."""
         self._core.end(error)
 
 
 class EpochOutcomes(_Listener):
-    """See `EpochWriterListener`."""
-
     def __init__(self, core: Core, *, input_log: InputLog | None, turn_log: TurnLog | None) -> None:
         super().__init__(core)
         self._input_log = input_log
@@ -273,10 +238,8 @@ class EpochOutcomes(_Listener):
         self._core.feed(event)
 
     def local_failed(self, event: LocalFailed) -> None:
-        """See `EpochWriterListener`."""
         log.warning("epoch %d failed here in phase %s: %s", event.epoch, event.phase, event.cause)
         self._core.feed(event)
 
     def local_progressed(self, event: LocalProgressed) -> None:
-        """See `EpochWriterListener`."""
         self._core.feed(event)

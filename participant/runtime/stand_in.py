@@ -160,7 +160,7 @@ class _HeldSink:
         self.name = name
 
     async def open(self, writer: FencingToken) -> None:
-        """See `Sink`."""
+        pass
 
     async def deliver(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
         """Never returns."""
@@ -169,10 +169,10 @@ class _HeldSink:
         return await never
 
     async def raise_fence(self, incarnation: int) -> None:
-        """See `Sink`."""
+        pass
 
     async def close(self) -> None:
-        """See `Sink`."""
+        pass
 
 
 class _BorrowedLedger:
@@ -185,4 +185,4 @@ class _BorrowedLedger:
         return getattr(self._backend, name)
 
     async def aclose(self) -> None:
-        """See `EffectBackend`."""
+        pass

@@ -96,7 +96,6 @@ class DryRunEffects:
         )
 
     async def open(self, fence: FencingToken) -> None:
-        """See `EffectBackend.open`."""
         await self._inner.open(fence)
 
     async def claim(self, entry: Entry, fence: FencingToken) -> Claimed | Known:
@@ -132,50 +131,39 @@ class DryRunEffects:
     async def end(
         self, token: str, fence: FencingToken, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = ""
     ) -> Claimed | Known:
-        """See `EffectBackend.end`."""
         return await self._inner.end(token, fence, claim_id, state, result=result, reason=reason)
 
     async def settle(
         self, token: str, fence: FencingToken, state: State, *, result: bytes = b"", reason: str = ""
     ) -> Claimed | Known:
-        """See `EffectBackend.settle`."""
         noted = {"reason": reason} if "reason" in inspect.signature(self._inner.settle).parameters else {}
         return await self._inner.settle(token, fence, state, result=result, **noted)
 
     async def accept(self, token: str, fence: FencingToken, intent: bytes) -> Known:
-        """See `EffectBackend.accept`."""
         return await self._inner.accept(token, fence, intent)
 
     async def place(self, token: str, places: tuple[Place, ...], fence: FencingToken) -> Known:
-        """See `EffectBackend.place`."""
         return await self._inner.place(token, places, fence)
 
     async def entry(self, token: str) -> Entry | None:
-        """See `EffectBackend.entry`."""
         return await self._inner.entry(token)
 
     async def entries(self, states: Collection[State] = (State.CLAIMED,)) -> list[Entry]:
-        """See `EffectBackend.entries`."""
         return await self._inner.entries(states)
 
     async def loose(self) -> list[Entry]:
-        """See `EffectBackend.loose`."""
         return await self._inner.loose()
 
     async def close_turn(self, tokens: Iterable[str], after: int, fence: FencingToken) -> None:
-        """See `EffectBackend.close_turn`."""
         await self._inner.close_turn(tokens, after, fence)
 
     async def reopen(self, base: int, fence: FencingToken) -> None:
-        """See `EffectBackend.reopen`."""
         await self._inner.reopen(base, fence)
 
     async def prune(self, oldest: int, fence: FencingToken) -> int:
-        """See `EffectBackend.prune`."""
         return await self._inner.prune(oldest, fence)
 
     async def aclose(self) -> None:
-        """See `EffectBackend.aclose`."""
         await self._inner.aclose()
         if self._known is not self._inner:
             await self._known.aclose()
@@ -192,18 +180,17 @@ class NotedSink:
         self.outputs: deque[SinkOutput] = deque(maxlen=NOTED_MAX)
 
     async def open(self, writer: FencingToken) -> None:
-        """See `Sink`."""
+        pass
 
     async def deliver(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
-        """See `Sink`."""
         self.outputs.extend(outputs)
         return [DELIVERED] * len(outputs)
 
     async def raise_fence(self, incarnation: int) -> None:
-        """See `Sink`."""
+        pass
 
     async def close(self) -> None:
-        """See `Sink`."""
+        pass
 
 
 def dry_run_sinks(sinks: Sequence[Sink], folder: Path | None) -> tuple[Sink, ...]:

@@ -88,15 +88,12 @@ class FileSink:
         await self._thread.run(lambda: self._transact(lambda cursor: self._admit(cursor, writer)))
 
     async def deliver(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
-        """See `Sink`."""
-
         def take(cursor: Cursor) -> list[Receipt]:
             return self._tables.take(cursor, self.name, writer, outputs, self._append)
 
         return await self._thread.run(lambda: self._transact(take))
 
     async def raise_fence(self, incarnation: int) -> None:
-        """See `Sink`."""
         await self._thread.run(
             lambda: self._transact(
                 lambda cursor: self._tables.raise_fence(cursor, self.name, incarnation, self._cluster)
@@ -122,7 +119,6 @@ class FileSink:
         )
 
     async def close(self) -> None:
-        """See `Sink`."""
         await self._thread.run(self._drop)
         self._thread.close()
 

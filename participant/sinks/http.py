@@ -163,7 +163,6 @@ class HttpSink:
             raise SinkError(self.name, f"{self._fence_url}: {str(error) or type(error).__name__}") from error
 
     async def close(self) -> None:
-        """See `Sink`."""
         session, self._session = self._session, None
         if session is not None:
             await session.close()

@@ -38,11 +38,9 @@ class MemorySink:
         return [output.value for output in self.outputs]
 
     async def open(self, writer: FencingToken) -> None:
-        """See `Sink`."""
         self.fence.admit(writer, f"sink {self.name}")
 
     async def deliver(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
-        """See `Sink`."""
         self.deliveries += 1
         if self.failures:
             self.failures -= 1
@@ -67,7 +65,6 @@ class MemorySink:
         return DELIVERED
 
     async def raise_fence(self, incarnation: int) -> None:
-        """See `Sink`."""
         self.fence.raise_fence(incarnation)
 
     async def outputs_after(self, epoch: int) -> list[tuple[str, str, int]]:
@@ -75,4 +72,4 @@ class MemorySink:
         return [(each.token, each.agent, each.after) for each in self.outputs if each.after >= epoch]
 
     async def close(self) -> None:
-        """See `Sink`."""
+        pass

@@ -106,7 +106,6 @@ class SqlSink:
         self._connection: Connection | None = None
 
     async def open(self, writer: FencingToken) -> None:
-        """See `Sink`."""
         self._cluster = writer.cluster
         await self._thread.run(lambda: self._transact(lambda cursor: self._tables.admit(cursor, self.name, writer)))
 
@@ -115,7 +114,6 @@ class SqlSink:
         return await self._thread.run(lambda: self._deliver(writer, outputs))
 
     async def raise_fence(self, incarnation: int) -> None:
-        """See `Sink`."""
         await self._thread.run(
             lambda: self._transact(
                 lambda cursor: self._tables.raise_fence(cursor, self.name, incarnation, self._cluster)
@@ -141,7 +139,6 @@ class SqlSink:
         )
 
     async def close(self) -> None:
-        """See `Sink`."""
         await self._thread.run(self._drop)
         self._thread.close()
 

@@ -92,8 +92,6 @@ class FrozenFiles(NamedTuple):
 
 
 class Filed:
-    """See the module."""
-
     def __init__(self) -> None:
         self.views: tuple[View, ...] = ()
         """The oldest first."""
@@ -173,7 +171,6 @@ class Filed:
             yield None if found is None else (each if found.view.file is view.file else found).record()
 
     def samples(self) -> Iterator[AgentSnapshot]:
-        """See `Summary.samples`."""
         return filter(None, (self.get(agent) for view in self.views for agent in view.file.summary().samples))
 
     def packs(self) -> Iterator[str]:

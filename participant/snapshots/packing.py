@@ -81,7 +81,6 @@ class Pack(NamedTuple):
 
     @property
     def data(self) -> bytes:
-        """See `join`."""
         return join(self.parts)
 
 

@@ -79,8 +79,6 @@ class Layer:
 
 
 class Table(NamedTuple):
-    """See the module."""
-
     layers: tuple[Layer, ...] = ()
     """The oldest first."""
     agents: int = 0

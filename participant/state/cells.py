@@ -74,18 +74,15 @@ class PlainCell(Cell):
             state.touched.append(self)
 
     def change(self) -> Change | None:
-        """See `Cell`."""
         if self.current is self.committed:
             return None
         return (self.name, msgspec.Raw(ENCODER.encode(self.current)), NOTHING)
 
     def replay(self, payload: msgspec.Raw, removed: msgspec.Raw, allowed: PickleAllowed | None) -> None:
-        """See `Cell`."""
         self.note(None, RELEASED)
         self.current = self.committed = self.schema.decode(payload)
 
     def apply(self) -> None:
-        """See `Cell`."""
         self.touched = False
         if self.current is not self.committed:
             if self.generation != self.clock.generation or (self.generation and not self.changes):
@@ -93,7 +90,6 @@ class PlainCell(Cell):
             self.committed = self.current
 
     def drop(self) -> None:
-        """See `Cell`."""
         self.touched = False
         self.current = self.committed
 
@@ -163,11 +159,9 @@ class ObjectCell(Cell):
         return self.live
 
     def working_copies(self) -> list[Any]:
-        """See `Cell`."""
         return [self.live] if self.mutable else []
 
     def committed_form(self, key: object) -> object:
-        """See `Cell`."""
         return self.stored
 
     def _let_go_if_kept(self, *, items: bool = True) -> None:
@@ -194,19 +188,16 @@ class ObjectCell(Cell):
         self.live = value
 
     def prepare(self) -> None:
-        """See `Cell`."""
         base = self.stored if self.written is MISSING else self.written
         self.prepared = self.form.again(self.live, base, self.state.agent_id, self.name) if self.mutable else base
 
     def change(self) -> Change | None:
-        """See `Cell`."""
         prepared, stored = self.prepared, self.stored
         if prepared is stored or prepared == stored:
             return None
         return (self.name, self.form.logged(prepared, () if stored is MISSING else stored), NOTHING)
 
     def replay(self, payload: msgspec.Raw, removed: msgspec.Raw, allowed: PickleAllowed | None) -> None:
-        """See `Cell`."""
         self.note(None, RELEASED)
         before = () if self.stored is MISSING else self.stored
         self.live = MISSING
@@ -214,13 +205,11 @@ class ObjectCell(Cell):
         self.replayed = True
 
     def check_replayed(self) -> None:
-        """See `Cell`."""
         replayed, self.replayed = self.replayed, False
         if replayed:
             self.form.check(self.stored)
 
     def apply(self) -> None:
-        """See `Cell`."""
         self._let_go_if_kept()
         if self.prepared != self.stored:
             self.note(None, self.stored)
@@ -240,7 +229,6 @@ class ObjectCell(Cell):
             return False
 
     def drop(self) -> None:
-        """See `Cell`."""
         self.live = self.written = self.prepared = MISSING
         self.touched = False
 
@@ -344,12 +332,10 @@ class KeyedState(Cell, MutableMapping[K, V]):
         return value
 
     def working_copies(self) -> list[Any]:
-        """See `Cell`."""
         newest = list(islice(reversed(self.writes.values()), NEAR_MAX if self.mutable else 0))
         return [value for value in newest if value is not DELETED]
 
     def committed_form(self, key: object) -> object:
-        """See `Cell`."""
         return self.data.get(key)
 
     def _let_go_of_kept(self) -> None:
@@ -450,7 +436,6 @@ class KeyedState(Cell, MutableMapping[K, V]):
         return f"<keyed {self.name} of {self.state.agent_id}: {len(self)} keys>"
 
     def prepare(self) -> None:
-        """See `Cell`."""
         if self.form is None:
             return
         agent = self.state.agent_id
@@ -466,7 +451,6 @@ class KeyedState(Cell, MutableMapping[K, V]):
         self.prepared = prepared
 
     def change(self) -> Change | None:
-        """See `Cell`."""
         data = self.data
         source = self.writes if self.form is None else self.prepared
         pairs: list[bytes] = []
@@ -489,7 +473,6 @@ class KeyedState(Cell, MutableMapping[K, V]):
         return (self.name, msgspec.Raw(payload), removed)
 
     def replay(self, payload: msgspec.Raw, removed: msgspec.Raw, allowed: PickleAllowed | None) -> None:
-        """See `Cell`."""
         spec = cast("Keyed[K, V]", self.spec)
         self.order = None
         data = self.data
@@ -514,14 +497,12 @@ class KeyedState(Cell, MutableMapping[K, V]):
                 self.note(key, RELEASED)
 
     def check_replayed(self) -> None:
-        """See `Cell`."""
         replayed, self.replayed = self.replayed, set()
         for key in replayed & self.data.keys():
             assert self.form is not None, "plain values are not noted"
             self.form.check(self.data[key])
 
     def apply(self) -> None:
-        """See `Cell`."""
         data, new_forms = self.data, self.writes
         if self.order is not None:
             self.order.changed.update(key for key, new in self.writes.items() if new is DELETED or key not in data)
@@ -566,7 +547,6 @@ class KeyedState(Cell, MutableMapping[K, V]):
         self.encodings.clear()
 
     def drop(self) -> None:
-        """See `Cell`."""
         for key in list(self.writes):  # a blocking handler may still be adding to it
             self.live.pop(key, None)
         self.writes.clear()
@@ -743,13 +723,11 @@ class WholeCell(Cell):
             return MISSING
 
     def apply(self) -> None:
-        """See `Cell`."""
         self.note(None, self.stored)
         self.stored, self.fresh = self.fresh, MISSING
         self.touched = False
 
     def drop(self) -> None:
-        """See `Cell`."""
         self.touched = False
         if isinstance(self.stored, Unsavable):
             raise self.stored

@@ -294,7 +294,6 @@ class Value(Field[T]):
         agent._cc_cells[self.name].set(value)  # noqa: SLF001 - the agent's state is ours
 
     def make_cell(self, state: AgentState, serializer: Serializer) -> PlainCell | ObjectCell:
-        """See `Field`."""
         if serializer == "cloudpickle" or self.redact is not None:
             return ObjectCell(self, state, self._whole_form(serializer))
         if self.schema.kind is Kind.PLAIN:
@@ -337,7 +336,6 @@ class Keyed(Field[V], Generic[K, V]):
         raise AttributeError(f"{self.name} is a keyed field: change it by key, or use .clear() and .update(...)")
 
     def make_cell(self, state: AgentState, serializer: Serializer) -> KeyedState[K, V]:
-        """See `Field`."""
         if serializer == "cloudpickle" or self.redact is not None:
             return KeyedState(self, state, self._whole_form(serializer))
         return KeyedState(self, state, None if self.schema.kind is Kind.PLAIN else whole_form(self.schema))

@@ -101,22 +101,18 @@ class WholeForm:
         self.load = schema.decode
 
     def save(self, value: Any, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type
-        """See `Form`."""
         return self._schema.encode(value, agent, path)
 
     def again(self, value: Any, before: bytes, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type
-        """See `Form`."""
         if encoding_of(value, self._schema.to_plain) == before and self._schema.is_sure(value):
             return before
         data = self._schema.encode(value, agent, path)
         return before if data == before else data
 
     def is_form_of(self, stored: bytes, value: Any) -> bool:  # noqa: ANN401 - of the declared type
-        """See `Form`."""
         return encoding_of(value, self._schema.to_compare) == stored
 
     def detach(self, value: Any, stored: bytes, before: bytes) -> bool:  # noqa: ANN401 - of the declared type
-        """See `Form`."""
         return False
 
     def restore(self, data: bytes, allowed: PickleAllowed | None, agent: str, path: str) -> bytes:
@@ -125,7 +121,6 @@ class WholeForm:
         return data
 
     def logged(self, stored: bytes, before: Any) -> msgspec.Raw:  # noqa: ANN401 - bytes or ()
-        """See `Form`."""
         return msgspec.Raw(stored)
 
     def replayed(
@@ -140,7 +135,6 @@ class WholeForm:
         return bytes(payload)
 
     def check(self, stored: bytes) -> None:
-        """See `Form`."""
         self._schema.load(stored)
 
 
@@ -148,11 +142,9 @@ class ArrayForm(WholeForm):
     """Of one array. It is compared where it lies, because each turn that reads a large one would copy it four times."""
 
     def again(self, value: Any, before: bytes, agent: str, path: str) -> bytes:  # noqa: ANN401 - an array
-        """See `Form`."""
         return before if self.is_form_of(before, value) else self.save(value, agent, path)
 
     def is_form_of(self, stored: bytes, value: Any) -> bool:  # noqa: ANN401 - an array
-        """See `Form`."""
         try:
             header, elements = arrays.parts(value)
         except TypeError:
@@ -183,11 +175,9 @@ class BlocksForm:
         return schema.container is not None
 
     def save(self, value: Any, agent: str, path: str) -> Blocks:  # noqa: ANN401 - of the declared type
-        """See `Form`."""
         return self.again(value, NO_BLOCKS, agent, path)
 
     def again(self, value: Any, before: Blocks, agent: str, path: str) -> Blocks:  # noqa: ANN401
-        """See `Form`."""
         if type(value) is not self._cls:
             self._schema.encode(value, agent, path)  # refuses it, with the reason
         blocks: list[bytes] = []
@@ -209,7 +199,6 @@ class BlocksForm:
         return Blocks(blocks)
 
     def is_form_of(self, stored: Blocks, value: Any) -> bool:  # noqa: ANN401 - of the declared type
-        """See `Form`."""
         return type(value) is self._cls and encoding_of(value, self._schema.to_compare) == b"".join(
             joined_blocks(stored, is_map=self.is_map)
         )
@@ -241,15 +230,12 @@ class BlocksForm:
         return max(BLOCK_ITEMS_MIN, min(BLOCK_ITEMS, len(sample or ()) * BLOCK_BYTES // max(size, 1)))
 
     def load(self, stored: Blocks) -> Any:  # noqa: ANN401 - of the declared type
-        """See `Form`."""
         return self._schema.decode(b"".join(joined_blocks(stored, is_map=self.is_map)))
 
     def restore(self, data: bytes, allowed: PickleAllowed | None, agent: str, path: str) -> Blocks:
-        """See `Form`."""
         return self.again(self._schema.load(data), NO_BLOCKS, agent, path)
 
     def logged(self, stored: Blocks, before: Blocks) -> msgspec.Raw:
-        """See `Form`."""
         return msgspec.Raw(ENCODER.encode((None, edits_between(before, stored, is_map=self.is_map))))
 
     def replayed(
@@ -260,11 +246,9 @@ class BlocksForm:
         agent: str,
         path: str,
     ) -> Blocks:
-        """See `Form`."""
         return apply_edits(payload, before or NO_BLOCKS, is_map=self.is_map)
 
     def check(self, stored: Blocks) -> None:
-        """See `Form`."""
         for block in stored:
             self._schema.load(block)
 
@@ -294,7 +278,6 @@ class PickleForm:
         self._cls = declared if isinstance(declared, type) and declared not in {Any, float} else object
 
     def save(self, value: Any, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type
-        """See `Form`."""
         if not isinstance(value, self._cls):
             raise Unsavable(agent, path, type_name(value), f"the declared type is {self._cls.__qualname__}")
         try:
@@ -304,7 +287,6 @@ class PickleForm:
         return check_size(data, len(data), agent, path)
 
     def again(self, value: Any, before: bytes, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type
-        """See `Form`."""
         data = self.save(value, agent, path)
         return before if data == before else data
 
@@ -313,7 +295,6 @@ class PickleForm:
         return False
 
     def detach(self, value: Any, stored: bytes, before: bytes) -> bool:  # noqa: ANN401 - of the declared type
-        """See `Form`."""
         return False
 
     def load(self, stored: bytes) -> Any:  # noqa: ANN401 - of the declared type
@@ -321,13 +302,11 @@ class PickleForm:
         return unpickle_own(stored)
 
     def restore(self, data: bytes, allowed: PickleAllowed | None, agent: str, path: str) -> bytes:
-        """See `Form`."""
         if allowed is None:
             raise Unsavable(agent, path, "cloudpickle", "loading it runs code, and no PickleAllowed was given")
         return self.save(unpickle(data, allowed, f"agent {agent}: {path}"), agent, path)
 
     def logged(self, stored: bytes, before: Any) -> msgspec.Raw:  # noqa: ANN401 - bytes or ()
-        """See `Form`."""
         return msgspec.Raw(ENCODER.encode(stored))
 
     def replayed(

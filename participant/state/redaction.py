@@ -28,11 +28,9 @@ class RedactedForm:
         return getattr(self._form, name)
 
     def save(self, value: object, agent: str, path: str) -> object:
-        """See `Form`."""
         return self._redacted(self._form.save(value, agent, path), agent, path)
 
     def again(self, value: object, before: object, agent: str, path: str) -> object:
-        """See `Form`."""
         stored = self._form.again(value, before, agent, path)
         return before if stored is before else self._redacted(stored, agent, path)
 

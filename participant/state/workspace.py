@@ -109,7 +109,6 @@ class WorkspaceField(Field[str]):
         agent._cc_cells[self.name].set(tree)  # noqa: SLF001 - as a migration does
 
     def make_cell(self, state: AgentState, serializer: Serializer) -> WorkspaceCell:
-        """See `Field`."""
         return WorkspaceCell(self, state)
 
 

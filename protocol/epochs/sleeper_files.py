@@ -200,7 +200,6 @@ class SleeperFile:
         return self._frame(_packs, -3)
 
     def summary(self) -> Summary:
-        """See `Summary`."""
         return self._frame(_summary, -2)
 
     def _frame(self, decode: Callable[[bytes], _T], number: int) -> _T:
@@ -247,7 +246,6 @@ class Entry(NamedTuple):
     """Its encoded record, if that was asked for."""
 
     def record(self) -> AgentSnapshot:
-        """See `View.decode`."""
         file = self.view.file
         return self.view.decode(self.agent, self.data or file.records(file.page_of(self.agent))[self.agent])
 

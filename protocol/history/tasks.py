@@ -92,8 +92,6 @@ def _block_of(turns: list[Turn]) -> _Block:
 
 
 class TaskReader(HistoryReader):
-    """See the module."""
-
     def page(self, wanted: Wanted, present: Sequence[Turn] = ()) -> tuple[list[Found], bool]:
         """Tasks, the one with the newest record first, and whether there are more.
 

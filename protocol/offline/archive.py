@@ -170,25 +170,21 @@ class Archive:
         raise ObjectCorrupt("open", self.url, reason) from None
 
     def size(self, key: str) -> int:
-        """See `ObjectStore`."""
         if key not in self._places:
             raise ObjectMissing("get", key, "it is not in the file")
         return self._places[key].size
 
     def get(self, key: str, *, size_max: int) -> bytes:
-        """See `ObjectStore`."""
         if self.size(key) > size_max:
             raise ObjectCorrupt("get", key, f"{self.size(key)} bytes; at most {size_max} are read")
         return self.get_range(key, 0, self.size(key))
 
     def get_range(self, key: str, offset: int, length: int) -> bytes:
-        """See `ObjectStore`."""
         if not 0 <= offset <= offset + length <= self.size(key):
             raise ObjectCorrupt("get", key, f"{length} bytes from {offset} are wanted, and it has {self.size(key)}")
         return os.pread(self._descriptor, length, self._places[key].offset + offset)
 
     def list(self, prefix: str) -> Iterator[str]:
-        """See `ObjectStore`."""
         return (key for key in self._places if key.startswith(prefix))
 
     def put(self, key: str, data: bytes = b"") -> NoReturn:

@@ -181,33 +181,27 @@ class FollowedEpoch(EpochReader):
         return agent in self._follower.records
 
     def agents(self) -> tuple[str, ...]:
-        """See `EpochReader`."""
         return tuple(sorted(self._follower.records))
 
     def host_of(self, agent: str) -> str:
-        """See `EpochReader`."""
         if agent not in self:
             raise UnknownAgent(f"epoch {self._manifest.epoch} holds no agent {ascii(agent)[:150]}")
         return self._follower.hosts[agent]
 
     def agent_snapshot(self, agent: str) -> AgentSnapshot:
-        """See `EpochReader`."""
         name = f"snapshot of {self.host_of(agent)}"
         return layers.decode_record(agent, self._follower.records[agent], name)
 
     def incoming(self, target: str) -> tuple[IncomingCut, ...]:
-        """See `EpochReader`."""
         return () if target in self._suspended else self._follower.parts[target].head.incoming
 
     def unrouted(self, participant: str) -> list[Envelope]:
-        """See `EpochReader`."""
         held = self._follower.parts[participant].head.unrouted
         if held and participant in self._suspended:
             return super().unrouted(participant)
         return decode_mailbox(self._join(held), f"unrouted messages of {participant}")
 
     def timers_age(self, agent: str) -> int:
-        """See `EpochReader`."""
         part = self._follower.parts[self.host_of(agent)]
         head = part.head if part.row.left else at_cut(part.head, self._manifest)
         return head.timers_age(self.agent_snapshot(agent))

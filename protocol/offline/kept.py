@@ -54,11 +54,9 @@ class CachingReader:
         self.get_range, self.list = store.get_range, store.list
 
     def size(self, key: str) -> int:
-        """See `ObjectStore`."""
         return self._pack_size(key) if key.startswith(PACKS_PREFIX) else self._store.size(key)
 
     def get(self, key: str, *, size_max: int) -> bytes:
-        """See `ObjectStore`."""
         data = self._cache.get(key)
         if data is None or len(data) > size_max:
             data = self._store.get(key, size_max=size_max)

@@ -70,7 +70,6 @@ class DistantReads:
         return [results[number] for number in range(count)]
 
     def index(self, pack: str) -> tuple[int, bytes] | None:
-        """See `Distant`."""
         with self._lock:
             if pack in self._indexes:
                 self._indexes[pack] = self._indexes.pop(pack)
@@ -87,7 +86,6 @@ class DistantReads:
                 self.forget(next(iter(self._indexes)))
 
     def forget(self, pack: str) -> None:
-        """See `Distant`."""
         with self._lock:
             known = self._indexes.pop(pack, None)
             self._bytes -= len(known[1]) + KIB if known else 0

@@ -80,11 +80,9 @@ class EncryptedStore:
 
     @property
     def url(self) -> str:
-        """See `ObjectStore`."""
         return self.inner.url
 
     def put(self, key: str, data: bytes) -> PutResult:
-        """See `ObjectStore`."""
         if not key.startswith(PREFIXES):
             return self.inner.put(key, data)
         try:
@@ -99,11 +97,9 @@ class EncryptedStore:
         return self.inner.put(key, stored)  # its first writer may have died before it was durable
 
     def replace(self, key: str, data: bytes) -> None:
-        """See `ObjectStore`."""
         self.inner.replace(key, self.encrypt(key, data) if key.startswith(PREFIXES) else data)
 
     def get(self, key: str, *, size_max: int) -> bytes:
-        """See `ObjectStore`."""
         if not key.startswith(PREFIXES):
             return self.inner.get(key, size_max=size_max)
         try:
@@ -115,7 +111,6 @@ class EncryptedStore:
         return data
 
     def get_range(self, key: str, offset: int, length: int) -> bytes:
-        """See `ObjectStore`."""
         if not key.startswith(PREFIXES):
             return self.inner.get_range(key, offset, length)
         header = self._headers.get(key) or self._header(key)
@@ -133,16 +128,13 @@ class EncryptedStore:
         raise StoreError("get", key, "it is replaced again and again while it is read")
 
     def size(self, key: str) -> int:
-        """See `ObjectStore`."""
         header = self._header(key) if key.startswith(PREFIXES) else None
         return self.inner.size(key) if header is None else header.size
 
     def list(self, prefix: str) -> Iterator[str]:
-        """See `ObjectStore`."""
         return self.inner.list(prefix)
 
     def delete(self, key: str) -> None:
-        """See `ObjectStore`."""
         self.inner.delete(key)
 
     def key_id(self, key: str) -> str:

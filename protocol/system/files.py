@@ -122,24 +122,19 @@ class FolderFiles:
         return files
 
     def names(self) -> list[str]:
-        """See `Files.names`."""
         return sorted(os.listdir(self._folder))
 
     def read_head(self, name: str, size: int) -> bytes:
-        """See `Files.read_head`."""
         with (self._folder / name).open("rb") as file:
             return file.read(size)
 
     def read(self, name: str) -> bytes:
-        """See `Files.read`."""
         return read_large(self._folder / name)
 
     def create(self, name: str, data: bytes) -> None:
-        """See `Files.create`."""
         write_durably(self._folder / name, data, self.space, shared=True, replace=False)
 
     def replace(self, name: str, data: bytes) -> None:
-        """See `Files.replace`."""
         self.space.anew(self._folder, partial(self._replace, self._folder / name, data))
 
     def _replace(self, path: Path, data: bytes) -> None:
@@ -152,11 +147,9 @@ class FolderFiles:
         sync(self._folder)
 
     def rename(self, name: str, to: str) -> None:
-        """See `Files.rename`."""
         os.rename(self._folder / name, self._folder / to)
 
     def append(self, name: str, data: bytes, at: int | None = None) -> None:
-        """See `Files.append`."""
         handle = self._handle(name)
         if at is None or at < _ZEROS_FROM_BYTES:
             self.space.write(self._folder, handle, data)
@@ -173,7 +166,6 @@ class FolderFiles:
         self.space.write(self._folder, handle, data, at)
 
     def sync(self, name: str) -> None:
-        """See `Files.sync`."""
         if name in self._open:
             sync_data(self._open[name])
             return
@@ -181,13 +173,11 @@ class FolderFiles:
             sync_data(file.fileno())
 
     def truncate(self, name: str, size: int) -> None:
-        """See `Files.truncate`."""
         handle = self._handle(name)
         os.ftruncate(handle, size)
         sync_file(handle)
 
     def remove(self, names: Iterable[str]) -> None:
-        """See `Files.remove`."""
         self.space.anew(self._folder, partial(self._remove, list(names)))
 
     def _remove(self, names: list[str]) -> None:
@@ -198,7 +188,6 @@ class FolderFiles:
         sync(self._folder)
 
     def close(self) -> None:
-        """See `Files.close`."""
         for name in list(self._open):
             self._forget(name)
 

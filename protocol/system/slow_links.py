@@ -35,7 +35,6 @@ class Arrivals:
         stream.set_protocol(self)
 
     def data_received(self, data: bytes) -> None:
-        """See `asyncio.Protocol`."""
         self._protocol.data_received(data)
         if len(data) >= PIECE_BYTES_MIN and (now := self._clock()) >= self._due:
             self._due = now + TELL_SECONDS

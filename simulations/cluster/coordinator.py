@@ -74,11 +74,9 @@ class ProcessClock(Clock):
         self._life = life
 
     def now(self) -> Instant:
-        """See `Clock`."""
         return Instant(self._life.now)
 
     def wall(self) -> int:
-        """See `Clock`."""
         return self._life.cluster.wall(self._life.name)
 
 
@@ -93,7 +91,6 @@ class WatchedLeader:
         """Epochs at whose manifest's key it has tried to put a tombstone."""
 
     def step(self, event: Event, now: Instant) -> tuple[Effect, ...]:
-        """See `Leader`."""
         effects = self._leader.step(event, now)
         life = self._life
         if life.alive:
@@ -116,7 +113,6 @@ class WatchedLeader:
 
     @property
     def leading(self) -> bool:
-        """See `Leader`."""
         return self._leader.leading
 
     def __getattr__(self, name: str) -> object:
@@ -133,7 +129,6 @@ class WatchedDriver(Driver):
     _at_rest: AssembleCut | None = None
 
     def leadership_changed(self, leads: bool, term: int) -> None:  # noqa: FBT001 - as its base
-        """See `Driver`."""
         self._leaderships += leads
         super().leadership_changed(leads, term)
 
@@ -168,7 +163,6 @@ class SimulatedGroup:
         self._waiting: dict[tuple[str, int], list[asyncio.Future[str]]] = {}
 
     async def submit(self, command: str, timeout: float) -> str:
-        """See `RaftGroup.submit`."""
         life = self._life
         client, number = json.loads(command)["id"]
         identity = (str(client), int(number))
@@ -299,7 +293,6 @@ class CoordinatorLife(Process):
         self.cluster.probes.point(name, self.name)
 
     def die(self) -> None:
-        """See `Process`."""
         super().die()
         self.loop.drop()
         unwritten = (self.driver._ages or {}).keys() - self.cluster.ages.get(self.name, {})  # noqa: SLF001 - on their way to its disk

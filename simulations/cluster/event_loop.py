@@ -264,7 +264,6 @@ class SimulatedLoop(base_events.BaseEventLoop):
         *args: Any,  # noqa: ANN401 - the callback's own
         context: Context | None = None,
     ) -> events.Handle:
-        """See asyncio."""
         if threading.get_ident() != self._thread:
             self._refuse("a real thread called the event loop")
         handle = events.Handle(callback, args, self, context)
@@ -289,7 +288,6 @@ class SimulatedLoop(base_events.BaseEventLoop):
         *args: Any,  # noqa: ANN401 - the callback's own
         context: Context | None = None,
     ) -> events.TimerHandle:
-        """See asyncio."""
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
     def call_at(  # type: ignore[override]  # as call_soon
@@ -299,7 +297,6 @@ class SimulatedLoop(base_events.BaseEventLoop):
         *args: Any,  # noqa: ANN401 - the callback's own
         context: Context | None = None,
     ) -> events.TimerHandle:
-        """See asyncio."""
         if threading.get_ident() != self._thread:
             self._refuse("a real thread called the event loop")
         handle = events.TimerHandle(when, callback, args, self, context)

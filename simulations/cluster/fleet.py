@@ -63,7 +63,6 @@ class StandInLife(ParticipantLife):
         return "left"
 
     def has_begun(self, driver: Driver) -> None:
-        """See `ParticipantLife`."""
         self.participant._driver = driver
         super().has_begun(driver)
 

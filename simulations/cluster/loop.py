@@ -78,7 +78,6 @@ class DriverLoop(SimulatedLoop):
         protocol.connection_made(sock)
 
     def close(self) -> None:
-        """See `SimulatedLoop`."""
         super().close()
         while self._lockstep:
             self._lockstep.pop().drop()

@@ -101,7 +101,6 @@ class ParticipantObserver:
             self._life.loop.fail(violation)
 
     def begins(self, driver: Driver) -> None:
-        """See `Observer`."""
         life = self._life
         life.has_begun(driver)
         if life.cluster.options.history:
@@ -119,13 +118,11 @@ class ParticipantObserver:
     # --- events -------------------------------------------------------------------------------------------------------
 
     def event_arrives(self, event: Event) -> None:
-        """See `Observer`."""
         look = self._events.get(type(event))
         if look is not None:
             look(event)
 
     def effects_ordered(self, event: Event, effects: Sequence[Effect]) -> None:
-        """See `Observer`."""
         life = self._life
         what: object = event
         detail: object = event
@@ -177,13 +174,11 @@ class ParticipantObserver:
     # --- effects ------------------------------------------------------------------------------------------------------
 
     def effect_begins(self, effect: Effect) -> None:
-        """See `Observer`."""
         look = self._effects.get(type(effect))
         if look is not None:
             look(effect)
 
     def effects_done(self) -> None:
-        """See `Observer`."""
         self._judged(self._life.parked.check, self._life)
 
     def _delivered(self, effect: DeliverToAgents) -> None:
@@ -248,23 +243,18 @@ class ParticipantObserver:
     # --- turns --------------------------------------------------------------------------------------------------------
 
     def outputs_emitted(self, outputs: Sequence[tuple[bytes, str, bytes]]) -> None:
-        """See `Observer`."""
         self._judged(self._life.ghost.emitted, outputs)
 
     def turn_failed(self, outcome: DeadLettered | Stopped | Parked) -> None:
-        """See `Observer`."""
         self._judged(self._turn_failed, outcome)
 
     def fell_asleep(self, host: AgentHost) -> None:
-        """See `Observer`."""
         self._life.ghost.sleep.fell_asleep(host)
 
     def woke(self, host: AgentHost) -> None:
-        """See `Observer`."""
         self._judged(self._life.ghost.sleep.woke, host)
 
     def forgotten(self, agent: str) -> None:
-        """See `Observer`."""
         self._life.ghost.sleep.forgotten(agent)
         self._history.note(self._life, agent, b"")
 
@@ -278,7 +268,6 @@ class ParticipantObserver:
     # --- the log of turns ---------------------------------------------------------------------------------------------
 
     def log_recovered(self, recovered: Recovered | None, hosts: Iterable[AgentHost], number: int) -> None:
-        """See `TurnLogObserver`."""
         self._life.ghost.sleep.asleep.clear()
         self._history.replayed(self._life, number, recovered)
         if recovered is None:
@@ -292,20 +281,16 @@ class ParticipantObserver:
         self._judged(self._life.ghost.recovered, self._found, *told)
 
     def log_claimed(self, number: int) -> None:
-        """See `TurnLogObserver`."""
         self._judged(self._life.ghost.claimed, number)
 
     def log_begun(self, number: int) -> None:
-        """See `TurnLogObserver`."""
         self._judged(self._life.ghost.begins_line, number)
 
     def log_flushed(self, number: int) -> None:
-        """See `TurnLogObserver`."""
         self._judged(self._life.ghost.flushed, number)
         self._history.flushed(self._life, number)
 
     def log_cut(self, epoch: int, number: int) -> None:
-        """See `TurnLogObserver`."""
         self._judged(self._life.ghost.logged_cut, epoch, number)
 
     # --- the end ------------------------------------------------------------------------------------------------------

@@ -69,7 +69,6 @@ class ProcessClock:
             self.wall = lambda: life.cluster.wall_at_start + life.now
 
     def now(self) -> Instant:
-        """See `participant.runtime.base.clock.Clock`."""
         return Instant(self._life.now)
 
     def call_at(self, at: int, callback: Callable[[], None]) -> Timer:
@@ -78,7 +77,6 @@ class ProcessClock:
         return life.call_at(at, lambda: cast("None", life.loop.call_soon(callback)))
 
     def stopwatch(self) -> int:
-        """See there."""
         self._life.now += self._turn_ns
         return self._life.now
 
@@ -259,7 +257,6 @@ class ParticipantLife(Process):
         self.scheduler = self.driver.scheduler
 
     def die(self) -> None:
-        """See `Process`."""
         killed = self.alive and not self.cluster.over
         super().die()
         self.loop.drop()

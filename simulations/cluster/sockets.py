@@ -105,7 +105,6 @@ class ClientSocket(_Socket):
         super().__init__(line, loop, up=True)
 
     async def receive_bytes(self) -> bytes:
-        """See `ControlSocket`."""
         message = await self.receive()
         if message.type is not WSMsgType.BINARY:
             raise Closed(self.close_code or ABNORMAL, self.reason)

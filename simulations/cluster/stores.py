@@ -44,11 +44,9 @@ class ProcessStore:
 
     @property
     def url(self) -> str:
-        """See `ObjectStore`."""
         return "simulated:store"
 
     def put(self, key: str, data: bytes) -> PutResult:
-        """See `ObjectStore`."""
         store = self._cluster.store
         self._trouble("put", key)
         if store.hang and self._random.chance(store.hang, 1000):
@@ -74,7 +72,6 @@ class ProcessStore:
             self._cluster.store.put_plain(self._name, key, data)
 
     def get(self, key: str, *, size_max: int) -> bytes:
-        """See `ObjectStore`."""
         self._trouble("get", key)
         self.got.add(key)
         reader = self._cluster.store.reader()
@@ -84,7 +81,6 @@ class ProcessStore:
             self.rotten += reader.rotten
 
     def get_range(self, key: str, offset: int, length: int) -> bytes:
-        """See `ObjectStore`."""
         self._trouble("get", key)
         reader = self._cluster.store.reader()
         data = reader.get_range(key, offset, length)
@@ -92,17 +88,14 @@ class ProcessStore:
         return data
 
     def size(self, key: str) -> int:
-        """See `ObjectStore`."""
         return self._cluster.store.objects.size(key)
 
     def list(self, prefix: str) -> Iterator[str]:
-        """See `ObjectStore`."""
         if self._name in self._cluster.targets:  # a participant looks for fences
             self._trouble("list", prefix)
         return self._cluster.store.objects.list(prefix)
 
     def replace(self, key: str, data: bytes) -> None:
-        """See `ObjectStore`."""
         self._trouble("replace", key)
         try:
             self._cluster.store.replace_plain(self._name, key, data)
@@ -110,7 +103,6 @@ class ProcessStore:
             raise Killed from None
 
     def delete(self, key: str) -> None:
-        """See `ObjectStore`."""
         self._trouble("delete", key)
         store = self._cluster.store
         if store.hang and self._random.chance(store.hang, 1000):

@@ -36,11 +36,9 @@ class SimulatedTransport:
 
     @property
     def address(self) -> str:
-        """See `Transport`."""
         return self._cluster.address_of(self._life.name)
 
     async def start(self, sink: FrameSink) -> None:
-        """See `Transport`."""
         self._sink = sink
         if self._cluster.seals is not None:
             self._cluster.seals.watch(self._life, sink)
@@ -49,13 +47,11 @@ class SimulatedTransport:
         self._life.entered()
 
     def set_peers(self, peers: dict[str, str]) -> None:
-        """See `Transport`."""
         if self._life.alive:
             self._life.peers = dict(peers)
             self._cluster.network.set_peers(self._life, self._life.peers)
 
     def send(self, peer: str, frame: bytes) -> bool:
-        """See `Transport`."""
         if not self._life.alive or peer not in self._life.peers:
             return False
         self.sent = frame
@@ -64,7 +60,6 @@ class SimulatedTransport:
         return True
 
     async def close(self) -> None:
-        """See `Transport`."""
         self._sink = None
         self.set_peers({})
 

@@ -83,7 +83,6 @@ class SeenObjects(ChunkReader):
         return self._pack(name).reader
 
     def read(self, ref: ChunkRef) -> bytes:
-        """See `ChunkReader`."""
         pack = self._pack(ref.pack)
         chunk = pack.chunks.get(ref.digest)
         if chunk is None:
@@ -118,33 +117,28 @@ class Judgement(EpochReader):
         self._channels: dict[tuple[str, str], list[Envelope]] = {}
 
     def snapshot(self, participant: str) -> LocalSnapshot:
-        """See `EpochReader`."""
         name = self._members.get(participant)
         return super().snapshot(participant) if name is None else at_cut(self.seen.snapshot(name), self.manifest)
 
     def state(self, agent: str) -> AgentState:
-        """See `EpochReader`."""
         found = self._states.get(agent)
         if found is None:
             found = self._states[agent] = super().state(agent)
         return found
 
     def mailbox(self, agent: str) -> list[Envelope]:
-        """See `EpochReader`."""
         found = self._mailboxes.get(agent)
         if found is None:
             found = self._mailboxes[agent] = super().mailbox(agent)
         return found
 
     def unrouted(self, participant: str) -> list[Envelope]:
-        """See `EpochReader`."""
         found = self._unrouted.get(participant)
         if found is None:
             found = self._unrouted[participant] = super().unrouted(participant)
         return found
 
     def channel(self, source: str, target: str) -> list[Envelope]:
-        """See `EpochReader`."""
         found = self._channels.get((source, target))
         if found is None:
             found = self._channels[source, target] = super().channel(source, target)

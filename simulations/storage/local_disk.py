@@ -170,31 +170,24 @@ class SimulatedFolder:
         self.space = DiskSpace()
 
     def files(self, log: str, *, wait: bool = True) -> SimulatedFiles | FilesOfLife:
-        """See `LocalFolder`."""
         return self.disk.files(log)
 
     def get(self, name: str) -> bytes | None:
-        """See `LocalFolder`."""
         return self.disk.small.get(name)
 
     def has(self, name: str) -> bool:
-        """See `LocalFolder`."""
         return name in self.disk.small or name in self.disk.logs
 
     def replace(self, name: str, data: bytes) -> None:
-        """See `LocalFolder`."""
         self.disk.small[name] = data
 
     def set_aside(self, part: str, *, without: str) -> None:
-        """See `LocalFolder`."""
         self.disk.set_aside(part, without=without)
 
     def highest(self) -> Life | None:
-        """See `LocalFolder`."""
         return self.disk.owner
 
     def take_over(self, life: Life) -> None:
-        """See `LocalFolder`."""
         if self._life is not None and life <= self._life:
             self.check()
             return
@@ -205,7 +198,6 @@ class SimulatedFolder:
         self._life = life
 
     def check(self) -> None:
-        """See `LocalFolder`."""
         assert self._life is not None, "taken over before"
         if self.disk.takings != self._taking:
             raise self._fenced(self._life)
@@ -215,7 +207,6 @@ class SimulatedFolder:
         return self._life is not None and self.disk.takings != self._taking
 
     def close(self) -> None:
-        """See `LocalFolder`."""
         self._life = None
 
     def _fenced(self, life: Life) -> FencedError:
@@ -235,31 +226,25 @@ class FolderOfLife(SimulatedFolder):
             raise ProcessDied
 
     def files(self, log: str, *, wait: bool = True) -> FilesOfLife:
-        """See `LocalFolder`."""
         return FilesOfLife(self, self.disk.files(log))
 
     def get(self, name: str) -> bytes | None:
-        """See `LocalFolder`."""
         self.look_alive()
         return super().get(name)
 
     def replace(self, name: str, data: bytes) -> None:
-        """See `LocalFolder`."""
         self.look_alive()
         super().replace(name, data)
 
     def set_aside(self, part: str, *, without: str) -> None:
-        """See `LocalFolder`."""
         self.look_alive()
         super().set_aside(part, without=without)
 
     def take_over(self, life: Life) -> None:
-        """See `LocalFolder`."""
         self.look_alive()
         super().take_over(life)
 
     def check(self) -> None:
-        """See `LocalFolder`."""
         self.look_alive()
         super().check()
 
@@ -283,4 +268,4 @@ class FilesOfLife:
         return call
 
     def close(self) -> None:
-        """See `Files.close`."""
+        pass

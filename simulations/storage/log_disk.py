@@ -69,15 +69,12 @@ class SimulatedFiles:
     # Calls of processes.
 
     def names(self) -> list[str]:
-        """See `Files.names`."""
         return sorted(self._files)
 
     def read_head(self, name: str, size: int) -> bytes:
-        """See `Files.read_head`."""
         return bytes(self._file(name).content[:size])
 
     def read(self, name: str) -> bytes:
-        """See `Files.read`."""
         return bytes(self._file(name).content)
 
     def _file(self, name: str) -> _File:
@@ -114,7 +111,6 @@ class SimulatedFiles:
         self._step()
 
     def rename(self, name: str, to: str) -> None:
-        """See `Files.rename`."""
         self._step()
         file = self._file(name)
         self._renamed.append((name, to, self._files.get(to)))
@@ -136,7 +132,6 @@ class SimulatedFiles:
         file.content += data
 
     def sync(self, name: str) -> None:
-        """See `Files.sync`."""
         self._step()
         file = self._files[name]
         if self.fail_next_sync:
@@ -149,7 +144,6 @@ class SimulatedFiles:
         file.settle(lost=False)
 
     def truncate(self, name: str, size: int) -> None:
-        """See `Files.truncate`."""
         self._step()
         file = self._files[name]
         del file.content[size:]
@@ -163,7 +157,7 @@ class SimulatedFiles:
         self._renamed.clear()
 
     def close(self) -> None:
-        """See `Files.close`."""
+        pass
 
     # Faults.
 
@@ -237,10 +231,8 @@ class SimulatedOwner:
         self.taken = False
 
     def take_over(self, life: object) -> None:
-        """See `Owner.take_over`."""
         self.check()
 
     def check(self) -> None:
-        """See `Owner.check`."""
         if self.taken:
             raise FencedError("somebody else has the folder")

@@ -129,7 +129,6 @@ class _Sweep(Generic[_Result]):
         self._alone = 0
 
     def run(self, seeds: Iterator[int]) -> Generator[_Result | Outcome | None]:
-        """See `run_on_dask`."""
         self._check_workers()
         ticks = 0
         more = True

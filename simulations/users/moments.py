@@ -85,7 +85,6 @@ class MomentPlan(HostingPlan):
         self.forked = Forked(fork, objects, started, {}, None, identity)
 
     def begin_run(self, what: Run) -> None:
-        """See `UserPlan`."""
         self.stand_ins = StandIns(self._stand_ins, self.moment)
         super().begin_run(what)
         self.story, self.leaps = Story(), Leaps(what.options.seed, self.leaps_max)
@@ -128,7 +127,6 @@ class MomentPlan(HostingPlan):
         self.story.watch(patcher)
 
     def demand_complete(self) -> None:
-        """See `UserPlan`."""
         if names := sorted(self.unknown_sinks.difference(self.sinks)):
             raise ConfigError("sinks", f"agents emit to sinks that are not named: give sinks={[*self.sinks, *names]}")
         self.stand_ins.demand_all()
@@ -138,7 +136,6 @@ class MomentPlan(HostingPlan):
         self.came |= story.came | {sort for sort, ends in sleeps.items() if min(ends) <= story.cluster.world.now}
 
     def workload(self, options: Options, targets: dict[str, tuple[str, ...]]) -> UserWorkload:
-        """See `UserPlan`."""
         made = MomentWorkload(self, options, targets)
         made.begins_with = self.forked
         made.settings = {"hooks": [self.stand_ins], "settled_ledgers": self.moment.ledgers}
@@ -151,18 +148,15 @@ class MomentWorkload(HostingWorkload):
     _plan: MomentPlan  # type: ignore[mutable-override]  # only that plan makes this
 
     def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
-        """See `UserWorkload`."""
         self._plan.story.cluster = life.cluster
         super().connect(life, sinks)
 
     def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        """See `UserWorkload`."""
         self._plan.story.judged = reader.manifest.epoch
         self._plan.leaps.cut = reader.manifest.epoch, cluster.world.now
         super().judge(cluster, reader)
 
     def demand(self, cluster: SimulatedCluster) -> None:
-        """See `UserWorkload`."""
         self._plan.leaps.go_on(cluster)
         try:
             super().demand(cluster)

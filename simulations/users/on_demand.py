@@ -71,14 +71,12 @@ class HostingPlan(UserPlan):
         self.registry = MessageRegistry.of_agents(list(self.hosted), self.registry.types())
 
     def check_start(self, agent: str, known: Sequence[str]) -> None:
-        """See `UserPlan`."""
         if agent.partition("/")[0] in self.makers:
             agent_id(agent)
         else:
             super().check_start(agent, [*known, *(f"{kind}/*" for kind in self.makers)])
 
     def agents(self, index: int) -> list[Agent]:
-        """See `UserPlan`."""
         start = sorted((number, agent, message) for agent, each in self.start.items() for number, message in each)
         messages = [(agent, message) for number, agent, message in start if number not in self.left_out]
         return super().agents(index) + ([] if index else [Starter(messages)])
@@ -88,7 +86,6 @@ class HostingPlan(UserPlan):
         return []
 
     def workload(self, options: Options, targets: dict[str, tuple[str, ...]]) -> UserWorkload:
-        """See `UserPlan`."""
         return HostingWorkload(self, options, targets)
 
 
@@ -105,7 +102,6 @@ class HostingWorkload(UserWorkload):
         self.idle_after = drawn if plan.draws_idle else plan.idle_after
 
     def take(self, agent: str) -> Agent:
-        """See `Workload`."""
         kind, _, name = agent.partition("/")
         return self._makers[kind](name)
 

@@ -274,7 +274,6 @@ class UserWorkload(Workload):
         life.loop.in_order = True
 
     def raise_fence(self, incarnation: int) -> None:
-        """See `Workload`."""
         for sink in self._plan.outside.sinks.values():
             sink.fence.raise_fence(incarnation)
 

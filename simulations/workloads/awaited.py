@@ -22,11 +22,9 @@ class PlainForms(AwaitingForms):
     """Cheap forms for agents with plain states, in which nothing must be sorted first. Each turn makes one."""
 
     def stored(self, fields: dict[str, Any]) -> bytes:
-        """See `StateForms`."""
         return StateForms.stored(self, fields)
 
     def of(self, agent: Agent) -> bytes:
-        """See `AwaitingForms`."""
         return _encode(agent_fields(agent))
 
 
@@ -42,17 +40,13 @@ class WorkloadWithoutTotal(AwaitedWorkload):
     """It conserves no sum, as where dead letters may be dropped. Its judge follows each message instead."""
 
     def brings(self, agent: str) -> int:
-        """See `Workload`."""
         return 0
 
     def share(self, participant: str) -> int:
-        """See `Workload`."""
         return 0
 
     def held(self, fields: dict[str, Any]) -> int:
-        """See `Workload`."""
         return 0
 
     def carried(self, envelope: Envelope) -> int:
-        """See `Workload`."""
         return 0

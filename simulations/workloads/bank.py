@@ -112,7 +112,6 @@ class Bank(Workload):
         return [self._account(first, self.names.declared(first)) for first in firsts]
 
     def take(self, agent: str) -> Agent:
-        """See `Workload`."""
         return self._account(first_of(agent), agent)
 
     def _account(self, first: str, agent: str) -> Account:

@@ -159,27 +159,22 @@ class Calls(WorkloadWithoutTotal):
         self._random = stream(options.seed, "calls")
 
     def agents(self, participant: str) -> list[Agent]:
-        """See `Workload`."""
         return [self.take(self.names.declared(f"{kind.kind}/{participant}")) for kind in self.kinds]
 
     def take(self, agent: str) -> Agent:
-        """See `Workload`."""
         kind, _, name = agent.partition("/")
         return (Client if kind == Client.kind else Counter)(name, self)
 
     def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
-        """See `Workload`."""
         for agent in life.agents:
             self.taken(life, agent)
 
     def taken(self, life: ParticipantLife, agent: Agent) -> None:
-        """See `Workload`."""
         cast("Counter", agent).life = life
 
     # --- callers outside ----------------------------------------------------------------------------------------------
 
     def begin(self, life: ParticipantLife) -> None:
-        """See `Workload`."""
         if not life.visited:
             life.visited = True
             life.later(self._random.below(SECOND // 2), self._visit, life)
@@ -281,14 +276,11 @@ class Calls(WorkloadWithoutTotal):
             raise Violation("I44", f"{life.name} gives a message up: {letter.reason}")
 
     def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        """See `Workload`."""
         self.judged.check_epoch(cluster, reader)
 
     def demand(self, cluster: SimulatedCluster) -> None:
-        """See `Workload`."""
         self.switch.on = False
         self.judged.demand_answered(cluster)
 
     def judge_end(self, cluster: SimulatedCluster) -> None:
-        """See `Workload`."""
         self.judged.raise_noted()

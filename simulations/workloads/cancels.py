@@ -78,7 +78,6 @@ class Chat(Agent, kind="chat"):
 
     @handler
     async def on_work(self, ctx: Context, work: Work) -> None:
-        """See the module."""
         workload, judged = self._workload, self._workload.judged
         run = judged.begins(work.name)
         _RUN.set(run)
@@ -123,7 +122,6 @@ class Cancels(WorkloadWithoutTotal):
     kinds: ClassVar[tuple[type[Agent], ...]] = (Chat, Aide)
 
     def connected(self, cluster: SimulatedCluster) -> None:
-        """See `Workload`."""
         self.judged = CancelJudge(cluster)
         self._random = stream(self.options.seed, "cancels")
         self._names: dict[bytes, str] = {}
@@ -134,11 +132,9 @@ class Cancels(WorkloadWithoutTotal):
         self._checked = 0
 
     def agents(self, participant: str) -> list[Agent]:
-        """See `Workload`."""
         return [Chat(participant, self), Aide(participant)]
 
     def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
-        """See `Workload`."""
         life.loop.in_order = True
         cast("Chat", life.agents[0]).life = life
 
@@ -157,7 +153,6 @@ class Cancels(WorkloadWithoutTotal):
     # --- users --------------------------------------------------------------------------------------------------------
 
     def begin(self, life: ParticipantLife) -> None:
-        """See `Workload`."""
         if not life.visited:
             life.visited = True
             life.run(self._use(life), name="user")

@@ -168,43 +168,34 @@ class Customers(WorkloadWithoutTotal):
         self._ledger = EffectLedger()
 
     def connected(self, cluster: SimulatedCluster) -> None:
-        """See `Workload`."""
         self._outside = Outside(cluster, there_ns=5 * MS)
 
     def agents(self, participant: str) -> list[Agent]:
-        """See `Workload`."""
         return [self.take(self.names.declared(f"door/{participant}"))]
 
     def take(self, agent: str) -> Agent:
-        """See `Workload`."""
         kind, _, name = agent.partition("/")
         return next(cls for cls in (Door, Customer, Teller) if cls.kind == kind)(name, self)
 
     def sinks(self, life: ParticipantLife) -> list[Sink]:
-        """See `Workload`."""
         sink = ArchiveSink()
         sink.ways = Ways(self._outside, life)
         return [sink]
 
     def raise_fence(self, incarnation: int) -> None:
-        """See `Workload`."""
         self._outside.archive.raise_fence(incarnation)
 
     def effect_ledger(self, life: ParticipantLife) -> SharedEffects | None:
-        """See `Workload`."""
         return SharedEffects(self._ledger, Ways(self._outside, life)) if self.shared else None
 
     def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
-        """See `Workload`."""
         for agent in life.agents:
             self.taken(life, agent)
 
     def taken(self, life: ParticipantLife, agent: Agent) -> None:
-        """See `Workload`."""
         cast("_Simulated", agent).life = life
 
     def begin(self, life: ParticipantLife) -> None:
-        """See `Workload`."""
         if not life.visited:
             life.visited = True
             life.later(self._random.below(SECOND), self._post, life)
@@ -231,14 +222,11 @@ class Customers(WorkloadWithoutTotal):
         api.clients.again_and_again(give)
 
     def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        """See `Workload`."""
         self.judged.check_epoch(cluster, reader.manifest.epoch)
 
     def demand(self, cluster: SimulatedCluster) -> None:
-        """See `Workload`."""
         self.switch.on = False
         self.judged.demand_settled(cluster)
 
     def judge_end(self, cluster: SimulatedCluster) -> None:
-        """See `Workload`."""
         self.judged.raise_noted()

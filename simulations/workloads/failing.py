@@ -125,7 +125,6 @@ class Failing(WorkloadWithoutTotal):
         self._cluster: SimulatedCluster
 
     def connected(self, cluster: SimulatedCluster) -> None:
-        """See `Workload`."""
         self._cluster = cluster
 
     def agents(self, participant: str) -> list[Agent]:
@@ -133,17 +132,14 @@ class Failing(WorkloadWithoutTotal):
         return [self.take(self.names.declared(f"{kind}/{participant}")) for kind in _KINDS]
 
     def take(self, agent: str) -> Agent:
-        """See `Workload`."""
         kind, _, name = agent.partition("/")
         return _KINDS[kind](name, self)
 
     def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
-        """See `Workload`."""
         for agent in life.agents:
             self.taken(life, agent)
 
     def taken(self, life: ParticipantLife, agent: Agent) -> None:
-        """See `Workload`."""
         cast("Worker", agent).life = life
 
     def reach(self, home: str) -> list[str]:
@@ -167,7 +163,6 @@ class Failing(WorkloadWithoutTotal):
     # --- the operator -------------------------------------------------------------------------------------------------
 
     def begin(self, life: ParticipantLife) -> None:
-        """See `Workload`."""
         self.judged.begins(life)
         if not life.visited:
             life.visited = True
@@ -201,14 +196,11 @@ class Failing(WorkloadWithoutTotal):
         life.cluster.probes.hit("agent.stopped" if isinstance(letter, Stopped) else "letter.made")
 
     def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        """See `Workload`."""
         self.judged.check_epoch(reader)
 
     def demand(self, cluster: SimulatedCluster) -> None:
-        """See `Workload`."""
         self.switch.on = False
         self.judged.demand_mended(cluster)
 
     def judge_end(self, cluster: SimulatedCluster) -> None:
-        """See `Workload`."""
         self.judged.raise_noted()

@@ -47,7 +47,6 @@ class Bell(Door, kind="door"):
 
     @handler
     def on_visit(self, ctx: Context, visit: Visit) -> None:
-        """See `Door`."""
         super().on_visit(ctx, visit)
         if ctx.message_id[2] % 2:
             ctx.send(PORTER, visit)
@@ -121,7 +120,6 @@ class Guests(Customers):
         self.idle_after = log_uniform(self._random, 100 * MS, SECOND) / SECOND
 
     def take(self, agent: str) -> Agent:
-        """See `Workload`."""
         kind, _, name = agent.partition("/")
         own = next((cls for cls in (Bell, Guest) if cls.kind == kind), None)
         return super().take(agent) if own is None else own(name, self)

@@ -73,7 +73,6 @@ class LeavingOut(WorkloadWithoutTotal):
     kinds: ClassVar[tuple[type[Agent], ...]] = (Scribe,)
 
     def connected(self, cluster: SimulatedCluster) -> None:
-        """See `Workload`."""
         self._cluster, self._random = cluster, stream(self.options.seed, "leaving out")
         self.given: dict[str, Given] = {}
         self._held: dict[int, set[str]] = {}
@@ -84,16 +83,13 @@ class LeavingOut(WorkloadWithoutTotal):
         cluster.world.after(2 * SECOND, self._random, self._go_back)
 
     def agents(self, participant: str) -> list[Agent]:
-        """See `Workload`."""
         return [Scribe(participant, self)]
 
     def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
-        """See `Workload`."""
         life.loop.in_order = True
         cast("Scribe", life.agents[0]).life = life
 
     def begin(self, life: ParticipantLife) -> None:
-        """See `Workload`."""
         if not life.visited:
             life.visited = True
             life.run(self._use(life), name="user")

@@ -220,7 +220,6 @@ class Orders(AwaitedWorkload):
         """The shared effect ledger of worlds in which agents move."""
 
     def connected(self, cluster: SimulatedCluster) -> None:
-        """See `Workload`."""
         self.outside = Outside(cluster, there_ns=self._there_ns)
 
     def agents(self, participant: str) -> list[Agent]:
@@ -228,7 +227,6 @@ class Orders(AwaitedWorkload):
         return [self.take(self.names.declared(f"{kind.kind}/{participant}")) for kind in self.kinds]
 
     def take(self, agent: str) -> Agent:
-        """See `Workload`."""
         kind, _, name = agent.partition("/")
         if kind == Desk.kind:
             return Desk(name, patience=self._patience)
@@ -249,12 +247,10 @@ class Orders(AwaitedWorkload):
         return 0
 
     def effect_ledger(self, life: ParticipantLife) -> SharedEffects | None:
-        """See `Workload`."""
         shared = self.options.elsewhere and not self.options.own_ledgers
         return SharedEffects(self._ledger, Ways(self.outside, life)) if shared else None
 
     def sinks(self, life: ParticipantLife) -> list[Sink]:
-        """See `Workload`."""
         return [ArchiveSink()]
 
     def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
@@ -268,7 +264,6 @@ class Orders(AwaitedWorkload):
         self._ways[life] = ways
 
     def taken(self, life: ParticipantLife, agent: Agent) -> None:
-        """See `Workload`."""
         self._connect(agent, self._ways[life])
 
     def _connect(self, agent: Agent, ways: Ways) -> None:
@@ -276,11 +271,9 @@ class Orders(AwaitedWorkload):
         agent.ways = ways
 
     def raise_fence(self, incarnation: int) -> None:
-        """See `Workload`."""
         self.outside.archive.raise_fence(incarnation)
 
     def disk_lost(self, participant: str) -> None:
-        """See `Workload`."""
         self._disks_lost += 1
         for token, (_, logs) in self.acknowledged.items():
             if participant in logs:
@@ -291,7 +284,6 @@ class Orders(AwaitedWorkload):
         self.told.clear()
 
     def beside(self, other: Workload) -> None:
-        """See `Workload`."""
         assert isinstance(other, Orders)
         self.outside.bank.tokens.update(other.outside.bank.tokens)
 
@@ -465,7 +457,6 @@ class Orders(AwaitedWorkload):
         demand_orders(cluster, self)
 
     def touched(self) -> list[str]:
-        """See `Workload`."""
         return self.outside.requests
 
     def share(self, participant: str) -> int:

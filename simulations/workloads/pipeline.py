@@ -124,7 +124,6 @@ class Pipeline(Workload):
         return [self._made(first, self.names.declared(first)) for first in firsts]
 
     def take(self, agent: str) -> Agent:
-        """See `Workload`."""
         return self._made(first_of(agent), agent)
 
     def _made(self, first: str, agent: str) -> Agent:

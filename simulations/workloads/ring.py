@@ -82,7 +82,6 @@ class Ring(Workload):
         return [self._counter(first, self.names.declared(first))]
 
     def take(self, agent: str) -> Agent:
-        """See `Workload`."""
         return self._counter(first_of(agent), agent)
 
     def _counter(self, first: str, agent: str) -> Counter:

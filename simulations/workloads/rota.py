@@ -66,15 +66,12 @@ class Rota(Customers):
         return stream(self.options.seed, f"rota:{life.name}:{life.number}").pick((Watch, _Daily, _Weekly))
 
     def hosted_by(self, life: ParticipantLife) -> tuple[type[Agent], ...]:
-        """See `Workload`."""
         return *Customers.hosted, self._release(life)
 
     def take(self, agent: str) -> Agent:
-        """See `Workload`."""
         return Watch(agent.partition("/")[2], self) if agent in WATCHMEN else super().take(agent)
 
     def take_at(self, life: ParticipantLife, agent: str) -> Agent:
-        """See `Workload`."""
         return self._release(life)(agent.partition("/")[2], self) if agent in WATCHMEN else self.take(agent)
 
     def _post(self, life: ParticipantLife) -> None:

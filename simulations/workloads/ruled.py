@@ -52,7 +52,6 @@ class Ruled(Orders):
         self._wrong_sum = ""
 
     def connected(self, cluster: SimulatedCluster) -> None:
-        """See `Workload`."""
         super().connected(cluster)
         self.outside.archive = self._archive = GuardedArchive(cluster)
 

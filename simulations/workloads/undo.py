@@ -56,7 +56,6 @@ class Desk(Agent, kind="desk", undo=4):
         self.restores.insert(0, "")
 
     def on_undone(self) -> None:
-        """See `Agent`."""
         self._judge.moved(self)
 
     @handler
@@ -96,15 +95,12 @@ class Undoing(WorkloadWithoutTotal):
         self._asking: set[ParticipantLife] = set()
 
     def connected(self, cluster: SimulatedCluster) -> None:
-        """See `Workload`."""
         self._judge.probes = cluster.probes
 
     def agents(self, participant: str) -> list[Agent]:
-        """See `Workload`."""
         return [Desk(participant + end, self._judge) for end in ("", "-aide", "-copy")]
 
     def begin(self, life: ParticipantLife) -> None:
-        """See `Workload`."""
         if not life.visited:
             life.visited = True
             life.run(self._use(life), name="user")

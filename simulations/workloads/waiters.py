@@ -167,7 +167,6 @@ class Waiters(Customers):
         return []
 
     def take(self, agent: str) -> Agent:
-        """See `Workload`."""
         kind, _, name = agent.partition("/")
         return (Case if kind == Case.kind else Folder)(name, self)
 
@@ -221,9 +220,7 @@ class Waiters(Customers):
         answering.discard(asked.token)
 
     def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        """See `Workload`."""
         self.judged.raise_noted()
 
     def demand(self, cluster: SimulatedCluster) -> None:
-        """See `Workload`."""
         self.judged.demand_done(cluster)

@@ -84,13 +84,11 @@ class AwaitingForms(StateForms):
             TurnScheduler.commit_so_far = commit  # type: ignore[method-assign]
 
     def at_cut(self, host: AgentHost) -> bytes:
-        """See `StateForms`."""
         if host.turn is not None:
             return self.before.get(host, b"")
         return self.of(host.agent)
 
     def stored(self, fields: dict[str, Any]) -> bytes:
-        """See `StateForms`."""
         return _encode(_canonical(fields))
 
     def of(self, agent: Agent) -> bytes:

@@ -124,7 +124,6 @@ class AtHost:
     # --- connections --------------------------------------------------------------------------------------------------
 
     async def serve(self, connected: socket.socket, *, tls: bool) -> None:
-        """See `HostServer`."""
         async with self._preparing:
             if self._runner.server is None:
                 await self._runner.setup()
@@ -152,7 +151,6 @@ class AtHost:
             self._opening -= 1
 
     async def close(self) -> None:
-        """See `HostServer`."""
         self.closed = True
         await self._tokens.close()
         if (server := self._runner.server) is not None:
@@ -210,11 +208,9 @@ class AtHost:
     # --- the way ------------------------------------------------------------------------------------------------------
 
     def cluster(self) -> tuple[str, ClusterKeys, list[Member]]:
-        """See `Way`."""
         return self._hosting.cluster, self._hosting.keys, list(self._hosting.members)
 
     def reaches(self, agent: str = "") -> bool:
-        """See `Way`."""
         return self._hosting.has(agent)
 
     def demand_host(self, agent: str) -> None:
@@ -223,7 +219,6 @@ class AtHost:
     async def hand_over(
         self, _: web.Request, agent: AgentId, make: Callable[[int, int], Ingest], size: int
     ) -> tuple[str, Ingested]:
-        """See `Way`."""
         seconds, task = ANSWER_SECONDS_MAX + seconds_for(size), asyncio.current_task(self._loop)
         assert task is not None, "each request has its own"
         self._taking[task] = self._loop.time() + seconds
@@ -249,7 +244,6 @@ class AtHost:
         self._looking = self._loop.call_later(_LOOK_SECONDS, self._end_late_ones) if self._taking else None
 
     async def ask(self, what: ReadReply) -> dict[str, Any]:
-        """See `Way`."""
         return await self._hosting.reply(what)
 
     async def find(self, token: str, end: float) -> dict[str, Any]:
@@ -263,5 +257,4 @@ class AtHost:
         return found
 
     async def read(self, listener: Listener, seconds: float) -> list[dict[str, Any]] | None:
-        """See `Way`."""
         return await self._hosting.events(listener, seconds)

@@ -63,16 +63,13 @@ class ThroughLeader:
 
     @property
     def forward(self) -> LeaderClient:
-        """See `Way`."""
         return self._service.forward
 
     @property
     def closed(self) -> bool:
-        """See `Way`."""
         return self._service.events.closed
 
     def cluster(self) -> tuple[str, ClusterKeys, list[Member]]:
-        """See `Way`."""
         self._reader.demand_ready()
         service = self._service
         lost = {each.id for each in service.ledger.participants.lost_members()}
@@ -84,14 +81,12 @@ class ThroughLeader:
         return self._service.leads
 
     def demand_host(self, agent: str) -> None:
-        """See `Way`."""
         if not self._session_of(agent) and self._all_are_there():
             raise ApiError(404, "no-agent", f"no participant hosts {agent}")
 
     async def hand_over(
         self, request: web.Request, agent: AgentId, make: Callable[[int, int], Ingest], size: int
     ) -> tuple[str, Ingested]:
-        """See `Way`."""
         hub, leaving, end = self._service.driver.hub, 0, asyncio.get_running_loop().time() + DEPLOY_SECONDS_MAX
         while True:
             member = await self._host(agent, but=leaving, end=end)
@@ -138,7 +133,6 @@ class ThroughLeader:
         return member
 
     async def ask(self, what: ReadReply) -> dict[str, Any]:
-        """See `Way`."""
         found = await self._ask(self._session_of(what.agent), what)
         if "unsaved" in found:
             answered_calls(self._service).add(what.message, msgspec.convert(found["unsaved"], AnsweredCall))
@@ -192,7 +186,6 @@ class ThroughLeader:
         return dict(json.loads(answer.body)) if isinstance(answer, Consulted) else {"state": PENDING}
 
     async def read(self, listener: Listener, seconds: float) -> Events | None:
-        """See `Way`."""
         if not (session := self._session_of(listener.agent)):
             return None
         if session not in self._readers:

@@ -33,8 +33,6 @@ def checked_agent(text: str) -> AgentId:
 
 
 class Way(Protocol):
-    """See the module."""
-
     waiting_max: int
     """Requests that may wait for replies and streams."""
     relays: bool

@@ -69,8 +69,6 @@ class WorkerCoordinator:
         self._thread.submit(self._watch(tell))
 
     def add_metrics(self, measure: Callable[[], Measures]) -> None:
-        """See `RunningWorker`."""
-
         async def there() -> Measures:
             return measure()
 

@@ -25,8 +25,6 @@ _FENCE_KEY: Final = re.compile(rf"{FENCES_PREFIX}(\d{{20}})\.json")
 
 
 class Traces(NamedTuple):
-    """See the module."""
-
     epoch: int
     """The newest one with a manifest; 0: there is none, or only that with which a fork begins."""
     numbers: Numbers

@@ -69,7 +69,6 @@ class DirectHub(ParticipantHub):
     def connect(
         self, received: Callable[[bytes], object], closed: Callable[[SnapshotError], object]
     ) -> DirectConnection:
-        """See `protocol.control.embedded.LocalCoordinator`."""
         self._numbers += 1
         connection = self._connections[self._numbers] = DirectConnection(self, self._numbers, received, closed)
         self.counts["opened"] += 1

@@ -129,7 +129,6 @@ class EmbeddedCoordinator(Driver):
     def connect(
         self, received: Callable[[bytes], object], closed: Callable[[SnapshotError], object]
     ) -> DirectConnection:
-        """See `protocol.control.embedded.LocalCoordinator`."""
         return self._direct.connect(received, closed)
 
     def lose(self, participant: str, cause: str = "its process has ended") -> None:

@@ -72,13 +72,11 @@ class FolderCoordinator:
         await asyncio.wrap_future(self._thread.submit(self._start(durability, port)))
 
     def connect(self, received: Callable[[bytes], None], closed: Callable[[SnapshotError], None]) -> LocalConnection:
-        """See `LocalCoordinator.connect`."""
         back: Callable[..., object] = asyncio.get_running_loop().call_soon_threadsafe
         connect = partial(self._service.coordinator.connect, partial(back, received), partial(back, closed))
         return _AcrossThreads(self._thread.loop, partial(self._connect, connect))
 
     def add_metrics(self, measure: Callable[[], Measures]) -> None:
-        """See `RunningFolder`."""
         loop = asyncio.get_running_loop()
 
         async def there() -> Measures:

@@ -125,7 +125,6 @@ class PlainPosts(asyncio.Protocol):
         self.task: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """See `asyncio.Protocol`."""
         self.transport = cast("asyncio.Transport", transport)
         self._connections.add(self)
         self._idle = self._loop.call_later(HTTP_IDLE_SECONDS, self._close_if_idle)
@@ -141,7 +140,6 @@ class PlainPosts(asyncio.Protocol):
             self.task.add_done_callback(lambda _: self._connections.discard(self))
 
     def data_received(self, data: bytes) -> None:
-        """See `asyncio.Protocol`."""
         self._data += data
         if self.task is not None or self._unread:
             self.transport.pause_reading()
@@ -160,11 +158,9 @@ class PlainPosts(asyncio.Protocol):
         self._data, self.task = self._data[found[1] :], asyncio.Task(self._answer(found[0]), loop=self._loop)
 
     def pause_writing(self) -> None:
-        """See `asyncio.Protocol`."""
         self._unread = True
 
     def resume_writing(self) -> None:
-        """See `asyncio.Protocol`."""
         self._unread = False
         self._go_on()
 

@@ -501,7 +501,6 @@ class _Core:
             self.tick_soon()
 
     def change(self, name: str, seat: Seat | None) -> None:
-        """See `RaftGroup.change`."""
         if self._replica is None or self._ended.done():
             raise Refused("stopped", "this coordinator's Raft is not running")
         if seat is None:

@@ -214,7 +214,6 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
     # What connections call.
 
     def refusal(self, name: str, connection: Connection) -> str:
-        """See `ConnectionOwner`."""
         if self._replica is None or not self._replica.membership.admits(name, connection.peer_members):
             return f"certificate of {name!a}, who is not in this group"
         if self._replica.membership.has_revoked(name, connection.peer_generation):
@@ -223,11 +222,9 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
         return ""
 
     def members_version(self) -> int:
-        """See `ConnectionOwner`."""
         return 0 if self._replica is None else self._replica.membership.current.version
 
     def is_rejoining(self) -> bool:
-        """See `ConnectionOwner`."""
         return self._replica is not None and self._replica.journal.rejoining
 
     def connection_opened(self, connection: Connection) -> None:
@@ -246,7 +243,6 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
         self._traffic()
 
     def connection_closed(self, connection: Connection, reason: str) -> None:
-        """See `ConnectionOwner`."""
         self._drop_unknown(connection)
         if connection.peer is None:
             self._count_refused(reason)
@@ -258,7 +254,6 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
                 self._traffic()
 
     def frame_received(self, connection: Connection, body: bytes) -> None:
-        """See `ConnectionOwner`."""
         assert connection.peer is not None, "frames come from known peers"
         if self._destroyed or self._connections.get(connection.peer) is not connection:
             return

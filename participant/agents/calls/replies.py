@@ -38,8 +38,6 @@ class Block:
 
 
 class KeptReplies:
-    """See the module."""
-
     __slots__ = ("_blocks", "_bytes", "_count", "_frozen")
 
     def __init__(self, answers: Iterable[Answer] = ()) -> None:

@@ -43,8 +43,6 @@ class _Held(NamedTuple):
 
 
 class Retries:
-    """See the module."""
-
     __slots__ = ("_behind", "_due", "held")
 
     def __init__(self) -> None:

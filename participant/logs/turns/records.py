@@ -235,8 +235,6 @@ class SignalsRecord(msgspec.Struct, array_like=True, tag=17, gc=False):
 
 
 class ShardsRecord(msgspec.Struct, array_like=True, tag=18):
-    """See `participant.machine.events.ChangeShards`."""
-
     held: Shards
     closed: Shards
 

@@ -203,7 +203,6 @@ class TurnLogWriter:
         self._waiting.append(encode_record(record))
 
     def add_encoded(self, record: bytes) -> None:
-        """See `HistoryRecord`."""
         self._waiting.append(record)
 
     def called(self, agent: str, entry: FinishedStep | None, sends: Iterable[tuple[str, int, bytes]]) -> None:

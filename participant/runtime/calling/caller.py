@@ -78,7 +78,6 @@ class OutsideCaller(Part):
     async def take(
         self, agent: str, message: object, token: str, when_busy: WhenBusy, *, call: bool = False, headers: Headers = ()
     ) -> Taken:
-        """See `Participant.ingest`."""
         if when_busy != "wait":
             check_when_busy(when_busy)
             if await self._is_elsewhere(agent):
@@ -102,7 +101,6 @@ class OutsideCaller(Part):
             raise Refused("bad-message", f"{agent} only reads for {cls.__name__}, and keeps no reply: use call")
 
     async def cancel(self, agent: str, token: str | None) -> bool:
-        """See `Participant.cancel`."""
         if token is not None:
             check_token(token)  # an empty one must not hit whatever runs
         elsewhere = await self._is_elsewhere(agent)
@@ -263,5 +261,4 @@ class OutsideCaller(Part):
         return await feed.reply()
 
     async def close(self) -> None:
-        """See `Part`."""
         await self._link.close()

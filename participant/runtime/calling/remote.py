@@ -93,7 +93,6 @@ class Remote:
         return taken
 
     async def cancel(self, token: str | None, seconds: float | None) -> bool:
-        """See `Participant.cancel`."""
         body = {} if token is None else {"token": token}
         found = await self.link.ask(
             "POST", f"{self.path}/cancel", agent=self.agent, body=body, repeatable=bool(body), seconds=seconds

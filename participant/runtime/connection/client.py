@@ -287,7 +287,6 @@ class ControlClient:
         self._tasks.spawn(self._stay_connected(), name="control")
 
     def send(self, message: FromParticipant) -> bool:
-        """See `Control.send`."""
         if not self._bound or len(self._outbox) >= CONTROL_WAITING_MAX:
             self._counts["lost"] += 1
             return False

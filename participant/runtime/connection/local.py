@@ -54,7 +54,6 @@ class LocalControl:
             self._listener.control_disconnected("cut by the test")
 
     def send(self, message: FromParticipant) -> bool:
-        """See `Control.send`."""
         if self._connection is None or self._next_beat is None:
             return False
         self._connection.send(encode_control(message))

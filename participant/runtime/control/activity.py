@@ -35,7 +35,6 @@ class ActivityReporter(Part):
         self._timer: Cancellable | None = None
 
     def watch(self, triggers: Triggers | None) -> None:
-        """See `ActivityMeter.watch`."""
         self.stop()
         self.on = triggers is not None
         self._meter.watch(triggers)
@@ -68,26 +67,21 @@ class ActivityReporter(Part):
         return Counts(self._turns(), self._bytes, self._outputs)
 
     def cut(self, epoch: Epoch) -> None:
-        """See `Part`."""
         self._meter.cut(epoch, self._counts())
         self.look()
 
     def committed(self, epoch: Epoch) -> None:
-        """See `Part`."""
         self._meter.committed(epoch)
 
     def dropped(self, epoch: Epoch) -> None:
-        """See `Part`."""
         self._meter.dropped(epoch)
         self.look()
 
     def halt(self) -> None:
-        """See `Part`."""
         self._meter.halt(self._counts())
         self.look()
 
     def stop(self) -> None:
-        """See `Part`."""
         self.on = False
         if self._timer is not None:
             self._timer.cancel()

@@ -167,7 +167,6 @@ class CoordinatorLink:
         )
 
     def heartbeat_message(self) -> Heartbeat | None:
-        """See `Heartbeats.message`."""
         return self._heartbeats.message()
 
     # --- from them ----------------------------------------------------------------------------------------------------

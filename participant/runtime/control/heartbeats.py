@@ -26,8 +26,6 @@ if TYPE_CHECKING:
 
 
 class Heartbeats:
-    """See the module."""
-
     def __init__(
         self,
         core: Core,

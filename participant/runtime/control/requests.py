@@ -32,8 +32,6 @@ if TYPE_CHECKING:
 
 
 class Requests:
-    """See the module."""
-
     def __init__(
         self,
         core: Core,

@@ -60,7 +60,6 @@ class Retention(Part):
 
     @property
     def base(self) -> int:
-        """See `protocol.control.messages.Heartbeat.base`."""
         turn_log = self._turn_log
         logged = self._committed if turn_log is None else turn_log.base_epoch
         return max(self._began, min(self._committed, logged, *self._open.values()))
@@ -70,22 +69,18 @@ class Retention(Part):
         self._began = epoch
 
     def cut(self, epoch: Epoch) -> None:
-        """See `Part`."""
         self._open[epoch] = self._committed
         if self._core.machine.suspending:
             self._first_at_rest = self._first_at_rest or epoch
 
     def committed(self, epoch: Epoch) -> None:
-        """See `Part`."""
         if self._open.pop(epoch, None) is not None:
             self._committed = max(self._committed, epoch)
 
     def dropped(self, epoch: Epoch) -> None:
-        """See `Part`."""
         self._open.pop(epoch, None)
 
     def halt(self) -> None:
-        """See `Part`."""
         self._open.clear()
         self._began = self._committed = self._first_at_rest = 0
 

@@ -90,12 +90,10 @@ class Log:
         self._closed = False
 
     async def open(self) -> None:
-        """See `LogHome.open`."""
         await asyncio.to_thread(self.home.open)
         self._found()
 
     async def begin(self, life: Life) -> None:
-        """See `LogHome.begin`."""
         await asyncio.to_thread(self.home.begin, life)
         self._found()
 

@@ -158,13 +158,11 @@ class LogFiles:
     # --- the way back -------------------------------------------------------------------------------------------------
 
     def open(self) -> None:
-        """See `LogHome.open`."""
         with self._lock, self._errors("get"):
             if self._life is None:
                 self._look()
 
     def begin(self, life: Life) -> None:
-        """See `LogHome.begin`."""
         if self._owner is not None:
             self._owner.take_over(life)
         with self._lock, self._errors("get"):
@@ -218,7 +216,6 @@ class LogFiles:
         return data
 
     def extent(self, part: PartName) -> Extent:
-        """See `LogHome.extent`."""
         floor, end = self._floors[part], self._ends[part]
         return Extent(floor.first, end.first, end.offset - floor.offset, part in self._damage)
 
@@ -313,7 +310,6 @@ class LogFiles:
             raise self._poisoned(error) from error
 
     def write_at_once(self, runs: Mapping[PartName, Run]) -> bool:
-        """See `WritesAtOnce`."""
         if self._fault is not None or not self._fits(runs):
             return False
         try:
@@ -545,7 +541,6 @@ class LogFiles:
             raise store_error(operation, self.where, error) from error
 
     def close(self) -> None:
-        """See `LogHome.close`."""
         with self._dropping:
             self._files.close()
             self._tidying.close()

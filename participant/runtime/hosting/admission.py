@@ -35,8 +35,6 @@ _UNTRIED: Final = "its code has not been tried on the newest epoch yet"
 
 
 class Admission(Part):
-    """See the module."""
-
     def __init__(self, core: Core, program: Program, resources: Resources, *, allow_cloudpickle: bool) -> None:
         self._core = core
         self._program = program
@@ -89,7 +87,6 @@ class Admission(Part):
             self._why = self._cause = ""
 
     def alerts(self) -> Iterator[Alert]:
-        """See `Part`."""
         if self._cause:
             yield Alert(kind=FAILED_START, detail=one_line(self._cause))
 

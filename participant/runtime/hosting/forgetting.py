@@ -30,8 +30,6 @@ log = logging.getLogger("cleancut.participant")
 
 
 class Forgetting(Part):
-    """See the module."""
-
     def __init__(
         self,
         core: Core,
@@ -113,15 +111,12 @@ class Forgetting(Part):
             self._core.roster.remove((holder,))
 
     def cut(self, epoch: int) -> None:
-        """See `Part`."""
         del epoch
         self._core.roster.remove([holder for holder in self._holders.values() if not holder.outputs])
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`."""
         self._holders.update((host.id, host) for host in hosts if host.forgotten)
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`."""
         for host in hosts:
             self._holders.pop(host.id, None)

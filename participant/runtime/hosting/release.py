@@ -58,7 +58,6 @@ class ShardRelease(Part):
         self._warned = False
 
     def entered(self, effect: EnterTopology) -> None:
-        """See `Part`."""
         del effect
         topology = self._core.machine.topology
         if not self._program.hosted or topology is None:
@@ -77,12 +76,10 @@ class ShardRelease(Part):
         self._gone.set()
 
     def halt(self) -> None:
-        """See `Part`."""
         self._cancel()
         self._scheduler.held, self._pause = NO_SHARDS, 0.0
 
     def stop(self) -> None:
-        """See `Part`."""
         self._cancel()
 
     def _cancel(self) -> None:

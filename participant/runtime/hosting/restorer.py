@@ -142,11 +142,9 @@ class Restorer(Part):
 
     @property
     def state_bytes(self) -> int:
-        """See `EpochLoader.state_bytes`."""
         return self.loader.state_bytes
 
     def entered(self, effect: EnterTopology) -> None:
-        """See `Part`."""
         del effect
         damaged, self.loader.damaged = self.loader.damaged, []
         self._sleepers.show_damaged(damaged)

@@ -78,12 +78,10 @@ class Scrubber(Part):
         self.rounds = 0
 
     def committed(self, epoch: Epoch) -> None:
-        """See `Part`."""
         del epoch
         self._begin(0)
 
     def statistics(self) -> dict[str, int]:
-        """See `Part`."""
         return {"scrub_rounds": self.rounds}
 
     def look(self) -> None:

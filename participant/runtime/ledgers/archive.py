@@ -143,7 +143,6 @@ class Archive:
         return self._search("1")
 
     def loose(self) -> Iterator[Entry]:
-        """See `EffectLedger.loose`."""
         return self._search(f"message >= 0 AND {_LOOSE}")
 
     def closed(self, first: int, last: int) -> Iterator[Entry]:

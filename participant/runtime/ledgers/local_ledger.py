@@ -240,7 +240,6 @@ class LocalEffects(RuledEffects):
         return 0 if self._log is None else self._log.durable
 
     def covers(self, ledger: str) -> bool:
-        """See `Reach.covers`."""
         return self._reach is None or self._reach.covers(ledger)
 
     async def _decide(self, what: Operation, token: str, fence: FencingToken, rule: Rule) -> Claimed | Known:
@@ -266,14 +265,12 @@ class LocalEffects(RuledEffects):
         return answer
 
     async def entry(self, token: str) -> Entry | None:
-        """See `EffectBackend.entry`."""
         found = self._view().get(token)
         if found is not None or not token:  # no crash can bring an entry that is not there; "" only waits for the disk
             await self._keep(())
         return found
 
     async def entries(self, states: Collection[State] = (State.CLAIMED,)) -> list[Entry]:
-        """See `EffectBackend.entries`."""
         view = self.archived_view()
         if view is None or set(states) == {State.CLAIMED}:
             found = by_time(self._ledger.entries.values(), states)
@@ -283,7 +280,6 @@ class LocalEffects(RuledEffects):
         return found
 
     async def loose(self) -> list[Entry]:
-        """See `EffectBackend.loose`."""
         return [entry for entry in await self.entries(tuple(State)) if entry.loose]
 
     def archived_view(self) -> LedgerView | None:
@@ -298,7 +294,6 @@ class LocalEffects(RuledEffects):
         self._open_archiver().closed(len(tokens))
 
     async def reopen(self, base: int, fence: FencingToken) -> None:
-        """See `EffectBackend.reopen`."""
         async with self._opening:
             await self._admitted(fence).reopen(base, fence.incarnation)
             self._append(self._ledger.reopen(base, fence))
@@ -309,7 +304,6 @@ class LocalEffects(RuledEffects):
         return await self._forget(Pruned(oldest), fence)
 
     async def expire(self, oldest: int, fence: FencingToken, *, keys: bool = False) -> None:
-        """See `EffectLedger.expire`."""
         await self._forget(Pruned(oldest, expired=True, keys=keys), fence)
 
     async def _forget(self, pruned: Pruned, fence: FencingToken) -> int:
@@ -328,7 +322,6 @@ class LocalEffects(RuledEffects):
         self._append(self._with(*tokens).spare(tokens, fence))
 
     async def aclose(self) -> None:
-        """See `EffectBackend.aclose`."""
         if self._archiver is not None:
             await self._archiver.stop()
         async with self._opening:

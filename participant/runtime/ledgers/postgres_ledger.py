@@ -118,13 +118,11 @@ class PostgresEffects(RuledEffects):
         return self._names[0]
 
     def covers(self, ledger: str) -> bool:
-        """See `EffectBackend`."""
         if is_unnamed(ledger):
             return not (self._late and ledger.startswith(f"{self._folder.path.name}@"))
         return ledger == NONE or ledger in self._names
 
     def came_late(self) -> None:
-        """See `EffectBackend`."""
         self._late = self._untouched
 
     def is_a_copy(self) -> None:
@@ -134,11 +132,9 @@ class PostgresEffects(RuledEffects):
         self._database.note_gap()
 
     def close_gaps(self, names: Sequence[str]) -> None:
-        """See `BackendExtras`."""
         self._closed = names
 
     async def losses(self, _: FencingToken) -> list[Alert]:
-        """See `BackendExtras`."""
         database = self._database
         async with self._reading:
             gap, lags = await asyncio.to_thread(database.losses, self._closed)
@@ -159,7 +155,6 @@ class PostgresEffects(RuledEffects):
     # --- one entry ----------------------------------------------------------------------------------------------------
 
     async def open(self, fence: FencingToken) -> None:
-        """See `EffectBackend.open`."""
         self._fence.admit(fence, "the effect ledger")
         self._held.clear()
         self._folder.home.carry_steps = self._carry
@@ -223,24 +218,20 @@ class PostgresEffects(RuledEffects):
                 return answer
 
     async def entry(self, token: str) -> Entry | None:
-        """See `EffectBackend.entry`."""
         return await self._read(lambda rows: rows.get(token))
 
     # --- many entries -------------------------------------------------------------------------------------------------
 
     async def entries(self, states: Collection[State] = (State.CLAIMED,)) -> list[Entry]:
-        """See `EffectBackend.entries`."""
         claimed = set(states) == {State.CLAIMED}
         return await self._read(lambda rows: by_time(rows.claimed() if claimed else rows.all(), states))
 
     async def loose(self) -> list[Entry]:
-        """See `EffectBackend.loose`."""
         return await self.perhaps_undone(None)
 
     async def perhaps_undone(
         self, fence: FencingToken | None, *, of: Callable[[str], bool] | None = None, closed_from: int | None = None
     ) -> list[Entry]:
-        """See `EffectBackend`."""
         del fence
 
         def read(rows: StepRows) -> list[Entry]:
@@ -268,11 +259,9 @@ class PostgresEffects(RuledEffects):
         self._log.append(_encode(Change("spare", fence.incarnation, tuple(tokens), lasts=Lasts.SPARED)))
 
     async def reopen(self, base: int, fence: FencingToken) -> None:
-        """See `EffectBackend.reopen`."""
         await self._until_none(Change("reopen", fence.incarnation, epoch=base, most=10 * step_rows.PAGE_ROWS), fence)
 
     async def prune(self, oldest: int, fence: FencingToken) -> int:
-        """See `EffectBackend.prune`."""
         return await self._forget(oldest, Lasts.SPARED, fence)
 
     async def expire(self, oldest: int, fence: FencingToken, *, keys: bool = False) -> None:
@@ -293,7 +282,6 @@ class PostgresEffects(RuledEffects):
         return count
 
     async def aclose(self) -> None:
-        """See `EffectBackend.aclose`."""
         await self._log.wait_settled()
 
     # --- the way to the server ----------------------------------------------------------------------------------------

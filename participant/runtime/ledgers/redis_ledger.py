@@ -221,12 +221,10 @@ class RedisEffects(RuledEffects):
         return [base + name for name in ("fence", "all", "open", "closed", "e:", "moved", "history")]
 
     async def open(self, fence: FencingToken) -> None:
-        """See `EffectBackend.open`."""
         self._open.clear()
         await self._run("open", fence)
 
     def close_gaps(self, names: Sequence[str]) -> None:
-        """See `BackendExtras`."""
         self._history.closed = [name for name in names if name.startswith("redis/")]
 
     async def losses(self, fence: FencingToken) -> list[Alert]:
@@ -298,7 +296,6 @@ class RedisEffects(RuledEffects):
         return Claimed(entry) if same and not entry.settled else found
 
     async def entry(self, token: str) -> Entry | None:
-        """See `EffectBackend.entry`."""
         found = await self._call(self._redis.hgetall(self._keys[4] + token))
         return self._note(_entry(found)) if found else await self._put_back(token)
 
@@ -316,7 +313,6 @@ class RedisEffects(RuledEffects):
         return entry
 
     async def entries(self, states: Collection[State] = (State.CLAIMED,)) -> list[Entry]:
-        """See `EffectBackend.entries`."""
         index = self._keys[2] if set(states) == {State.CLAIMED} else self._keys[1]
         found = await self._read(await self._call(self._redis.zrange(index, 0, -1)))
         return by_time(found, states)
@@ -334,7 +330,6 @@ class RedisEffects(RuledEffects):
         return by_time(found, tuple(State))
 
     async def loose(self) -> list[Entry]:
-        """See `EffectBackend.loose`."""
         return await self.perhaps_undone(None)
 
     async def perhaps_undone(
@@ -379,18 +374,15 @@ class RedisEffects(RuledEffects):
         return found
 
     async def close_turn(self, tokens: Iterable[str], after: int, fence: FencingToken) -> None:
-        """See `EffectBackend.close_turn`."""
         tokens = tuple(tokens)
         for token in tokens:
             self._open.pop(token, None)
         await self._run("close", fence, after, *tokens)
 
     async def reopen(self, base: int, fence: FencingToken) -> None:
-        """See `EffectBackend.reopen`."""
         await self._run("reopen", fence, base)
 
     async def prune(self, oldest: int, fence: FencingToken) -> int:
-        """See `EffectBackend.prune`."""
         gone = 0
         while True:
             count = int((await self._run("prune", fence, oldest, _PRUNED_AT_ONCE))[1])
@@ -399,7 +391,6 @@ class RedisEffects(RuledEffects):
                 return gone
 
     async def expire(self, oldest: int, fence: FencingToken, *, keys: bool = False) -> None:
-        """See `EffectLedger.expire`."""
         first, stay, count = self._expired_before, 0, _PRUNED_AT_ONCE
         while count == _PRUNED_AT_ONCE:
             answer = await self._run("expire", fence, oldest, _PRUNED_AT_ONCE, first, stay, int(keys))
@@ -407,11 +398,9 @@ class RedisEffects(RuledEffects):
         self._expired_before = oldest
 
     async def spare(self, tokens: Iterable[str], fence: FencingToken) -> None:
-        """See `EffectLedger.spare`."""
         await self._run("spare", fence, *tokens)
 
     async def aclose(self) -> None:
-        """See `EffectBackend.aclose`."""
         await self._redis.aclose()
 
     async def identities(self) -> dict[str, str]:

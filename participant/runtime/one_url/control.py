@@ -46,8 +46,6 @@ class LeaderNews:
 
 
 class WorkerControl(ControlClient):
-    """See the module."""
-
     def __init__(self, news: LeaderNews, token: str, dialer: Dialer | None = None) -> None:
         dialer = dialer or WebSocketDialer(token, news.tls)
         super().__init__(coordinators=news.urls, token=token, tls=news.tls, dialer=dialer)

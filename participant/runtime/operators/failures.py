@@ -58,8 +58,6 @@ class Decided(Plain, frozen=True, kw_only=True):
 
 
 class Failures(Part):
-    """See the module."""
-
     def __init__(
         self,
         core: Core,
@@ -199,7 +197,6 @@ class Failures(Part):
     # --- looking ------------------------------------------------------------------------------------------------------
 
     def alerts(self) -> Iterator[Alert]:
-        """See `Part`."""
         scheduler = self._scheduler
         for host in scheduler.troubled() if scheduler.running else self._core.roster.hosts:
             if host.dead:
@@ -210,7 +207,6 @@ class Failures(Part):
                 yield Alert(kind=DEAD_LETTERS, agent=host.id, count=len(host.letters), detail=detail)
 
     def statistics(self) -> dict[str, int]:
-        """See `Part`."""
         return {"dead_letters": self.count}
 
     def about(self, agent: str, message: bytes) -> str:
@@ -278,7 +274,6 @@ class Failures(Part):
             self._core.feed(MessageIngested(delivery))
 
     async def resume(self, agent: str, *, seconds: float, by: str = PROGRAM) -> Decided:
-        """See `Participant.resume_agent`."""
         self._demand_running()
         self._demand_staying()
         host = self._core.roster.get(agent)
@@ -302,7 +297,6 @@ class Failures(Part):
         return Decided(count=1, durable=await self._durable(seconds))
 
     async def forget(self, agent: str, *, seconds: float) -> Decided:
-        """See `Participant.forget_agent`."""
         self._demand_running()
         self._demand_staying()
         if agent not in self._core.machine.router.shards:
@@ -364,31 +358,26 @@ class Failures(Part):
         self._core.feed(EpochWanted(reason="to keep a decision about dead letters or an agent"))
 
     def cut(self, epoch: int) -> None:
-        """See `Part`."""
         for epochs in self._waiting.values():
             epochs.add(epoch)
 
     def committed(self, epoch: int) -> None:
-        """See `Part`."""
         for outcome, epochs in self._waiting.items():
             if epoch in epochs and not outcome.done():
                 outcome.set_result(True)
 
     def dropped(self, epoch: int) -> None:
-        """See `Part`."""
         if any(epoch in epochs for epochs in self._waiting.values()):
             # The machine is in the middle of a step.
             asyncio.get_running_loop().call_soon(self._want_epoch)
 
     def halt(self) -> None:
-        """See `Part`."""
         self._running = False
         for outcome in self._waiting:
             if not outcome.done():
                 outcome.set_result(False)
 
     def stop(self) -> None:
-        """See `Part`."""
         self.halt()
         if self._reporting is not None:
             self._reporting.cancel()

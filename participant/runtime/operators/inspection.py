@@ -16,8 +16,6 @@ if TYPE_CHECKING:
 
 
 class Inspection:
-    """See the module."""
-
     def __init__(
         self, program: Program, resources: Resources, steps: StepRunner | None, *, allow_cloudpickle: bool
     ) -> None:

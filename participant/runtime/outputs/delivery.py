@@ -189,7 +189,6 @@ class OutputDelivery(Part):
 
     @property
     def withheld(self) -> bool:
-        """See `Outbox.withheld`."""
         return self._outbox.withheld
 
     def logged(self, through: int) -> None:
@@ -228,7 +227,6 @@ class OutputDelivery(Part):
         self.release(hosts, epoch=epoch)
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`."""
         for host in hosts:
             host.sinks, host.emits_refused = self._sinks, self._emits_refused
 

@@ -29,8 +29,6 @@ _CHEAP_COUNT: Final = 1_000
 
 
 class Backpressure:
-    """See the module."""
-
     def __init__(self, core: Core, *, scheduler: TurnScheduler, bytes_max: int) -> None:
         self._core = core
         self._scheduler = scheduler

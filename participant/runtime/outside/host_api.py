@@ -118,7 +118,6 @@ class HostApi(Part):
 
     @property
     def members(self) -> Sequence[Member]:
-        """See `Hosting`."""
         topology = self._core.machine.topology
         return () if topology is None else topology.members
 
@@ -130,7 +129,6 @@ class HostApi(Part):
         return Hosts(cluster=self.cluster, hosts=hosts, authority=self._authority or None)
 
     def has(self, agent: str) -> bool:
-        """See `Hosting`."""
         core = self._core
         running = self._running and core.lifetime.member.is_set() and not core.lifetime.ended.is_set()
         if not running or core.clock.now() < self._doubted_until:
@@ -145,14 +143,12 @@ class HostApi(Part):
         return current
 
     async def take(self, asked: Ingest) -> Ingested | None:
-        """See `Hosting`."""
         if not (await self._is_current() and self.has(asked.agent)):
             return Ingested(session=0, request=0, code=NOT_HERE)
         self._counts["direct_inputs"] += 1
         return await self._gate.take_asked(asked)
 
     async def reply(self, what: ReadReply) -> dict[str, Any]:
-        """See `Hosting`."""
         found = await self._replies.document(what)
         if "data" in found:
             found["data"] = json.loads(msgspec.json.encode(found["data"]))
@@ -176,7 +172,6 @@ class HostApi(Part):
                 return events
 
     async def revoked(self) -> Mapping[str, int] | None:
-        """See `Hosting`."""
         return await self._lease.guard.revoked(self._revoked_in_store)
 
     def _revoked_in_store(self) -> Mapping[str, int]:
@@ -185,7 +180,6 @@ class HostApi(Part):
         return read_revoked(self._store, self.keys)
 
     def refused(self, entry: Entry) -> None:
-        """See `Hosting`."""
         self._lease.guard.refused(entry)
 
     def _tell(self) -> None:
@@ -203,19 +197,15 @@ class HostApi(Part):
         self._telling = asyncio.get_running_loop().call_later(pause, self._tell)
 
     def entered(self, effect: EnterTopology) -> None:
-        """See `Part`."""
         self._running, self._doubted_until = True, 0
 
     def halt(self) -> None:
-        """See `Part`."""
         self._running = False
 
     def statistics(self) -> dict[str, int]:
-        """See `Part`."""
         return dict(self._counts)
 
     async def close(self) -> None:
-        """See `Part`."""
         if self._telling is not None:
             self._telling.cancel()
         if self._server is not None:

@@ -329,7 +329,6 @@ class InputLog(Part):
         return self._ticket
 
     def _of(self) -> str:
-        """See `JoinRecord.cluster`."""
         identity = self._cluster()
         return "" if identity == self._name else identity
 

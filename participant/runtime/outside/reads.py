@@ -86,8 +86,6 @@ class _Asked:
 
 
 class Reads(Part):
-    """See the module."""
-
     def __init__(
         self,
         core: Core,
@@ -375,7 +373,6 @@ class Reads(Part):
             self._take_waiting(self._core.roster.hosts)
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`."""
         if self._scheduler.running:
             self._take_waiting(hosts)
 
@@ -387,11 +384,9 @@ class Reads(Part):
                     self.take(message)
 
     def halt(self) -> None:
-        """See `Part`."""
         self._halts += 1
 
     def statistics(self) -> dict[str, int]:
-        """See `Part`."""
         return {"reads": self._count, "reads_failed": self._failures}
 
 

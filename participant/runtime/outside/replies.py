@@ -78,8 +78,6 @@ class _Left(NamedTuple):
 
 
 class Replies(Part):
-    """See the module."""
-
     def __init__(
         self,
         core: Core,
@@ -356,7 +354,6 @@ class Replies(Part):
             del self._left[request]
 
     def entered(self, effect: EnterTopology) -> None:
-        """See `Part`."""
         if effect.first:
             self._cut, ancestry = self._core.machine.newest_epoch, self._core.machine.ancestry
             self.after_recover = ancestry is not None and ancestry.replies_unknown
@@ -366,7 +363,6 @@ class Replies(Part):
         self._wake(self._waiting)
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`."""
         if self.after_recover:
             self.delivered([each for host in hosts for each in host.unhandled()])
 
@@ -388,12 +384,10 @@ class Replies(Part):
             log.warning("%s", line)
 
     def cut(self, epoch: int) -> None:
-        """See `Part`."""
         self._cuts[epoch], self._ask_at = self._ended, 0.0
         self._cut = epoch
 
     def committed(self, epoch: int) -> None:
-        """See `Part`."""
         self._expire()
         saved = self._cuts.pop(epoch, 0)
         self._wake(self._unsaved)
@@ -407,15 +401,12 @@ class Replies(Part):
                 log.warning("%s", line)
 
     def alerts(self) -> list[Alert]:
-        """See `Part`."""
         return self.answered.alerts(self._core.clock.now())
 
     def dropped(self, epoch: int) -> None:
-        """See `Part`."""
         self._cuts.pop(epoch, None)
 
     def halt(self) -> None:
-        """See `Part`."""
         self._running = self.after_recover = False
         self._halts += 1
         self._unsaved.clear()
@@ -426,7 +417,6 @@ class Replies(Part):
         self._settle(0)
 
     def stop(self) -> None:
-        """See `Part`."""
         self._wake(self._waiting)
 
     def _wake(self, requests: Iterable[bytes]) -> None:

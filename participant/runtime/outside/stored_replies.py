@@ -29,8 +29,6 @@ _BATCH: Final = 256
 
 
 class StoredReplies:
-    """See the module."""
-
     def __init__(self, core: Core, sleepers: Sleepers, store: ObjectStore) -> None:
         self._core = core
         self._sleepers = sleepers

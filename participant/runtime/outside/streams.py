@@ -99,7 +99,6 @@ class Streams(Part):
     # --- from turns ---------------------------------------------------------------------------------------------------
 
     def stream(self, context: Context, item: object) -> None:
-        """See `Context.stream`."""
         name, value = encode_item(item, context.self_id)
         if not value:
             warn_once(
@@ -121,12 +120,10 @@ class Streams(Part):
                 self._loop.call_soon_threadsafe(self._publish, context, step, name, value, by, context=self._outside)
 
     def turn_begins(self, context: Context) -> None:
-        """See `Streamer`."""
         if context.turn_id in self.turns:
             self._publish(context, None, "", b"", f"the turn of {context.self_id} runs again")
 
     def step_again(self, context: Context, before: StepSource, name: str) -> None:
-        """See `Streamer`."""
         self._publish(context, before, "", b"", f"step {name} of {context.self_id} runs again")
 
     def _publish(self, context: Context, step: StepSource | None, name: str, value: bytes, by: str = "") -> None:
@@ -249,12 +246,10 @@ class Streams(Part):
                 self._empty(call)
 
     def cut(self, epoch: int) -> None:
-        """See `Part`."""
         del epoch
         self._expire()
 
     def halt(self) -> None:
-        """See `Part`."""
         for each in (self.turns, self._buffers, self._filled, self._leaving):
             each.clear()
         self._size = 0
@@ -263,7 +258,6 @@ class Streams(Part):
                 news.set()
 
     def statistics(self) -> dict[str, int]:
-        """See `Part`."""
         return {"stream_items": self._items, "stream_bytes": self._size}
 
     # --- to listeners -------------------------------------------------------------------------------------------------

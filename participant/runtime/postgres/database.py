@@ -112,7 +112,6 @@ class Outage(DiskSpace):
 
     @property
     def lacking(self) -> str:
-        """See `DiskSpace.lacking`."""
         if not self.reason and (asked := self.asked) is not None and time.monotonic() - asked[1] > SILENT_SECONDS:
             return f"{asked[0]}: it does not answer; it may be waiting for a synchronous standby, or for a lock"
         return self.reason or super().lacking

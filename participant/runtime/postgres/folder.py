@@ -124,7 +124,6 @@ class DatabaseFolder(LocalFolder):
         return _Rows(self, f"{log}/")
 
     def get(self, name: str) -> bytes | None:
-        """See `LocalFolder.get`."""
         rows = self.database.run("SELECT data FROM cleancut_files WHERE log = %(log)s AND name = %(name)s", name=name)
         return rows[0][0] if rows else None
 
@@ -133,11 +132,9 @@ class DatabaseFolder(LocalFolder):
         return sorted(name for (name,) in self.database.run(_NAMES, prefix=prefix))
 
     def has(self, name: str) -> bool:
-        """See `LocalFolder.has`."""
         return any(name in {each, each.partition("/")[0]} for each in self.names(name))
 
     def replace(self, name: str, data: bytes) -> None:
-        """See `LocalFolder.replace`."""
         self._change(_INSERT + "UPDATE SET data = excluded.data", name=name, data=data)
 
     def create(self, name: str, data: bytes) -> None:
@@ -165,11 +162,9 @@ class DatabaseFolder(LocalFolder):
         self.remove([without])
 
     def highest(self) -> Life | None:
-        """See `LocalFolder.highest`."""
         return self.database.highest()
 
     def take_over(self, life: Life) -> None:
-        """See `LocalFolder.take_over`."""
         self.database.take_over(life)
         # Not earlier: after a start that was refused, the folder must still be free for a log of its own.
         if self._lacks_note:
@@ -180,7 +175,6 @@ class DatabaseFolder(LocalFolder):
                 log.info("%s does not say that its log is in the database: %s", self.path, error)
 
     def note_left(self, life: Life, epoch: int) -> None:
-        """See `gone_logs.Left`."""
         self.replace(LEFT_NAME, msgspec.json.encode(Left(*life, epoch)))
 
     def delete_gone_logs(self, horizon: int, ancestry: Ancestry) -> None:

@@ -53,25 +53,21 @@ class LogRows:
         """Gets the records of steps, which are then only counted here, and makes the commit of the others with its own changes."""
 
     def open(self) -> None:
-        """See `LogHome.open`."""
         with self._database.lock:
             if not self._begun:
                 found = {part: Extent(*numbers) for part, *numbers in self._database.run(_EXTENTS)}
                 self._extents = {part: found.get(part, Extent()) for part in PartName}
 
     def begin(self, life: Life) -> None:
-        """See `LogHome.begin`."""
         with self._database.lock:
             self._take_over(life)
             self.open()
             self._begun = True
 
     def extent(self, part: PartName) -> Extent:
-        """See `LogHome.extent`."""
         return self._extents[part]
 
     def read(self, part: PartName, after: int) -> Iterator[Batch]:
-        """See `LogHome.read`."""
         end = self._extents[part].next
         if end <= after:
             reason = f"its {part} end with record {end - 1}; an epoch was taken after record {after}"

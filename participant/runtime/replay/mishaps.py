@@ -45,14 +45,14 @@ class Run(Protocol):
     inside: list[Entry]
 
     @property
-    def top(self) -> Run: ...  # noqa: D102
+    def top(self) -> Run: ...
     @property
-    def trail(self) -> Trail: ...  # noqa: D102
+    def trail(self) -> Trail: ...
     @property
-    def keeps_history(self) -> bool: ...  # noqa: D102
-    def came_to(self, begun: Begun) -> bool: ...  # noqa: D102
-    def at_work(self) -> Iterator[tuple[Run, Begun]]: ...  # noqa: D102
-    def keep_soon(self, *, durable: bool) -> None: ...  # noqa: D102
+    def keeps_history(self) -> bool: ...
+    def came_to(self, begun: Begun) -> bool: ...
+    def at_work(self) -> Iterator[tuple[Run, Begun]]: ...
+    def keep_soon(self, *, durable: bool) -> None: ...
 
 
 def course_so_far(run: Run, call: Call, token: str, *, begun: bool) -> Course:

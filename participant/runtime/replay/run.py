@@ -313,7 +313,6 @@ class Run:
 
     @property
     def cancelled(self) -> bool:
-        """See `TurnRun`."""
         return self.cancellation is not None and self.cancellation.seen
 
     def is_unaware(self, begun: Begun) -> bool:
@@ -747,7 +746,6 @@ class Run:
             await self.keep(durable=not self._host.state.logged)
 
     def time(self, of: Position, first: int) -> int:
-        """See `Trail.time`."""
         trail = self.read()
         if trail is None:
             self.too_early = True
@@ -765,7 +763,6 @@ class Run:
         self.keep_soon(durable=any(sight.error or sight.of[0] in {LIMIT, CALL, CANCEL} for sight in sights))
 
     def keep_soon(self, *, durable: bool) -> None:
-        """See `TrailLedger`."""
         if self._ledger is not None and self.order.trail is not None:
             self._ledger.keep_soon(self._context, self.order.trail, durable=durable)
 
@@ -788,11 +785,9 @@ class Run:
         return (self._host.history or self._host.undo) is not None and not self._over
 
     def ended_late(self, call: Call, task: asyncio.Task[Known]) -> None:
-        """See `mishaps.ended_late`."""
         mishaps.ended_late(self, call, task)
 
     def mishaps(self, *, over: bool) -> dict[Position, Step]:
-        """See `TurnRun`."""
         return mishaps.mishaps_of(self, over=over)
 
     def at_work(self) -> Iterator[tuple[Run, Begun]]:
@@ -805,7 +800,6 @@ class Run:
 
     @property
     def in_ledger(self) -> bool:
-        """See `TurnRun`."""
         trail = self.order.trail
         return self._ledger is not None and trail is not None and (trail.due or trail.pages > 0)
 
@@ -825,14 +819,12 @@ class Run:
             )  # fmt: skip
 
     def given_up(self) -> int:
-        """See `TurnRun`."""
         waits = (cast("Begun", wait) for wait in self.order.calls.values())
         tasks = (each.task for each in waits if each.call is not None and each.task is not None)
         unwanted = (task.cancelling() > 0 or (self.cancelled and self.order.strands.is_unaware(task)) for task in tasks)
         return sum(unwanted) + len(self._ending)
 
     def write(self) -> None:
-        """See `TurnRun`."""
         for inner in self.inner:
             run_of(inner).write()
         trail, message = self.order.trail, self._context.turn_id
@@ -842,7 +834,6 @@ class Run:
             trail.write(self._host.journals.setdefault(message, {}), message)
 
     def failed(self, error: BaseException, *, for_good: bool) -> None:
-        """See `TurnRun`."""
         self.undone = True
         trail = self.order.trail
         if trail is None:
@@ -857,7 +848,6 @@ class Run:
         trail.failed(self._attempt.forgets(error, trail, self.order.begun, again=again, behind=behind))
 
     def close(self) -> None:
-        """See `TurnRun`."""
         if self.undone and self.inner and not self._context.within:
             for run, begun in self.at_work():
                 if isinstance(begun.call, StepCall) and begun.call.has_steps:

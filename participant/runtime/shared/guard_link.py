@@ -37,8 +37,6 @@ _STORE_SECONDS: Final = 2.0
 
 
 class GuardLink:
-    """See the module."""
-
     def __init__(self, core: Core, control: Control) -> None:
         self._core = core
         self._control = control
@@ -107,7 +105,6 @@ class GuardLink:
         self._answered.clear()
 
     def refused(self, entry: Entry) -> None:
-        """See `protocol.control.hosts.Hosting.refused`."""
         self._tally.add(entry)
         if self._timer is None and not self._core.lifetime.closed:
             self._timer = asyncio.get_running_loop().call_later(_REPORT_SECONDS, self._report)

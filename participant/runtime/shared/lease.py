@@ -44,8 +44,6 @@ _CONFIRM_SECONDS: Final = 2.0
 
 
 class LeaseKeeper(Part):
-    """See the module."""
-
     def __init__(self, core: Core, *, control: Control, store: ObjectStore, shared_log: LocalFolder | None) -> None:
         self._core = core
         self._control = control
@@ -155,7 +153,6 @@ class LeaseKeeper(Part):
         self._changed()
 
     def entered(self, effect: EnterTopology) -> None:
-        """See `Part`."""
         if effect.first:
             self.lease.began(self._now(), self._core.machine.incarnation)
         if self._shared_log is not None and (member := effect.topology.member(self._core.id)) is not None:
@@ -164,16 +161,13 @@ class LeaseKeeper(Part):
             self._ticket = member.resumed
 
     def stop(self) -> None:
-        """See `Part`."""
         if self._timer is not None:
             self._timer.cancel()
 
     async def close(self) -> None:
-        """See `Part`."""
         self.guard.close()
 
     def statistics(self) -> dict[str, int]:
-        """See `Part`."""
         return {"lease_waiting": self._waiting}
 
     # --- renewal ------------------------------------------------------------------------------------------------------

@@ -197,7 +197,6 @@ class Sleepers(Part):
             self.watch()
 
     def entered(self, effect: EnterTopology) -> None:
-        """See `Part`."""
         del effect
         self._set_alarm()
         self.watch()
@@ -205,7 +204,6 @@ class Sleepers(Part):
         self._plan_catch_up()
 
     def statistics(self) -> dict[str, int]:
-        """See `Part`."""
         return {"agents_asleep": len(self.asleep), "agents_filed": len(self.asleep.filed)}
 
     def show_damaged(self, agents: list[str]) -> None:
@@ -220,32 +218,27 @@ class Sleepers(Part):
             self._look = self._core.clock.call_at(at, self._guarded(self._look_at_all))
 
     def cut(self, epoch: int) -> None:
-        """See `Part`."""
         del epoch
         if self._wish is not None:
             self._wish.cancel()
             self._wish = None
 
     def committed(self, epoch: int) -> None:
-        """See `Part`."""
         self.watch()
         self._filing.look()
         self.dropped(epoch)
 
     def dropped(self, epoch: int) -> None:
-        """See `Part`."""
         del epoch
         self._epoch_over.set()
 
     def halt(self) -> None:
-        """See `Part`."""
         self.stop()
         self.asleep, self._due, self._seen = Asleep(), [], {}
         self._behind.searches.clear()
         self._filing = self._new_filing()
 
     def stop(self) -> None:
-        """See `Part`."""
         for timer in (self._alarm, self._look, self._wish, self._catch_up):
             if timer is not None:
                 timer.cancel()

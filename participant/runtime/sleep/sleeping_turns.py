@@ -92,7 +92,6 @@ class SleepingTurns(Part, Sleeping):
         return self._sleepers.asleep.filed.questions + sum(len(turn.questions) for _, turn in self._unfiled())
 
     def count_all(self) -> int:
-        """See `Sleeping`."""
         return self.count() + sum(len(host.questions) for host in self._scheduler.troubled() if host.away is not None)
 
     def of(self, agent: str) -> SleepingTurn | None:
@@ -101,13 +100,11 @@ class SleepingTurns(Part, Sleeping):
         return host.away if host is not None and host.stored is None else self._sleepers.turn_of(agent)
 
     def is_here(self, agent: str) -> bool:
-        """See `Sleeping`."""
         return self._core.roster.get(agent) is not None or agent in self._core.machine.router.shards
 
     # --- answers ------------------------------------------------------------------------------------------------------
 
     async def ask_again(self, token: str) -> None:
-        """See `Sleeping`."""
         if not token or not self._core.machine.router.shards:
             return
         in_memory = (host.id for host in self._core.roster.hosts if token in host.questions)
@@ -136,7 +133,6 @@ class SleepingTurns(Part, Sleeping):
         return bool(host.mailbox)
 
     def answered(self, agent: str, token: str) -> None:
-        """See `Sleeping`."""
         self._go_on(agent, token)
 
     def _go_on(self, agent: str, token: str) -> bool:
@@ -155,10 +151,8 @@ class SleepingTurns(Part, Sleeping):
             self._steps.look_for_answers()
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`."""
         self._waking.update((host, None) for host in hosts if host.stored is not None and host.stored.waits)
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`."""
         for host in hosts if self._waking else ():
             self._waking.pop(host, None)

@@ -95,7 +95,6 @@ class Waker(Part):
             self._enqueue(host)
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`."""
         for host in hosts:
             self._waits.pop(host, None)
 
@@ -107,19 +106,15 @@ class Waker(Part):
                 self.add(host)
 
     def statistics(self) -> dict[str, int]:
-        """See `Part`."""
         return {"agents_woken": self.woken}
 
     def halt(self) -> None:
-        """See `Part`."""
         self._waits.clear()
 
     def stop(self) -> None:
-        """See `Part`."""
         self._waits.clear()
 
     def alerts(self) -> Iterator[Alert]:
-        """See `Part`."""
         slow = self._core.clock.now() - _SLOW_NS
         for host, wait in self._waits.items():
             if wait.reason or wait.since < slow:

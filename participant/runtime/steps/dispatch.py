@@ -470,7 +470,6 @@ class Dispatcher:
         return (self._caller.run_again if call.again else self._caller.call_again)(way.context, call, way.token)
 
     async def _put_files_back(self, way: _Way, end: FinishedStep | None) -> None:
-        """See `participant.runtime.workspaces.desk.Desk.recorded`."""
         files, context, call = way.host.files, way.context, way.call
         if files and isinstance(call, StepCall) and not await files.desk.recorded(context, call, way.token, end):
             call.inside = self._inside(way, way.token)

@@ -57,11 +57,9 @@ class GapWatch(Part):
                 self._look_now()
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`."""
         self._note(chain.from_iterable(host.unheard for host in hosts))
 
     def entered(self, effect: EnterTopology) -> None:
-        """See `Part`."""
         if effect.first:
             self._former.clear()
             self.added(self._core.roster.hosts)
@@ -70,17 +68,14 @@ class GapWatch(Part):
             self._look_now()
 
     def halt(self) -> None:
-        """See `Part`."""
         if self._looking is not None:
             self._looking.cancel()
             self._looking = None
 
     def stop(self) -> None:
-        """See `Part`."""
         self.halt()
 
     def alerts(self) -> list[Alert]:
-        """See `Part`."""
         gaps = self._steps.dispatcher.gaps
         found = [] if gaps.open is None else [Alert(kind=GAP, gap=gaps.open.name, detail=gaps.open.why)]
         lost = sorted(self._former.difference(gaps.closed))

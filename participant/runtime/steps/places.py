@@ -170,7 +170,6 @@ class Places:
         await self._ledger.ask(read)
 
     def earlier(self, host: AgentHost, message: bytes) -> list[Entry] | None:
-        """See `participant.runtime.replay.run.TrailLedger`."""
         if host.undone is None:
             return []
         if self.learning is not None and not self.learning.done():

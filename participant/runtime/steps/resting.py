@@ -29,8 +29,6 @@ if TYPE_CHECKING:
 
 
 class RestingEntries:
-    """See the module."""
-
     def __init__(self, ledger: LedgerClient, runner: Runner) -> None:
         self._ledger = ledger
         self._runner = runner

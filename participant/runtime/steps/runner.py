@@ -157,7 +157,6 @@ class StepRunner(Part):
         return run.through(begun, functools.partial(self.dispatcher.lead, context, calls, run, begun, call))
 
     def turn_over(self, context: Context, calls: TurnSteps, *, done: bool) -> None:
-        """See `Steps.turn_over`."""
         self._waiting.pop(context, None)
         for future in calls.futures:
             future.cancel()
@@ -210,17 +209,14 @@ class StepRunner(Part):
         return {step.agent for step in steps if step.token not in inner or not only_waits(inner[step.token].context)}
 
     async def agents_with_undone(self) -> set[str]:
-        """See `Places.agents_with_undone`."""
         return await self._places.agents_with_undone()
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`."""
         for host in hosts:
             if host.on_demand and host.undone is None:  # else `resumed` has seen to it, or `rolled_back` will
                 self._places.add_host(host)
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`."""
         for host in hosts:
             if host.on_demand:
                 self._places.remove_host(host)
@@ -297,7 +293,6 @@ class StepRunner(Part):
         return await self._ledger.ask(lambda: self.backend.prune(oldest, self._ledger.fence()))
 
     def committed(self, epoch: int) -> None:
-        """See `Part`."""
         if self._places.partial:
             self.spawn(self._places.read_ended())
 
@@ -381,7 +376,6 @@ class StepRunner(Part):
         return turn is not None and entry.token in turn.steps
 
     async def in_doubt(self, agents: Collection[str]) -> tuple[DoubtfulStep, ...]:
-        """See `Steps.in_doubt`."""
         return tuple(
             DoubtfulStep(step=entry.name, ordinal=entry.ordinal, token=entry.token, shown=entry.shown)
             for entry in await self.entries()

@@ -197,7 +197,6 @@ class FolderEffects:
         self._ledger: EffectLedger | None = None
 
     async def entry(self, token: str) -> Entry | None:
-        """See `KnownEffects.entry`."""
         if self._ledger is None:
             self._ledger = await asyncio.to_thread(self._read)
         return (
@@ -211,7 +210,7 @@ class FolderEffects:
             return view.get(token)
 
     async def aclose(self) -> None:
-        """See `KnownEffects.aclose`."""
+        pass
 
     def _read(self) -> EffectLedger:
         from participant.runtime.offline.folder_reader import read_effects

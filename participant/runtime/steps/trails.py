@@ -59,12 +59,9 @@ class Trails:
         self.wait_earlier = places.wait_earlier
 
     def incarnation(self) -> int:
-        """See `TrailLedger`."""
         return self._ledger.fence().incarnation
 
     def when_read(self, host: AgentHost, message: bytes, call: Callable[[], None]) -> None:
-        """See `TrailLedger`."""
-
         async def wait() -> None:
             await self.wait_earlier(host, message)
             call()
@@ -72,7 +69,6 @@ class Trails:
         self._spawn(wait())
 
     async def keep(self, context: Context, trail: Trail, *, durable: bool) -> None:
-        """See `TrailLedger`."""
         if context.closed:
             return
         writing = self._of(context)
@@ -87,7 +83,6 @@ class Trails:
                 writing.unsynced = False
 
     def keep_soon(self, context: Context, trail: Trail, *, durable: bool) -> None:
-        """See `TrailLedger`."""
         if context.closed:
             return
         writing = self._of(context)

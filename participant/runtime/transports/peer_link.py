@@ -97,11 +97,9 @@ class PeerLink:
             self.streamed(header, body)
 
     def peer_connected(self, peer: str) -> None:
-        """See `FrameSink`."""
         self._feed(PeerConnected(peer=ParticipantId(peer)))
 
     def peer_disconnected(self, peer: str, reason: str) -> None:
-        """See `FrameSink`."""
         log.info("connection to %s lost: %s", peer, reason)
         self._feed(PeerDisconnected(peer=ParticipantId(peer)))
 

@@ -85,7 +85,6 @@ class PairKeys:
         self.arriving.pop(self._names(peer), None)
 
     def frame_key(self, channel: ChannelId) -> bytes:
-        """See `ChannelKeys`."""
         return self._derive("handshake", channel.source, channel.target)
 
     def _derive(self, purpose: str, source: str, target: str) -> bytes:
@@ -119,7 +118,6 @@ class SealedTransport:
         return with_key(self.inner.address, self._keys.public, self._certificate)
 
     def share_port(self, serve: ServeRequests) -> None:
-        """See `Shares`."""
         if isinstance(self.inner, Shares):
             from protocol.host_certificates import own_context
 
@@ -127,7 +125,6 @@ class SealedTransport:
             self.inner.share_port(serve)
 
     async def start(self, sink: FrameSink) -> None:
-        """See `Transport`."""
         self._sink = sink
         await self.inner.start(self)
 
@@ -147,7 +144,6 @@ class SealedTransport:
         self.inner.set_peers({peer: without_key(address) for peer, address in peers.items()})
 
     def send(self, peer: str, frame: bytes) -> bool:
-        """See `Transport`."""
         cipher = self._keys.leaving.get(peer)
         if cipher is None:
             return False
@@ -170,15 +166,12 @@ class SealedTransport:
         self._sink.frame_received(head + opened)
 
     def peer_connected(self, peer: str) -> None:
-        """See `FrameSink`."""
         self._sink.peer_connected(peer)
 
     def peer_disconnected(self, peer: str, reason: str) -> None:
-        """See `FrameSink`."""
         self._sink.peer_disconnected(peer, reason)
 
     def silent_peers(self) -> dict[str, str]:
-        """See `Watched`."""
         silent = self.inner.silent_peers() if isinstance(self.inner, Watched) else {}
         return silent | {peer: "it has registered no key" for peer in self._peers if peer not in self._keys.leaving}
 
@@ -187,5 +180,4 @@ class SealedTransport:
         return {**getattr(self.inner, "statistics", dict)(), "frames_unopened": self._refused}
 
     async def close(self) -> None:
-        """See `Transport`."""
         await self.inner.close()

@@ -27,8 +27,6 @@ _PAUSE_SECONDS: Final = 0.02
 
 
 class ServeRequests(Protocol):
-    """See `protocol.control.hosts.HostServer.serve`."""
-
     async def __call__(self, connected: socket.socket, *, tls: bool) -> None:
         """Take over a client's connection."""
         ...

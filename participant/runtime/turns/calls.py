@@ -212,7 +212,6 @@ class CallRunner:
     # --- from turns ---------------------------------------------------------------------------------------------------
 
     def call(self, context: Context, target: AgentId, message: object, settings: CallSettings) -> Awaitable[Any]:
-        """See `Context.call`."""
         host = cast("AgentHost", context.host)
         if settings.answer is not None:
             schema_of(settings.answer)
@@ -253,12 +252,10 @@ class CallRunner:
         return run.through(begun, partial(self._answer, caller, context, begun, first, type(message), settings))
 
     def now(self, context: Context) -> int:
-        """See `Caller`."""
         lane = context.current_lane()
         return run_of(context).time(("now", lane.name, lane.count("now"), b""), self.time_of_day())
 
     def sleep(self, context: Context, ns: int) -> Awaitable[None]:
-        """See `Caller`."""
         run, lane = run_of(context), context.current_lane()
         begun = run.begin_other(("sleep", lane.name, lane.count("sleep"), b""))
 
@@ -281,7 +278,6 @@ class CallRunner:
         return run.through(begun, until_its_end)
 
     def interrupt(self, context: Context) -> None:
-        """See `Caller`."""
         host = cast("AgentHost", context.host)
         self._cancelling.interrupt(context)
         self._cancel_calls(host, host.journals.get(context.turn_id, {}).values())
@@ -295,7 +291,6 @@ class CallRunner:
             self._write(host, None, [signal(host.id, target, CANCEL_TYPE, ids) for target, ids in requests.items()])
 
     def instant(self) -> int:
-        """See `Caller`."""
         return self._clock.now()
 
     def time_of_day(self) -> int:

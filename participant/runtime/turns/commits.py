@@ -82,7 +82,6 @@ class Commits:
         """Handlers that have committed, and whose agents may begin no turn now."""
 
     async def commit(self, context: Context) -> None:
-        """See `Context.commit`."""
         context.check_open()
         host, passed = cast("AgentHost", context.host), set["Position"]()
         run = run_of(context)

@@ -35,8 +35,6 @@ _resizing: Final = threading.Lock()
 
 
 class OtherThreads:
-    """See `participant.agents.context.Threads`."""
-
     def __init__(self) -> None:
         self._loop: asyncio.AbstractEventLoop
         self._ident = 0
@@ -47,11 +45,9 @@ class OtherThreads:
         self._ident = threading.get_ident()
 
     def is_other(self) -> bool:
-        """See `Threads`."""
         return threading.get_ident() != self._ident
 
     def wait(self, context: Context, call: Callable[[], Awaitable[Any]]) -> Any:  # noqa: ANN401 - the call's own
-        """See `Threads`."""
         if not self.is_other():
             raise LocalProtocolError(
                 f"agent {context.self_id}: ctx.blocking is for threads, and would block the event loop here. Await "
@@ -69,7 +65,6 @@ class OtherThreads:
         return answer.result()
 
     def later(self, context: Context, call: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
-        """See `Threads`."""
         if asyncio._get_running_loop() is None:  # noqa: SLF001 - the public one raises
             warn_once(
                 f"an agent {context.self_id.partition('/')[0]} takes a step, calls or asks in a thread. Nothing happens "

@@ -54,7 +54,6 @@ class ProcessEnd(Part):
         self._scheduler.stop()
 
     async def close(self) -> None:
-        """See `Part`."""
         if self._alarm is not None:
             self._alarm.cancel()
             await asyncio.wait({self._alarm})

@@ -229,11 +229,9 @@ class TurnScheduler(Part):
         return len(self._wakes)
 
     def alerts(self) -> list[Alert]:
-        """See `Part`."""
         return self.calls.alerts()
 
     def statistics(self) -> dict[str, int]:
-        """See `Part`."""
         return {
             "turns": self.turns,
             "turns_failed": self.turns_failed,
@@ -324,14 +322,12 @@ class TurnScheduler(Part):
         return task is None or task in self._worker_tasks
 
     def cut(self, epoch: int) -> None:
-        """See `Part`."""
         self.calls.look_for_circles()
         self.touch_waiting()
         if self.suspects is not None:
             self.suspects.cut(epoch)
 
     def committed(self, epoch: int) -> None:
-        """See `Part`."""
         if self.suspects is not None:
             self.suspects.committed(epoch)
 
@@ -442,7 +438,6 @@ class TurnScheduler(Part):
                 runner.host.turn.abandon()
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`."""
         for host in hosts:
             if host.forgotten:
                 continue
@@ -456,7 +451,6 @@ class TurnScheduler(Part):
                 self._enqueue(runner)
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`."""
         runners = [self._runners.pop(host.id) for host in hosts if host.id in self._runners]
         self.mailbox_bytes -= sum(len(data) for runner in runners for _, data in runner.host.unhandled())
         if not self._runners:
@@ -749,7 +743,6 @@ class TurnScheduler(Part):
         return self.paused or host.id in self.held
 
     def commit_so_far(self, host: AgentHost, *, progress: bool) -> None:
-        """See `participant.runtime.turns.commits.Scheduler`."""
         turn = host.turn
         assert turn is not None, "its handler has asked"
         run, size, mark = run_of(turn.context), len(turn.data), mark_of(host, turn.envelope)

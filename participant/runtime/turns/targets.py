@@ -55,7 +55,6 @@ class TargetCheck(Part):
                     self._wake(sender)
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`."""
         check = self.check
         for host in hosts:
             host.check_target = check

@@ -48,8 +48,6 @@ class _Method(NamedTuple):
 
 
 class Waited(Protocol):
-    """See `participant.runtime.replay.run.Begun`."""
-
     call: Call | None
     request: Envelope | None
 
@@ -98,7 +96,6 @@ class Hooks(Part):
         self._errors: Counter[str] = Counter()
 
     def statistics(self) -> dict[str, int]:
-        """See `Part`."""
         return {"hook_errors": self._errors.total()}
 
     # --- turns --------------------------------------------------------------------------------------------------------

@@ -100,45 +100,37 @@ class Keeper(Site, Part):
     # --- as a site ----------------------------------------------------------------------------------------------------
 
     def root(self) -> Path | None:
-        """See `Site`."""
         if self.is_trial:
             return super().root()
         return (root_for(self._config) or super().root()) if self._resources.dry_run else None
 
     def page_files(self) -> FolderOfFiles:
-        """See `Site`."""
         folder = self._resources.folder
         return super().page_files() if folder is None else folder.files(WORKSPACES_NAME, wait=False)
 
     def original_pages(self) -> Pages | None:
-        """See `Site`."""
         if not self._resources.dry_run or self._config.local is None:
             return None
         folder = Path(self._config.local, self._core.id, WORKSPACES_NAME)
         return Pages(partial(FolderFiles, folder), self.store, self.now)
 
     def now(self) -> tuple[int, int, int]:
-        """See `Site`."""
         if self.stopped:
             raise FencedError(f"{self._core.id} has stopped")
         return self.epoch(), self._core.machine.incarnation, self._core.machine.session
 
     def epoch(self) -> int:
-        """See `Site`."""
         return max(self._cut, self._core.machine.newest_epoch)
 
     def cluster(self) -> str:
-        """See `Site`."""
         return self._core.cluster_identity()
 
     def want_epoch(self, reason: str) -> None:
-        """See `Site`."""
         self._core.feed(EpochWanted(reason=reason))
 
     # --- agents -------------------------------------------------------------------------------------------------------
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`."""
         for host in hosts:
             if host.files is not None and host.id in self._desks:
                 self._desks[host.id].serve(host.files)
@@ -146,7 +138,6 @@ class Keeper(Site, Part):
                 self._desks[host.id] = Desk(self, host.files)
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`."""
         for host in hosts:
             self._let_go(host.id)
 
@@ -174,7 +165,6 @@ class Keeper(Site, Part):
                         log.warning("agent %s is forgotten. Its folder %s stays until you delete it", agent, path)
 
     def entered(self, effect: EnterTopology) -> None:
-        """See `Part`."""
         if self._incarnation != self._core.machine.incarnation and not self._stands_in:
             self._incarnation = self._core.machine.incarnation
             self._core.tasks.spawn(self._wake_undone(self._incarnation, self._retention.base), name="put files back")
@@ -210,16 +200,13 @@ class Keeper(Site, Part):
             self._let_go(agent)
 
     def halt(self) -> None:
-        """See `Part`."""
         self.unused.difference_update(*(pages for _, pages in self._forgotten))
         self._forgotten, self._cuts, self._incarnation = [], {}, 0
 
     def stop(self) -> None:
-        """See `Part`."""
         self.stopped = True
 
     async def close(self) -> None:
-        """See `Part`."""
         self.stop()
         if tasks := [task for desk in self._desks.values() for task in desk.tasks]:
             await asyncio.wait(tasks, timeout=_CLOSE_SECONDS)
@@ -231,7 +218,6 @@ class Keeper(Site, Part):
     # --- epochs -------------------------------------------------------------------------------------------------------
 
     def cut(self, epoch: int) -> None:
-        """See `Part`."""
         self._cut, damaged = epoch, self._writer.capturer.damaged_packs
         self.unused |= damaged
         for desk in self._desks.values():
@@ -247,11 +233,9 @@ class Keeper(Site, Part):
             await in_thread(write_files, epoch, new, ChunkWriter(self._writer.capturer.limits, epoch), put)
 
     def dropped(self, epoch: int) -> None:
-        """See `Part`."""
         self._cuts.pop(epoch, None)
 
     def committed(self, epoch: int) -> None:
-        """See `Part`."""
         cuts, self._committed = self._cuts.pop(epoch, []), max(epoch, self._committed)
         for cut in cuts if epoch == self._committed else ():
             files, desk = cut.owner, cast("Desk", cut.owner.desk)

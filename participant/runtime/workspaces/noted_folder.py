@@ -56,10 +56,7 @@ def _beside(folder: Path) -> Path:
 
 
 class NotedFolder(Folder):
-    """See the module."""
-
     def read_note(self) -> Note | None:
-        """See `read_note`."""
         return read_note(self.path)
 
     def write_note(self, note: Note, *, durably: bool) -> None:

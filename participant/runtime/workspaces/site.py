@@ -66,7 +66,6 @@ class Site:
         return None
 
     def now(self) -> tuple[int, int, int]:
-        """See `Pages`."""
         return 0, 0, 0
 
     def epoch(self) -> int:

@@ -190,7 +190,6 @@ class Space:
         return [place for place in self._running if place != step.place and place not in step.around]
 
     def ended_beside(self, step: Step) -> list[FileChange]:
-        """See `which_tree.ended_beside`."""
         changes = which_tree.ended_beside(step.place, self._book.changes.get(step.message, ()))
         return [each for each in changes if each is self._book.by_step.get((self.name, each.place))]
 

@@ -62,5 +62,4 @@ class CapturedForm(WholeForm):
     """Of what an agent's own `capture` gives: its `restore` makes of plain data what it needs."""
 
     def save(self, value: Any, agent: str, path: str) -> bytes:  # noqa: ANN401 - any value
-        """See `Form`."""
         return encode_equal(self._schema, value, agent, path)

@@ -56,7 +56,6 @@ class LongCell(ObjectCell):
 
     @property
     def current(self) -> Any:  # noqa: ANN401 - of the declared type
-        """See `ObjectCell`."""
         stored, parts = self.stored, self._long.parts
         if not parts or not self.state.in_turn():
             if type(stored) is Split:
@@ -85,7 +84,6 @@ class LongCell(ObjectCell):
             self.live = value
 
     def prepare(self) -> None:
-        """See `Cell`."""
         if self._long.parts:
             saved = self._saved(self.live)
         else:
@@ -98,7 +96,6 @@ class LongCell(ObjectCell):
         self.prepared = self._next.stored
 
     def change(self) -> Change | None:
-        """See `Cell`."""
         prepared, stored = self.prepared, self.stored
         if prepared is stored or prepared == stored:
             return None
@@ -108,7 +105,6 @@ class LongCell(ObjectCell):
         return self.name, self.form.logged(prepared, stored if type(stored) is Blocks else ()), how
 
     def apply(self) -> None:
-        """See `Cell`."""
         if self._long.parts or self._next.parts:
             self._let_go_if_kept(items=False)
             self.live = MISSING
@@ -121,7 +117,6 @@ class LongCell(ObjectCell):
             runs.borrow(route.follow(value))
 
     def replay(self, payload: msgspec.Raw, removed: msgspec.Raw, allowed: PickleAllowed | None) -> None:
-        """See `Cell`."""
         self._long = _SHORT
         if removed == SPLIT_EDITS:
             self.note(None, RELEASED)
@@ -132,20 +127,17 @@ class LongCell(ObjectCell):
             super().replay(payload, removed, allowed)
 
     def check_replayed(self) -> None:
-        """See `Cell`."""
         if self.replayed:
             self.stored = self._unsplit(self.stored)
             super().check_replayed()
             self._arrange()
 
     def load(self, segments: list[bytes], removed: bytes, allowed: PickleAllowed | None) -> None:
-        """See `ObjectCell`."""
         super().load(segments, removed, allowed)
         if segments:
             self._arrange()
 
     def clear(self) -> None:
-        """See `ObjectCell`."""
         super().clear()
         self._arrange()
 

@@ -54,7 +54,6 @@ class NoSteps:
         """By agent."""
 
     def __cleancut_instead__(self, _function: object, call: StepCall, agent: str, _token: str) -> Callable[..., Any]:
-        """See `Hooks.instead`."""
         self.reached[agent].append(call)
         return _never
 
@@ -207,15 +206,12 @@ class Rehearsal:
             self._report.add("problem", outcome.agent, f"its open turn would wait for a decision: {reason}")
 
     def turn_failed(self, outcome: DeadLettered | Stopped) -> None:
-        """See `TurnListener`."""
         self._raised(outcome.agent, outcome.message, outcome.reason)
 
     def turn_to_retry(self, message: Envelope, outcome: RetryAfter) -> None:
-        """See `TurnListener`."""
         self._raised(message.target, message, outcome.reason)
 
     def wake(self) -> None:
-        """See `TurnListener`."""
         asyncio.get_running_loop().call_soon(self._tick, context=self._context)
 
     def _tick(self) -> None:

@@ -71,7 +71,6 @@ class Report(logging.Handler):
             self.versions[kind] = min((saved, code), self.versions.get(kind, (saved, code)))
 
     def emit(self, record: logging.LogRecord) -> None:
-        """See `logging.Handler`."""
         if record.levelno >= logging.ERROR:
             self.errors.append(record.getMessage())
         elif record.funcName in _WARNERS:

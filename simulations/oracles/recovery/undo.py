@@ -36,15 +36,12 @@ class UndoJudge(AwaitingForms):
         self._wrong: list[str] = []
 
     def stored(self, fields: dict[str, Any]) -> bytes:
-        """See `StateForms`."""
         return StateForms.stored(self, fields)
 
     def of(self, agent: Any) -> bytes:
-        """See `AwaitingForms`."""
         return msgspec.msgpack.encode(agent_fields(agent))
 
     def turn_begins(self, host: Any) -> None:
-        """See `AwaitingForms`."""
         super().turn_begins(host)
         self._turns[host.agent] = host.mailbox[0][0], host.agent.seen
 

@@ -34,7 +34,6 @@ class WaitingJudge(ShardJudge):
         self._values: dict[str, int] = {}
 
     def require(self, holds: bool, otherwise: str) -> None:  # noqa: FBT001 - as assert
-        """See `expect`."""
         self.expect(holds, otherwise, "I62")
 
     def has_answer(self, life: ParticipantLife, token: str) -> bool:

@@ -48,7 +48,6 @@ class Customer(Agent, kind="customer"):
 
     @handler
     async def on_buy(self, ctx: Context, buy: Buy) -> Line:
-        """See `Buy`."""
         bank = self._bank
         receipt = await ctx.step(bank.charge, buy.order, 100, resolve=bank.find_charge, retry=Retry(attempts=5))
         line = self.book[len(self.book)] = Line(buy.order, receipt, secrets.token_hex(4))
@@ -57,7 +56,6 @@ class Customer(Agent, kind="customer"):
 
     @handler
     def on_show(self, _ctx: Context, _show: ShowBook) -> list[Line]:
-        """See `ShowBook`."""
         if self.points != self.state_version * len(self.book):
             raise Rejected(
                 f"{self.id} has {self.points} points for {len(self.book)} orders in version {self.state_version}"

@@ -87,7 +87,6 @@ class ChangingWorld(World):
         self.restart(name)
 
     def step(self, *, submit: bool, faults: bool) -> None:
-        """See `World`."""
         if self.prng.chance(1, ROUND_CHANCE):
             self.round()
         else:
@@ -96,7 +95,6 @@ class ChangingWorld(World):
             self._operate()
 
     def round(self) -> None:
-        """See `World`."""
         for a, b in self._pairs():
             self._connect(a, b)
         super().round()
@@ -149,7 +147,6 @@ class ChangingWorld(World):
             index -= 1
 
     def check(self) -> None:
-        """See the module."""
         super().check()
         rafts = {name: each.raft for name, each in self.members.items() if not each.raft.journal.rejoining}
         ends = {name: log_of(raft)[-1][:0:-1] for name, raft in rafts.items()}

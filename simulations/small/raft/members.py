@@ -117,16 +117,12 @@ class StockMember:
         return numbers
 
     def tick(self) -> None:
-        """See `SimulatedMember`."""
         self.raft.doTick(0)
 
     def receive(self, source: str, message: Any) -> None:  # noqa: ANN401 - see the protocol
-        """See `SimulatedMember`."""
         self._wire._onMessageReceived(Member(source), dict(message))  # noqa: SLF001 - as every transport does
 
     def submit(self, number: int) -> None:
-        """See `SimulatedMember`."""
-
         def answered(_: object, reason: int) -> None:
             if reason == FAIL_REASON.SUCCESS:
                 self.acknowledged.append(number)
@@ -134,17 +130,14 @@ class StockMember:
         self.raft.put(number, "x" * 80, callback=answered)
 
     def connected(self, peer: str, *, rejoining: bool) -> None:
-        """See `SimulatedMember`."""
         self._up.add(peer)
         self._wire._onNodeConnected(Member(peer))  # noqa: SLF001 - as every transport does
 
     def disconnected(self, peer: str) -> None:
-        """See `SimulatedMember`."""
         self._up.discard(peer)
         self._wire._onNodeDisconnected(Member(peer))  # noqa: SLF001 - as every transport does
 
     def end(self) -> None:
-        """See `SimulatedMember`."""
         self.raft._doDestroy()  # noqa: SLF001 - the library's own end
         _close_pipe(self.raft)
 
@@ -203,7 +196,6 @@ class GuardedMember:
         return self._numbers
 
     def tick(self) -> None:
-        """See `SimulatedMember`."""
         self.raft.doTick(0)
         self.raft.store.check()
         self.raft.flush(self._send_queue)
@@ -217,15 +209,12 @@ class GuardedMember:
                 self._post(self.name, target, frame)
 
     def receive(self, source: str, message: Any) -> None:  # noqa: ANN401 - see the protocol
-        """See `SimulatedMember`."""
         node = Member(source)
         plain = decode_message(message[LENGTH.size :])
         for answer in self.raft.guards.receive(node, plain, lambda mended: self._wire._onMessageReceived(node, mended)):  # noqa: SLF001
             self._outgoing.append((source, encode_frame(answer)))
 
     def submit(self, number: int) -> None:
-        """See `SimulatedMember`."""
-
         def answered(_: object, reason: int) -> None:
             if reason == FAIL_REASON.SUCCESS:
                 self._answers.append(number)
@@ -233,19 +222,16 @@ class GuardedMember:
         self.raft.apply(f"{number:080}", callback=answered)
 
     def connected(self, peer: str, *, rejoining: bool) -> None:
-        """See `SimulatedMember`."""
         self._up.add(peer)
         self.raft.guards.connected(Member(peer), rejoining=rejoining)
         self._wire._onNodeConnected(Member(peer))  # noqa: SLF001 - as every transport does
 
     def disconnected(self, peer: str) -> None:
-        """See `SimulatedMember`."""
         self._up.discard(peer)
         self._outgoing = [(target, frame) for target, frame in self._outgoing if target != peer]
         self._wire._onNodeDisconnected(Member(peer))  # noqa: SLF001 - as every transport does
 
     def end(self) -> None:
-        """See `SimulatedMember`."""
         _close_pipe(self.raft)
 
     def _send(self, target: str, message: Message) -> bool:

@@ -72,16 +72,13 @@ class Bucket(StoreView):
         return self._listed.get(prefix, [])
 
     def put(self, key: str, data: bytes) -> PutResult:
-        """See `ObjectStore`."""
         self._request("put", key, lambda: self.objects.setdefault(key, data))
         return PutResult.CREATED
 
     def replace(self, key: str, data: bytes) -> None:
-        """See `ObjectStore`."""
         self._request("replace", key, lambda: self._set(key, data))
 
     def delete(self, key: str) -> None:
-        """See `ObjectStore`."""
         self._request("delete", key, lambda: self._set(key, None))
 
     def _set(self, key: str, data: bytes | None) -> None:

@@ -55,7 +55,6 @@ class Writer:
 
     @property
     def base(self) -> int:
-        """See `protocol.control.messages.Heartbeat.base`."""
         return min([self._heard, *self.open.values()])
 
     def _draw(self, place: int) -> bytes:

@@ -113,11 +113,9 @@ class Archive:
         self.fence.raise_fence(incarnation)
 
     def open(self, writer: FencingToken) -> None:
-        """See `Sink`."""
         self.fence.admit(writer.of(""), self.name)
 
     def take(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
-        """See `Sink.deliver`."""
         self.fence.admit(writer.of(""), self.name)
         released = self._cluster.ghost.outputs
         released.writes(writer)
@@ -285,11 +283,9 @@ class ArchiveSink:
         self.ways: Ways | None = None
 
     async def open(self, writer: FencingToken) -> None:
-        """See `Sink`."""
         await self._asked(self._ways.open_archive(writer))
 
     async def deliver(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
-        """See `Sink`."""
         receipts: list[Receipt] = await self._asked(self._ways.archive(writer, outputs))
         return receipts
 
@@ -298,7 +294,7 @@ class ArchiveSink:
         raise NotImplementedError
 
     async def close(self) -> None:
-        """See `Sink`."""
+        pass
 
     @property
     def _ways(self) -> Ways:
@@ -319,7 +315,6 @@ class SinkFence:
         self._cluster = cluster
 
     def raise_to(self, incarnation: int, epoch: int) -> None:
-        """See `coordinator.leader.fences.Fence`."""
         del epoch
         self._cluster.workload.raise_fence(incarnation)
 

@@ -44,7 +44,6 @@ class SharedEffects(RuledEffects):
             raise Unreachable("effects", str(error)) from None
 
     async def open(self, fence: FencingToken) -> None:
-        """See `EffectBackend.open`."""
         await self._asked(lambda: self._ledger.admit(fence))
 
     async def _decide(self, what: Operation, token: str, fence: FencingToken, rule: Rule) -> Claimed | Known:
@@ -56,32 +55,25 @@ class SharedEffects(RuledEffects):
         return self._ways.wall()
 
     async def entry(self, token: str) -> Entry | None:
-        """See `EffectBackend.entry`."""
         found: Entry | None = await self._asked(lambda: self._ledger.entries.get(token))
         return found
 
     async def entries(self, states: Collection[State] = (State.CLAIMED,)) -> list[Entry]:
-        """See `EffectBackend.entries`."""
         found: list[Entry] = await self._asked(lambda: by_time(self._ledger.entries.values(), states))
         return found
 
     async def loose(self) -> list[Entry]:
-        """See `EffectBackend.loose`."""
         found: list[Entry] = await self._asked(lambda: by_time(self._ledger.loose(), tuple(State)))
         return found
 
     async def close_turn(self, tokens: Iterable[str], after: int, fence: FencingToken) -> None:
-        """See `EffectBackend.close_turn`."""
         closed = tuple(tokens)
         await self._asked(lambda: self._ledger.close(closed, after, fence))
 
     async def reopen(self, base: int, fence: FencingToken) -> None:
-        """See `EffectBackend.reopen`."""
         await self._asked(lambda: self._ledger.reopen(base, fence))
 
     async def prune(self, oldest: int, fence: FencingToken) -> int:
-        """See `EffectBackend.prune`."""
-
         def pruned() -> int:
             before = len(self._ledger.entries)
             self._ledger.prune(oldest, fence)
@@ -90,13 +82,11 @@ class SharedEffects(RuledEffects):
         return int(await self._asked(pruned))
 
     async def expire(self, oldest: int, fence: FencingToken, *, keys: bool = False) -> None:
-        """See `EffectLedger.expire`."""
         await self._asked(lambda: self._ledger.expire(oldest, fence, keys=keys))
 
     async def spare(self, tokens: Iterable[str], fence: FencingToken) -> None:
-        """See `EffectLedger.spare`."""
         spared = tuple(tokens)
         await self._asked(lambda: self._ledger.spare(spared, fence))
 
     async def aclose(self) -> None:
-        """See `EffectBackend.aclose`."""
+        pass

@@ -121,11 +121,9 @@ class LongTurns(SameWay):
     kinds: ClassVar[tuple[type[Agent], ...]] = (Looper, Counter)
 
     def connected(self, cluster: SimulatedCluster) -> None:
-        """See `Workload`."""
         super().connected(cluster)
         self.commits = CommitJudge(cluster)
 
     def take(self, agent: str) -> Agent:
-        """See `Workload`."""
         kind, _, name = agent.partition("/")
         return (Looper if kind == Looper.kind else Counter)(name, self)

@@ -155,33 +155,27 @@ class SameWay(WorkloadWithoutTotal):
         """The shared effect ledger of worlds in which agents move."""
 
     def connected(self, cluster: SimulatedCluster) -> None:
-        """See `Workload`."""
         self.judged = SameWayJudge(cluster)
         self.tools = Tools(cluster, self.judged)
         self.people = People(self.options.seed, self.judged)
         self._outside = Outside(cluster, there_ns=log_uniform(self.random, MS, 50 * MS))
 
     def agents(self, participant: str) -> list[Agent]:
-        """See `Workload`."""
         return [self.take(f"{kind.kind}/{participant}") for kind in self.kinds]
 
     def take(self, agent: str) -> Agent:
-        """See `Workload`."""
         kind, _, name = agent.partition("/")
         return (Actor if kind == Actor.kind else Clerk)(name, self)
 
     def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
-        """See `Workload`."""
         life.loop.in_order = True
         for agent in life.agents:
             self.taken(life, agent)
 
     def taken(self, life: ParticipantLife, agent: Agent) -> None:
-        """See `Workload`."""
         cast("_Connected", agent).life = life
 
     def effect_ledger(self, life: ParticipantLife) -> SharedEffects | None:
-        """See `Workload`."""
         return SharedEffects(self._ledger, Ways(self._outside, life)) if self.options.elsewhere else None
 
     def request(self, what: str) -> tuple[str, Request]:
@@ -190,7 +184,6 @@ class SameWay(WorkloadWithoutTotal):
         return f"{Clerk.kind}/{homes[int(mixed(what), 16) % len(homes)]}", Request(what)
 
     def begin(self, life: ParticipantLife) -> None:
-        """See `Workload`."""
         self._joined.add(life.name)
         if not life.visited:
             life.visited = True

@@ -188,13 +188,11 @@ class WebSocket(asyncio.BufferedProtocol):
     # --- for asyncio
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """See `asyncio.BaseProtocol`."""
         self.stream = cast("asyncio.Transport", transport)
         if self._end is not None:
             self.stream.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """See `asyncio.BaseProtocol`."""
         self._ended(ABNORMAL, str(exc or ""))
         self._lost.set()
 
@@ -203,22 +201,18 @@ class WebSocket(asyncio.BufferedProtocol):
         self._ended(ABNORMAL, "")
 
     def pause_writing(self) -> None:
-        """See `asyncio.BaseProtocol`."""
         if self._end is None:
             self._room.clear()
 
     def resume_writing(self) -> None:
-        """See `asyncio.BaseProtocol`."""
         self._room.set()
         if self._owed_pong is not None:
             self._pong(self._owed_pong)
 
     def get_buffer(self, _hint: int, /) -> memoryview:
-        """See `asyncio.BufferedProtocol`."""
         return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        """See `asyncio.BufferedProtocol`."""
         data = self._buffer[:nbytes]
         self.heard = True
         if self._pings is not None:

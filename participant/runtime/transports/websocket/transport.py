@@ -175,7 +175,6 @@ class WebSocketTransport:
         return f"ws://{address_text(*self._advertised)}"
 
     def share_port(self, serve: ServeRequests) -> None:
-        """See `shared_port.Shares`."""
         self._shared = SharedPort(self._tasks, peer=self._websocket, requests=serve)
 
     async def start(self, sink: FrameSink) -> None:

@@ -50,7 +50,6 @@ class CountingStore(MemoryStore):
         self.written = 0
 
     def put(self, key: str, data: bytes) -> PutResult:
-        """See `protocol.ports.ObjectStore`."""
         self.written += len(data)
         return super().put(key, data)
 

@@ -59,7 +59,6 @@ class Aligned(Coordinated):
         self._recorded: list[Message] = []
 
     def step(self, event: Event, now: float) -> Effects:
-        """See `Machine.step`."""
         match event:
             case Handled(message, sends):
                 if message.source == OUTSIDE:

@@ -52,7 +52,6 @@ class ChandyLamport(Coordinated):
         self._tell(product.TopologySet(incoming=tuple(self._incoming.values()), outgoing=self._outgoing), 0)
 
     def step(self, event: Event, now: float) -> Effects:
-        """See `Machine.step`."""
         match event:
             case Handled(message, sends):
                 if message.source != OUTSIDE:

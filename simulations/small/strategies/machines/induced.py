@@ -37,7 +37,6 @@ class Bcs(Uncoordinated):
         self._index: int = start.clock or 0
 
     def step(self, event: Event, now: float) -> Effects:
-        """See `Machine.step`."""
         match event:
             case Delivering(message) if message.source != OUTSIDE and message.piggyback > self._index:
                 self._index = message.piggyback
@@ -77,7 +76,6 @@ class Hmnr(Uncoordinated):
         self._known: Knowledge = start.clock or self._advanced(Knowledge(0, (0,) * count, 0, 0))
 
     def step(self, event: Event, now: float) -> Effects:
-        """See `Machine.step`."""
         match event:
             case Delivering(message) if message.source != OUTSIDE:
                 told = message.piggyback

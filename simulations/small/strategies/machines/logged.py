@@ -34,7 +34,6 @@ class Logged(Machine):
     logs = True
 
     def step(self, event: Event, now: float) -> Effects:
-        """See `Machine.step`."""
         match event:
             case Handled():
                 return (Append(event),)

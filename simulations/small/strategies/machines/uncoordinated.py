@@ -69,7 +69,6 @@ class Uncoordinated(Machine):
         self._sent: list[Message] = []
 
     def step(self, event: Event, now: float) -> Effects:
-        """See `Machine.step`."""
         match event:
             case Handled(_, sends) if sends is not None:
                 return self._send(sends)
