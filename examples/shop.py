@@ -12,8 +12,6 @@ and give it an order, as often as you like; it is charged once::
     curl http://127.0.0.1:7400/v1/agents/till/main/messages \\
       -H "Authorization: Bearer $(cleancut keys token operator --dir ./shop)" \\
       -d '{"type": "Order", "token": "o1", "body": {"id": "o1", "cents": 500}}'
-
-The pages under docs/ show what else can be done with it.
 """
 
 import asyncio

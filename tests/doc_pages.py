@@ -35,6 +35,12 @@ class Block:
     line: int
     """Number of its first line of text, from 1."""
 
+    @property
+    def file(self) -> str:
+        """The name under which a reader saves it, from a first line such as ``# cart.py``; else empty."""
+        named = re.match(r"# (\w+\.py)\n", self.text)
+        return named[1] if named else ""
+
 
 @dataclass
 class Command:
@@ -69,9 +75,11 @@ def blocks(page: Path, *languages: str) -> list[Block]:
 
 
 def program(page: Path) -> str:
-    """All Python of a page as one file; its line numbers are those of the page."""
+    """The Python of a page that its commands do not run, as one file; its line numbers are those of the page."""
     lines: list[str] = []
     for block in blocks(page, "python"):
+        if block.file:
+            continue
         if block.marker == "example":
             assert any(path.read_text().endswith(block.text) for path in (ROOT / "examples").glob("*.py")), page
             continue

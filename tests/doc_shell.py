@@ -19,15 +19,16 @@ START_PATIENCE = 120.0
 POLL_SECONDS = 0.1
 STAYS = re.compile(
     r"cleancut coordinator (?!.*--check)|cleancut demo .*--keep|python (examples/(first|shop|ping_pong)|host)\.py"
+    r"|.* &$"
 )
 """Commands that do not end by themselves, and run in the background."""
 LOOKS = re.compile(
-    r"cleancut (status|participants|topology|doctor|\w+ (list|show|state|why|verify|history))\b|(cat|tail|ls|curl -s) "
+    r"cleancut (status|participants|topology|doctor|\S+ (list|show|state|why|verify|history))\b|(cat|tail|ls|curl -s) "
 )
 """Commands that change nothing. They are run again until they show what the page shows."""
-PORT = re.compile(r"(?<=:)7[4-7]\d\d\b")
+PORT = re.compile(r"(?:(?<=:)|(?<=--port ))7[4-7]\d\d\b")
 """Ports of the pages; each stands for a free one."""
-KILL_PROGRAM = "kill -9 $(cat shop/cleancut.lock)"
+KILL_PROGRAM = re.compile(r"kill (-9 )?\$\(cat \w+/cleancut\.lock\)( +#.*)?")
 """Names the process that the page has started in its own folder."""
 SHOP = """
 $ cleancut keys init ./shop --cluster shop --coordinators c1=127.0.0.1:7500:7400
@@ -67,18 +68,21 @@ class Shell:
             AssertionError: It ended otherwise, or said something else.
         """
         text = self._real(command.text)
-        assert text != command.text or text == KILL_PROGRAM or not text.startswith("kill "), (
+        assert text != command.text or KILL_PROGRAM.fullmatch(text) or not text.startswith("kill "), (
             f"line {command.line}: whose process would that be?"
         )
+        if text == "wait $!":  # each command has its own bash, which knows nothing of the background
+            self._background[-1].wait(START_PATIENCE)
+            return
         if STAYS.match(text):
-            self._stay(text, command)
+            self._stay(text.removesuffix(" &"), command)
             return
         until = time.monotonic() + PATIENCE
         while True:
             done = subprocess.run(
                 self._bash(text), cwd=self.folder, env=self._environment,
                 stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False,
-                timeout=START_PATIENCE if "demo.py" in text else PATIENCE,
+                timeout=START_PATIENCE if text.startswith("python ") else PATIENCE,
             )  # fmt: skip
             came = done.stdout.splitlines()
             found = same_shape(command.shown, came) if command.shown else {}

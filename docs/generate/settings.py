@@ -135,7 +135,7 @@ def _policy() -> str:
         for name, value in FIRST_POLICY.document().items()
     )
     rules = (
-        (f"`{name}`", f"`{str(value).lower()}`", "A [rule of retention](../retention.md#rules).")
+        (f"`{name}`", f"`{str(value).lower()}`", "A [rule of retention](storage.md#rules-of-retention).")
         for name, value in DEFAULT.document().items()
     )
     return table(("setting", "default", "what it is"), (*rows, *rules))

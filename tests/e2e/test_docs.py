@@ -30,7 +30,7 @@ def with_blocks(language: str) -> list[Path]:
     return [page for page in pages() if blocks(page, language)]
 
 
-@pytest.mark.thorough(but=["README.md", "docs/calls.md"])
+@pytest.mark.thorough(but=["README.md"])
 @pytest.mark.parametrize("page", with_blocks("python"), ids=named)
 def test_the_programs_of_a_page_run(page, tmp_path):
     text = program(page)
@@ -43,11 +43,14 @@ def test_the_programs_of_a_page_run(page, tmp_path):
     assert done.returncode == 0, f"{page}\n{done.stdout[-4000:]}\n{done.stderr[-4000:]}"
 
 
-@pytest.mark.thorough(but=["README.md", "docs/first-team.md"])
+@pytest.mark.thorough(but=["README.md", "docs/outside.md", "docs/reference/clusters.md"])
 @pytest.mark.parametrize("page", with_blocks("console"), ids=named)
 def test_the_commands_of_a_page_do_what_it_shows(page, tmp_path, monkeypatch):
     if "$ curl " in page.read_text():
         installed("curl")
+    for block in blocks(page, "python"):
+        if block.file:
+            (tmp_path / block.file).write_text(block.text)
     shell = Shell(tmp_path)
     try:
         if IN_THE_SHOP in page.read_text():

@@ -14,8 +14,10 @@ RULES = re.findall(r"^\| \[.+?\]\(([\w./-]+).*?\) \| (.+?) \|", (ROOT / "docs/as
 OBJECTS = {"ctx": cleancut.Context, "cluster": Cluster, "participant": cleancut.Participant}
 
 
-def test_llms_txt_names_every_page_of_the_manual_and_only_what_is_there():
-    named = {ROOT / link for link in re.findall(r"\]\((.+?)\)", (ROOT / "llms.txt").read_text())}
+@pytest.mark.parametrize("name", ["llms.txt", "docs/README.md"])
+def test_the_contents_name_every_page_of_the_manual_and_only_what_is_there(name):
+    contents = ROOT / name
+    named = {contents, *(contents.parent / link for link in re.findall(r"\]\((.+?)\)", contents.read_text()))}
     assert {*ROOT.glob("docs/*.md"), *ROOT.glob("docs/reference/*.md")} - named == set()
     assert [path for path in named if not path.is_file()] == []
 

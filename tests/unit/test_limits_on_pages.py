@@ -66,8 +66,8 @@ NAMED = [
         f"the newest {TOKENS_KEPT:,} that it took, and each epoch {TOKENS_PER_BLOCK * TOKEN_BLOCKS_MAX:,}",
     ),
     ("reference/recovery.md", f"`takeover_after`, {POLICY.takeover_after_ns // SECOND} s"),
-    ("recovery.md", f"`max_rollbacks` ({POLICY.max_rollbacks})"),
-    ("recovery.md", f"`rollback_window` ({POLICY.rollback_window_ns // SECOND // 60} min)"),
+    ("reference/recovery.md", f"`max_rollbacks` ({POLICY.max_rollbacks})"),
+    ("reference/recovery.md", f"`rollback_window` ({POLICY.rollback_window_ns // SECOND // 60} min)"),
     ("reference/recovery.md", f"further apart each time, up to {limits.ROLLBACK_PAUSE_NS_MAX // SECOND} s"),
     (
         "reference/failures.md",
@@ -82,7 +82,7 @@ NAMED = [
     ("reference/input.md", f"When {(limits.UNROUTED_BYTES_MAX + 2 * limits.IN_FLIGHT_BYTES_MAX) // MIB} MiB are held"),
     ("reference/steps.md", f"More than {limits.PAUSES_RECORDED_MAX} timers"),
     ("reference/steps.md", f"has {limits.REPLAY_PATIENCE_SECONDS:g} s to ask"),
-    ("calls.md", f"The default is {limits.CALL_SECONDS // 60} minutes"),
+    ("teams.md", f"The default is {limits.CALL_SECONDS // 60} minutes"),
 ]
 
 

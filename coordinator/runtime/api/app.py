@@ -219,7 +219,7 @@ class Api:
         """The policy in force.
 
         Returns:
-            The [settings of the policy](docs/reference/settings.md#policy) and the [rules of retention](docs/retention.md#rules).
+            The [settings of the policy](docs/reference/settings.md#policy) and the [rules of retention](docs/reference/storage.md#rules-of-retention).
         """
         await self._reader.fresh(request)
         return json_answer(views.policy(self._service.ledger))

@@ -23,7 +23,7 @@ class GapRequests:
         self._service = service
 
     async def close(self, request: web.Request) -> web.Response:
-        """Close a [gap](docs/disasters.md#gaps). From now on, a step that no effect ledger knows is done.
+        """Close a [gap](docs/reference/disasters.md#gaps). From now on, a step that no effect ledger knows is done.
 
         Body:
             gap: Its name, as the alert gives it. Required.

@@ -315,7 +315,7 @@ class Operations:
         """Change the policy.
 
         Body:
-            *: Any of the [settings of the policy](docs/reference/settings.md#policy) and the [rules of retention](docs/retention.md#rules). The others keep their value.
+            *: Any of the [settings of the policy](docs/reference/settings.md#policy) and the [rules of retention](docs/reference/storage.md#rules-of-retention). The others keep their value.
 
         Returns:
             The settings of the policy and the rules of retention, as they are now.

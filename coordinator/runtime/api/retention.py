@@ -24,7 +24,7 @@ class StoreCollection:
         self._service = service
 
     async def collect(self, request: web.Request) -> web.Response:
-        """Remove from the store what [retention](docs/retention.md) does not keep. The leader also does this by itself.
+        """Remove from the store what [retention](docs/reference/storage.md#retention) does not keep. The leader also does this by itself.
 
         Body:
             dry_run: true: only say what would go.

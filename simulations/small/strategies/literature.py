@@ -1,4 +1,4 @@
-"""Holds the simulator against published results. `docs/strategies.md` has the sources, and says what differs."""
+"""Holds the simulator against published results. `docs/reference/strategies.md` has the sources, and says what differs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Draws each strategy through one small run, up to its first failure: the pictures of `docs/strategies.md`."""
+"""Draws each strategy through one small run, up to its first failure: the pictures of `docs/reference/strategies.md`."""
 
 from __future__ import annotations
 

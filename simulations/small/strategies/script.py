@@ -21,7 +21,7 @@ _STEPS_PER_RUN: Final = 30_000
 
 
 class Costs(NamedTuple):
-    """What things take, for all strategies alike. `docs/strategies.md` says where the numbers come from."""
+    """What things take, for all strategies alike. `docs/reference/strategies.md` says where the numbers come from."""
 
     network: float = 0.001
     cut: float = 0.001

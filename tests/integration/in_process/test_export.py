@@ -123,7 +123,7 @@ def test_each_exported_array_is_aligned_and_complex_ones_are_there():
 
 def test_the_query_of_the_guide_runs(cleancut):
     cleancut("epoch export 1 -o a.sqlite")
-    [query] = blocks(ROOT / "docs/exports.md", "sql")
+    [query] = blocks(ROOT / "docs/going-back.md", "sql")
     with closing(sqlite3.connect("a.sqlite")) as database:
         assert database.execute(query.text.replace("cents", "paid")).fetchall() == [("shop/a", 20), ("shop/b", 20)]
 
