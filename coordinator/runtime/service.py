@@ -34,6 +34,7 @@ from coordinator.runtime.python_gc import collect_less
 from coordinator.runtime.shutdown import see_participants_off
 from protocol.errors import ConfigError, Refused, SnapshotError, StoreError, Unreachable
 from protocol.keys import ClusterKeys, read_secret, trust
+from protocol.storage.urls import shown
 from protocol.system.disk_space import lacks_room, start_with_room
 from protocol.system.failpoints import arm_failpoints, armed
 from protocol.system.loopback import is_loopback
@@ -234,7 +235,7 @@ class Service:
             fork = read_fork(self.store, self.keys)
             traces = read_traces(self.store, self.keys, fork)
         except StoreError as error:
-            raise ConfigError("store", f"{self.config.store} cannot be used: {error}") from error
+            raise ConfigError("store", f"{shown(self.config.store)} cannot be used: {error}") from error
         if fork is not None and fork.cluster != self.config.cluster:
             raise ConfigError("store", f"its fork.json is of cluster {fork.cluster}, not {self.config.cluster}")
         return fork, identity, traces
@@ -518,11 +519,16 @@ def _trust(config: CoordinatorConfig) -> ssl.SSLContext | None:
 
 def _open_store(config: CoordinatorConfig) -> ObjectStore:
     from protocol.storage import open_store
+    from protocol.storage.moving import described
 
     try:
-        return open_store(config.store, config.cluster, secret_file=config.secret_file)
+        store = open_store(config.store, config.cluster, secret_file=config.secret_file)
+        moved_to = described(store).get("ledger_in")
     except StoreError as error:
-        raise ConfigError("store", f"{config.store} cannot be used: {error}") from error
+        raise ConfigError("store", f"{shown(config.store)} cannot be used: {error}") from error
+    if moved_to:
+        raise ConfigError("cluster", f"{config.cluster} has moved to {moved_to}, whose workers need no coordinator")
+    return store
 
 
 async def _probe_store(service: Service) -> None:
@@ -535,7 +541,7 @@ async def _probe_store(service: Service) -> None:
 
     # A thread of its own, because the loop would wait for one of its own threads at the end.
     thread = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix="store-probe")
-    url = service.config.store
+    url = shown(service.config.store)
     try:
         async with asyncio.timeout(STORE_SECONDS_MAX):
             await asyncio.get_running_loop().run_in_executor(thread, service.probe_store)

@@ -213,6 +213,7 @@ async def open_store(config: ParticipantConfig, keys: ClusterKeys) -> tuple[Obje
     """
     from protocol.storage import ensure_format, ready
     from protocol.storage import open_store as open_url
+    from protocol.storage.urls import shown
 
     url = config.store if isinstance(config.store, str) else config.store.url
     try:
@@ -225,7 +226,7 @@ async def open_store(config: ParticipantConfig, keys: ClusterKeys) -> tuple[Obje
             return store, fork, await in_thread(ensure_format, store, config.cluster_name)
     except TimeoutError:
         cause = f"the store did not answer within {STORE_SECONDS_MAX:.0f} s"
-        raise StoreError("open", url, cause, errno_name="ETIMEDOUT") from None
+        raise StoreError("open", shown(url), cause, errno_name="ETIMEDOUT") from None
 
 
 def _read_fork(store: ObjectStore, keys: ClusterKeys, cluster: str) -> Fork | None:

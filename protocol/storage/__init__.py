@@ -43,6 +43,8 @@ class _Format(msgspec.Struct, frozen=True):
     """Minted with the store; "": a build without identities made it."""
     key: str = ""
     """Id of the key that encrypts new objects; "": the store is not encrypted."""
+    closed: str = ""
+    """Why nobody may write to it (`protocol.storage.moving`)."""
 
 
 def open_store(
@@ -72,6 +74,8 @@ def open_store(
 def ready(store: ObjectStore, cluster: ClusterName, *, writable: bool, secret_file: str | Path | None) -> ObjectStore:
     """`open_store` for a store that is connected already: checks its format, and adds the encryption that it asks for."""
     described, keyring = _format_of(store, cluster, create=writable, mint=mint_identity), keyring_path(secret_file)
+    if described.closed and writable:
+        raise ConfigError("store", f"{store.url} {described.closed}")
     if not described.key and writable and keyring is not None and keyring.exists():
         raise ConfigError(
             "keyring",

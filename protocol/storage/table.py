@@ -19,7 +19,7 @@ from weakref import WeakValueDictionary
 from protocol.epochs.digests import FORMAT_KEY
 from protocol.errors import ConfigError, ObjectConflict, ObjectCorrupt, ObjectMissing, ObjectTooLarge, StoreError
 from protocol.ids import ClusterName
-from protocol.limits import TABLE_OBJECT_BYTES_MAX
+from protocol.limits import MIB, TABLE_OBJECT_BYTES_MAX
 from protocol.ports import PutResult
 from protocol.postgres.pool import Pool
 from protocol.postgres.statements import STANDBY, UNSAFE, loses_commits, making
@@ -57,6 +57,13 @@ _LIST: Final = f"""
 SELECT pg_is_in_recovery(), array_agg(key ORDER BY key), array_agg(size ORDER BY key) FROM (
   SELECT key, length(data) AS size FROM {TABLE} WHERE cluster = %(cluster)s AND key >= %(start)s AND key < %(end)s
   ORDER BY key LIMIT %(most)s) AS page"""
+_SIZES: Final = f"""
+SELECT coalesce(sum(length(data)), 0), pg_total_relation_size('{TABLE}'),
+  current_setting('autovacuum')::boolean AND current_setting('track_counts')::boolean FROM {TABLE}"""
+BUCKET_DUE_BYTES: Final = 10 * 1024 * MIB
+"""Each byte of a table also goes through the server's log, to its standbys, and into each dump."""
+SLACK_BYTES: Final = 1024 * MIB
+"""A table may take so much more than twice its objects before `doctor` asks what holds the vacuum up."""
 _BEYOND: Final = 2**30 - 1
 """No value of PostgreSQL has so many bytes."""
 
@@ -151,6 +158,23 @@ class TableStore:
             if len(keys or ()) < _PAGE_KEYS:
                 return iter(found.items())
             start = f"{keys[-1]} "
+
+    def judged_size(self) -> tuple[bool, str, str]:
+        """Whether a table is still the right place, what was found, and what to do."""
+        live, on_disk, vacuums = self._pool.run(_SIZES)[0]
+        found = f"{TABLE} has {live // MIB:,} MiB of objects, and takes {on_disk // MIB:,} MiB"
+        if live > BUCKET_DUE_BYTES:
+            return False, found, "a bucket is due: `cleancut store move s3://BUCKET/PREFIX`; or keep fewer epochs"
+        if not vacuums:
+            return (
+                False,
+                f"{found}; the server does not vacuum",
+                "set autovacuum=on and track_counts=on, or it only grows",
+            )
+        if on_disk > 2 * live + SLACK_BYTES:
+            held = "an old transaction or a replication slot may hold the vacuum up. If none does, and it still grows, a bucket is due"
+            return False, found, f"{held}. VACUUM FULL {TABLE} gives the room back while no worker runs"
+        return True, f"{found}; a bucket is due at {BUCKET_DUE_BYTES // MIB:,} MiB", ""
 
     def _read(self, key: str, **numbers: int) -> tuple[int, bytes | None]:
         """The object's size; and the range, if that size is between ``least`` and ``most``."""

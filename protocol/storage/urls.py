@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from typing import TYPE_CHECKING, Final
 
@@ -109,3 +110,26 @@ def check_shared(url: str) -> None:
         bucket_of(url)
     elif scheme != TABLE_SCHEME and folder_of(url) is None:
         plugin_of(url)
+
+
+def check_kept(url: str) -> None:
+    """As `check_shared`, for a URL that is going to be stored."""
+    check_shared(url)
+    if names_table(url) and "".join(without_secrets(url).split()) != "".join(url.split()):
+        raise ConfigError("store", "its URL is stored and shown, so give the password in PGPASSWORD or ~/.pgpass")
+
+
+def is_same_store(one: str, other: str) -> bool:
+    """Whether two URLs are known to name one store."""
+    folders = folder_of(one), folder_of(other)
+    if folders[0] and folders[1]:
+        return os.path.realpath(folders[0]) == os.path.realpath(folders[1])
+    return shown(one).rstrip("/") == shown(other).rstrip("/")
+
+
+def store_beside(database: str, url: str) -> str:
+    """A fleet's store as its row names it to all workers; "": the table in its database. Raises as `check_kept`."""
+    if is_same_store(database, url):
+        return ""
+    check_kept(url)
+    return url if (folder := folder_of(url)) is None else os.path.abspath(folder)

@@ -39,12 +39,13 @@ ORIGINAL_NAME: Final = "original"
 DEFAULT_ID: Final = "main"
 
 
-def read_description(setting: str, folder: Path) -> dict[str, Any]:
+def read_description(setting: str, folder: Path, *, also_moved: bool = False) -> dict[str, Any]:
     """The description in a folder.
 
     Args:
         setting: What named the folder, for the error.
         folder: Where it is.
+        also_moved: Do not refuse a folder that has moved to a database.
 
     Raises:
         ConfigError: Not there, or not what it must be.
@@ -61,6 +62,9 @@ def read_description(setting: str, folder: Path) -> dict[str, Any]:
         raise ConfigError(setting, f"{str(path)!a} is not JSON: {error}") from None
     if not isinstance(document, dict):
         raise ConfigError(setting, f"{str(path)!a} is not a JSON object")
+    if "moved_to" in document and not also_moved:
+        way_out = "name that with database=, --database or CLEANCUT_DATABASE. If `cleancut move` was interrupted, run it again"
+        raise ConfigError(setting, f"{folder} has moved to {document['moved_to']}: {way_out}")
     places = document.get("coordinators")
     if places is not None and not (isinstance(places, list) and places and all(isinstance(p, str) for p in places)):
         raise ConfigError(setting, f"{str(path)!a}: coordinators must be a list of host:port")
@@ -115,7 +119,10 @@ def how_to_grow(folder: Path) -> str:
     import shlex
 
     new, old = shlex.quote(f"{folder}-cluster"), shlex.quote(str(folder))
-    return f"for several processes, make a cluster of it: cleancut keys init {new} --from {old}"
+    return (
+        f"for several processes, move it into PostgreSQL (cleancut move --dir {old} --to URL), "
+        f"or make a cluster of it: cleancut keys init {new} --from {old}"
+    )
 
 
 class FolderLock:

@@ -34,6 +34,11 @@ def is_original(folder: Path) -> bool:
     return len(written) == _FIELDS and not is_copy(written, found)
 
 
+def is_known_copy(folder: Path) -> bool:
+    """Whether it is known not to be. Blocks."""
+    return (folder / ORIGINAL_NAME).is_file() and not is_original(folder)
+
+
 def described(found: os.stat_result) -> list[bytes]:
     """What the file says of itself."""
     return [b"%d" % each for each in (found.st_ino, found.st_mode, found.st_uid, found.st_gid, found.st_nlink)]

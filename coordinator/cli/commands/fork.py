@@ -129,12 +129,15 @@ def open_target(place: Place, *, encrypt: bool) -> tuple[ClusterName, ObjectStor
     from protocol.epochs.digests import EPOCHS_PREFIX
     from protocol.ids import cluster_name
     from protocol.keys import ClusterKeys, read_secret
+    from protocol.postgres_url import names_table
     from protocol.storage import connect, ensure_format, open_store
     from protocol.storage.keyring import keyring_path
     from protocol.storage.rotation import encrypt_store
-    from protocol.storage.urls import folder_of
+    from protocol.storage.urls import check_kept, folder_of
 
     name, keys = cluster_name(place.cluster), ClusterKeys.from_secret(read_secret(place.secret_file))
+    if names_table(place.store):
+        check_kept(place.store)
     if folder := folder_of(place.store):
         Path(folder).mkdir(mode=0o700, parents=True, exist_ok=True)
     bare = connect(place.store, name, writable=True)

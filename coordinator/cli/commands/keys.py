@@ -250,9 +250,9 @@ def parse_coordinators(listed: str) -> dict[str, PeerConfig]:
 
 def _check_store(store: str, mode: str) -> None:
     """Refuse what several processes cannot share, before anything is made."""
-    from protocol.storage.urls import check_shared, folder_of
+    from protocol.storage.urls import check_kept, folder_of
 
-    check_shared(store)
+    check_kept(store)
     if folder_of(store) is not None and ":" in store and not store.startswith("file:/"):
         raise ConfigError(
             "--store", f"{store[:200]!a} is not a folder; name one that all processes reach, or file:/path"

@@ -8,9 +8,10 @@ from coordinator.cli.commands.store_check import check
 from coordinator.cli.commands.store_conformance import conformance
 from coordinator.cli.commands.store_copy import copy
 from coordinator.cli.commands.store_gc import gc
+from coordinator.cli.commands.store_move import move
 from coordinator.cli.commands.store_usage import usage
 
 
-@click.group(commands=[check, conformance, copy, gc, usage])
+@click.group(commands=[check, conformance, copy, gc, move, usage])
 def store() -> None:
     """The store of epochs: check it, see what fills it, clean it, copy it."""

@@ -16,7 +16,7 @@ from protocol.settings import read_location
 @click.argument("url")
 @click.option("--json", "as_json", is_flag=True, help="One JSON document on standard output, nothing else.")
 def conformance(*, url: str, as_json: bool) -> None:
-    """Run the conformance suite on a folder, a bucket or a store of another package.
+    """Run the conformance suite on a folder, a bucket, a database or a store of another package.
 
     It writes under a new name of its own, and removes its objects. It cannot see whether a write outlasts a power cut.
     """
@@ -28,7 +28,7 @@ def conformance(*, url: str, as_json: bool) -> None:
     url = read_location("URL", url)
     store = connect(url, cluster_name(f"conformance-{secrets.token_hex(6)}"), writable=True)
     if any(store.list("")):
-        raise Failure(Exit.FAILED, f"{url} shows objects in a new cluster", "a store must keep clusters apart")
+        raise Failure(Exit.FAILED, f"{store.url} shows objects in a new cluster", "a store must keep clusters apart")
     problems: dict[str, str] = {}
 
     def record(promise: str, problem: str) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -80,13 +79,12 @@ def open_target(session: Session, source: ObjectStore, url: str, name: ClusterNa
     from protocol.limits import KIB
     from protocol.storage import connect, ensure_format, raise_format, ready
     from protocol.storage.probe import probe
-    from protocol.storage.urls import check_shared, folder_of
+    from protocol.storage.urls import check_shared, folder_of, is_same_store, shown
 
     check_shared(url)
-    folder, own = folder_of(url), folder_of(source.url)
-    if url.rstrip("/") == source.url or (folder and own and os.path.realpath(folder) == os.path.realpath(own)):
-        raise ConfigError("TARGET", f"{url} is the source itself")
-    if folder is not None:
+    if is_same_store(url, source.url):
+        raise ConfigError("TARGET", f"{shown(url)} is the source itself")
+    if (folder := folder_of(url)) is not None:
         Path(folder).mkdir(mode=0o700, parents=True, exist_ok=True)
     target = connect(url, name, writable=True)
     probe(target)
@@ -97,7 +95,7 @@ def open_target(session: Session, source: ObjectStore, url: str, name: ClusterNa
         try:
             if ensure_format(target, name, create=False) != ensure_format(source, name, create=False):
                 raise Failure(
-                    Exit.REFUSED, f"{url} holds another cluster named {name}", "copy to another place"
+                    Exit.REFUSED, f"{shown(url)} holds another cluster named {name}", "copy to another place"
                 ) from None
             # A backup follows a new key. A store that is mended from an older backup keeps its own.
             renew = getattr(source, "encrypted", False) and not repair
@@ -111,5 +109,5 @@ def open_target(session: Session, source: ObjectStore, url: str, name: ClusterNa
             raise_format(target, name)
     opened = ready(target, name, writable=False, secret_file=session.secret_file)
     if getattr(source, "encrypted", False) and not getattr(opened, "encrypted", False):
-        raise Failure(Exit.REFUSED, f"the source is encrypted, and {url} is not", "copy once without --repair")
+        raise Failure(Exit.REFUSED, f"the source is encrypted, and {shown(url)} is not", "copy once without --repair")
     return opened

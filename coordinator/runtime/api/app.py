@@ -309,6 +309,8 @@ class Api:
         try:
             await service.driver.in_thread(service.probe_store, 10.0)
             found.append(check("store", ok=True, detail=f"{service.store.url} can be written", hint=""))
+            if (judged_size := getattr(service.store, "judged_size", None)) is not None:
+                found.append(check("store size", *await service.driver.in_thread(judged_size, 10.0)))
         except Exception as error:  # noqa: BLE001 - whatever the store says is the finding
             hint = "epochs abort until it can be written again; nothing needs a restart"
             found.append(check("store", ok=False, detail=str(error) or type(error).__name__, hint=hint))

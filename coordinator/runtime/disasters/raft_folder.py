@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import shutil
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final, cast
 
 from coordinator.ledger import Ledger
 from coordinator.runtime.raft.commands import NO_OP, REGULAR, restricted_loads
 from coordinator.runtime.raft.journal import JOURNAL_NAME, DurableJournal, FilesToRead
 from coordinator.runtime.raft.replica import identity_of
+from coordinator.runtime.raft.seats import newest_in
 from coordinator.runtime.raft.snapshot_file import SNAPSHOT_NAME, Snapshot, encode_snapshot, read_snapshot
 from protocol.errors import StoreError
 from protocol.system.files import FolderFiles
 from protocol.system.fsync import sync
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
     from pathlib import Path
 
     from coordinator.config import CoordinatorConfig
@@ -80,6 +82,23 @@ def read_ledger(config: CoordinatorConfig) -> Ledger:
         if index > after and command[0] == REGULAR:
             ledger.apply(cast("tuple[int, tuple[str]]", restricted_loads(command[1:]))[1][0])
     return ledger
+
+
+def agreed_ledger(configs: Iterable[CoordinatorConfig]) -> Ledger | None:
+    """The ledger of the coordinator that these would elect. None: too few have a journal, so a committed entry may be missing."""
+    found = []
+    for config in configs:
+        with suppress(StoreError, OSError):
+            if not is_empty(config) and len(journal := _journal(config)) and not journal.rejoining:
+                snapshot = read_snapshot(FolderFiles(config.data_dir / RAFT_NAME), _identity(config))
+                changed = newest_in(entries := journal[:])
+                group = changed[1] if changed else snapshot and snapshot.members
+                _, index, term = entries[-1]
+                found.append(((term, index), config, group.having("voter") if group else config.members))
+    if not found:
+        return None
+    _, best, voters = max(found, key=lambda each: each[0])
+    return read_ledger(best) if 2 * len({config.id for _, config, _ in found} & {*voters}) > len(voters) else None
 
 
 def _identity(config: CoordinatorConfig) -> dict[str, object]:

@@ -16,9 +16,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
-import msgspec
-
 from coordinator.ledger import ConfigureCommand, encode_command
+from coordinator.ledger.moving import carried_over
 from coordinator.policy import PolicySettings
 from coordinator.runtime.disasters.raft_folder import RAFT_NAME, seed
 from coordinator.runtime.embedded.journal import LedgerJournal
@@ -164,8 +163,6 @@ class Growth:
     def _take_policy_of_clusters(self) -> None:
         """Keep only the settings that somebody has changed."""
         ledger = self._ledger
-        settings = msgspec.structs.asdict(ledger.policy)
-        changed = {name: value for name, value in settings.items() if value != getattr(POLICY, name)}
-        policy = PolicySettings(**{**changed, "keep_history_ns": ledger.policy.keep_history_ns})
+        policy = carried_over(ledger.policy, POLICY, PolicySettings())
         command = ConfigureCommand(id=("growth", 1), term=ledger.state.term, policy=policy)
         ledger.apply(encode_command(command, at=time.time_ns()))

@@ -31,19 +31,21 @@ class NamedFolder:
         alone: The coordinator runs in this process.
 
     Raises:
-        ConfigError: It is no folder, or its description is damaged.
+        ConfigError: It is no folder, its description is damaged, or it has moved to a database, unless `also_moved`.
     """
 
-    def __init__(self, folder: str | os.PathLike[str]) -> None:
+    def __init__(self, folder: str | os.PathLike[str], *, also_moved: bool = False) -> None:
         if not os.fspath(folder):
             raise ConfigError("folder", "is empty: name the folder that keeps everything, such as './shop'")
         self.path = read_path("folder", os.path.expanduser(folder)).absolute()
+        self._also_moved = also_moved
         self._described = self.read()
         self.alone = not self._described or bool(self._described.get("embedded"))
 
     def read(self) -> dict[str, Any]:
         """The folder's description as it is now; empty: it has none yet."""
-        return read_description("folder", self.path) if os.path.exists(self.path / DESCRIPTION_NAME) else {}
+        is_there = os.path.exists(self.path / DESCRIPTION_NAME)
+        return read_description("folder", self.path, also_moved=self._also_moved) if is_there else {}
 
     def complete(self, given: dict[str, Any]) -> dict[str, Any]:
         """The participant's settings: those that the program has given, and the folder's for the rest."""

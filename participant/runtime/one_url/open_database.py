@@ -21,7 +21,7 @@ from protocol.postgres.pool import Pool
 from protocol.postgres.statements import UNSAFE, loses_commits
 from protocol.settings import address_text
 from protocol.storage import open_store
-from protocol.storage.urls import shown
+from protocol.storage.urls import is_same_store, shown, store_beside
 from protocol.system.disk_space import SERVER_AWAY, start_with_room
 from protocol.system.failpoints import arm_failpoints
 
@@ -94,12 +94,12 @@ class OpenDatabase:
 
     def _join(self, pool: Pool) -> Cluster:
         config = self._config
-        store = "" if config.store == config.database else str(config.store)
+        store = store_beside(config.database, str(config.store or config.database))
         cluster = read_cluster(pool) or self._found(pool, store)
         if "cluster" in self._named and config.cluster != cluster.name:
             has = f"{pool.where} has the cluster {cluster.name}, not {config.cluster}"
             raise ConfigError("cluster", f"{has}: leave cluster= out. If this is another one, {_OWN_SCHEMA}")
-        if store and store.rstrip("/") != cluster.store.rstrip("/"):
+        if store and not is_same_store(store, cluster.store or config.database):
             has = f"the cluster in {pool.where} keeps its epochs in {shown(cluster.store) or 'that database'}"
             raise ConfigError("store", f"{has}, not in {shown(store)}: leave store= out, or use `cleancut store move`")
         return cluster

@@ -43,7 +43,7 @@ def complete(given: dict[str, Any], database: object, folder: str | os.PathLike[
     if folder is not None:
         if database is not None:
             raise ConfigError("database", "takes the place of folder=: give one of them")
-        _leave_aside(NamedFolder(folder))
+        _leave_aside(NamedFolder(folder, also_moved=True))
     source = f"{VARIABLE}, which is set" if database is None else "database="
     for name, why in _IN_THE_DATABASE.items():
         if given[name]:
