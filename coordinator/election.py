@@ -40,8 +40,6 @@ class Head(NamedTuple):
     """Counts all writes."""
     url: str = ""
     """Of the holder's API; "": it offers none."""
-    mark: str = ""
-    """What the holder has noted when its term began."""
     last: int = 0
     """The number of the newest entry."""
     chain: int = 0
@@ -92,13 +90,11 @@ class Election:
     Attributes:
         head: As last seen. The replica has exactly its entries.
         url: Of this coordinator's API.
-        went_back: How often the rows have lacked a write that they had shown before.
     """
 
     def __init__(self, holder: str) -> None:
         self.holder, self.url = holder, ""
         self.head = Head()
-        self.went_back = 0
         self._loaded = False
         self._still_since = self._looked_at = 0
         self._term_max = 0
@@ -117,8 +113,6 @@ class Election:
         known, head = self.head, found.head
         if found.dump is None:
             self._loaded = found.continues(known.last, known.chain)
-            is_other = head.last - len(found.entries) <= known.last and not self._loaded
-            self.went_back += is_other or (head.beat <= known.beat and head != known)
             if not self._loaded:
                 return False
         if head != known:
@@ -142,16 +136,12 @@ class Election:
 
     # --- leading ------------------------------------------------------------------------------------------------------
 
-    def take(self, now: int, *, above: int, mark: str, dump: str | None = None) -> Write:
-        """The write that begins a term, above that of the ledger. A `dump` takes the place of all that the rows have."""
+    def take(self, now: int, *, above: int) -> Write:
+        """The write that begins a term, above that of the ledger."""
         before = self.head
         term = max(self._term_max, above) + 1
-        after = before._replace(term=term, holder=self.holder, beat=before.beat + 1, url=self.url, mark=mark)
-        if dump is None:
-            return Write(before, after, now)
-        # No entry has this number, so every replica reads the dump.
-        last = before.last + 1
-        return Write(before, _with_dump(after._replace(last=last), dump), now, dump=dump, forget=last)
+        after = before._replace(term=term, holder=self.holder, beat=before.beat + 1, url=self.url)
+        return Write(before, after, now)
 
     def append(self, now: int, entries: Sequence[str], dump: Callable[[], str]) -> Write:
         """The write that renews the lease, and adds entries. `dump` gives the replica as it is now."""
@@ -181,6 +171,12 @@ class Election:
     def resign(self) -> None:
         """The term is over: its time has run out, a write was not confirmed, or the process ends."""
         self.leads_until = None
+
+
+def begun_anew(head: Head, dump: str) -> Head:
+    """The row in which nobody leads, and this dump takes the place of all entries."""
+    # No entry has this number, so every replica reads the dump.
+    return _with_dump(head._replace(holder="", url="", beat=head.beat + 1, last=head.last + 1), dump)
 
 
 def _with_dump(head: Head, dump: str) -> Head:

@@ -219,6 +219,9 @@ SEAT_NS: Final = 5_000_000_000
 SEATS_TOLD_MAX: Final = 4
 """Addresses of workers that are told besides the leader's. One that answers is enough."""
 
+MARK_KEPT_MAX: Final = 32
+"""Addresses and earlier servers that a database's mark keeps. A worker that has slept through more restarts takes them for a loss."""
+
 SECRET_BYTES_MIN: Final = 32
 LEASE_NS: Final = 3_000_000_000
 """A participant whose control connection is silent this long is lost."""

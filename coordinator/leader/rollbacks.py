@@ -212,7 +212,7 @@ class Rollbacks:
             return self._request.reason or "an operator asked for it"
         ledger = self._ledger
         origin = ledger.state.origin
-        if origin is not None and not ledger.state.rollbacks and not ledger.state.stopped:
+        if origin is not None and not (ledger.state.rollbacks or ledger.state.leap or ledger.state.stopped):
             # The policy does not matter here: without this rollback the fork never runs.
             live = any(record.live for record in ledger.state.participants.values())
             return f"this cluster begins as a fork of epoch {origin.epoch} of {origin.cluster}" if live else ""

@@ -15,6 +15,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from msgspec.structs import replace
+
 from coordinator.ledger.lineage import Lineage
 from coordinator.ledger.records import (
     COMMITTED,
@@ -165,6 +167,19 @@ def mark_gap(state: LedgerState, found: Evidence, *, at: int) -> None:
     holds = not (found.promises_steps and found.brought_back)
     # The session's number has just leapt, so no other gap has this name.
     state.gaps = state.gaps.with_open(Gap(name=f"recover/{state.session}", why=why, at=at, holds=holds))
+
+
+def mark_older_database(state: LedgerState, *, at: int) -> None:
+    """Open a gap in the recovered ledger of a cluster in a database. Even an empty one may have lost workers and their steps."""
+    why = "the database was put back or has failed over, and what was done after its last commit is lost"
+    state.gaps = state.gaps.with_open(Gap(name=f"recover/{state.session}", why=why, at=at))
+
+
+def forget_addresses(state: LedgerState) -> None:
+    """The processes of a recovered ledger may live on in the original of a copy. Nobody is to call them."""
+    for record in state.participants.values():
+        record.address = ""
+    state.topology.members = tuple(replace(each, address="") for each in state.topology.members)
 
 
 def _go_back(state: LedgerState, epoch: int, rows: Collection[ManifestMember], seen: Numbers, at: int) -> None:

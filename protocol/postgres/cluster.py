@@ -18,6 +18,8 @@ from protocol.ids import ClusterName, cluster_name
 from protocol.keys import ClusterKeys
 from protocol.limits import LEAD_NS, SEAT_NS, SEATS_TOLD_MAX, SECRET_BYTES_MIN
 from protocol.postgres.statements import making
+from protocol.postgres.witness import TABLE, Witness, first_mark
+from protocol.system.disk_space import SERVER_AWAY
 
 if TYPE_CHECKING:
     import ssl
@@ -28,16 +30,16 @@ if TYPE_CHECKING:
 
 VARIABLE: Final = "CLEANCUT_DATABASE"
 DEFAULT_NAME: Final = "cleancut"
-TABLES: Final = ("cleancut_cluster", "cleancut_commands", "cleancut_seats")
+TABLES: Final = ("cleancut_cluster", "cleancut_commands", "cleancut_seats", "cleancut_mark")
 SCHEMA: Final = making(
     "cleancut_cluster",
-    """
+    f"""{TABLE}
 CREATE TABLE cleancut_commands (number bigint PRIMARY KEY, entry text NOT NULL);
 CREATE TABLE cleancut_seats (id text PRIMARY KEY, url text NOT NULL, seen timestamptz NOT NULL) WITH (fillfactor = 50);
 CREATE TABLE cleancut_cluster (
   one boolean PRIMARY KEY DEFAULT true CHECK (one), format integer NOT NULL, name text NOT NULL, secret bytea NOT NULL,
   store text NOT NULL, term bigint NOT NULL DEFAULT 0, holder text NOT NULL DEFAULT '', beat bigint NOT NULL DEFAULT 0,
-  url text NOT NULL DEFAULT '', mark text NOT NULL DEFAULT '', last bigint NOT NULL DEFAULT 0, chain bigint NOT NULL DEFAULT 0,
+  url text NOT NULL DEFAULT '', last bigint NOT NULL DEFAULT 0, chain bigint NOT NULL DEFAULT 0,
   dumped bigint NOT NULL DEFAULT 0, dump_sum bigint NOT NULL, renewed timestamptz NOT NULL DEFAULT now(), dump text NOT NULL
 ) WITH (fillfactor = 10);""",
 )
@@ -49,8 +51,15 @@ _READ: Final = f"""
 SELECT format, name, secret, store, CASE WHEN renewed > now() - interval '{LEAD_NS / 1e9} s' THEN url ELSE '' END, {SEATS}
 FROM cleancut_cluster"""
 _FOUND: Final = f"""
-INSERT INTO cleancut_cluster (format, name, secret, store, dump, dump_sum)
-VALUES ({DATA_FORMAT}, %(name)s, %(secret)b, %(store)s, %(dump)s, %(dump_sum)s) ON CONFLICT DO NOTHING"""
+WITH founded AS (
+  INSERT INTO cleancut_cluster (format, name, secret, store, dump, dump_sum)
+  VALUES ({DATA_FORMAT}, %(name)s, %(secret)b, %(store)s, %(dump)s, %(dump_sum)s) ON CONFLICT (one) DO NOTHING RETURNING one
+) INSERT INTO cleancut_mark SELECT one, %(mark)s FROM founded ON CONFLICT (one) DO UPDATE SET mark = excluded.mark, written = DEFAULT"""
+_INDEXED: Final = (
+    "SELECT tablename, hasindexes FROM pg_tables WHERE schemaname = current_schema() AND tablename ^@ 'cleancut_'"
+)
+"""A restore makes the indexes last."""
+_LOG_TABLES: Final = tuple(f"cleancut_{name}" for name in ("logs", "records", "files", "ledgers", "steps"))
 
 
 class Cluster(msgspec.Struct, frozen=True):
@@ -64,6 +73,8 @@ class Cluster(msgspec.Struct, frozen=True):
     """``https://host:port`` of its API; "": nobody seems to lead."""
     urls: tuple[str, ...] = ()
     """That, and the APIs of some other workers, which pass requests on. Those of the last seconds may have ended."""
+    is_copy: bool = False
+    """It runs in dry-run beside its original, with the same identity."""
 
     def __repr__(self) -> str:
         return f"Cluster({self.name})"
@@ -92,8 +103,31 @@ def has_table(pool: Pool, table: str) -> bool:
     return bool(pool.run(f"SELECT EXISTS ({_HAS_TABLE})", table=table)[0][0])
 
 
+def demand_whole(pool: Pool) -> None:
+    """Raise `StoreError` if a restore of the tables is under way, or has left some out."""
+    indexed = {row[0]: row[1] for row in pool.run(_INDEXED)}
+    for together in (TABLES, _LOG_TABLES, ("cleancut_objects",)):
+        if indexed.keys() & together and (lacking := [name for name in together if not indexed.get(name)]):
+            reason = f"the table {lacking[0]} is missing, or has no index yet: let the restore finish, with all tables"
+            raise StoreError("open", pool.where, reason, errno_name=SERVER_AWAY)
+
+
 def read_cluster(pool: Pool) -> Cluster | None:
-    """The database's cluster; None: it has none. Nothing is made. Raises `ConfigError` if it is a later version's."""
+    """The database's cluster; None: it has none. Nothing is made.
+
+    A copy has the addresses, the secret and the store of its original. So this raises as `Witness.check`, and gives none of them out.
+    """
+    if (cluster := read_unchecked(pool)) is None:
+        return None
+    mark = Witness(pool).check(writes=False).now.mark
+    # Once more, since a copy may have been given its own store and addresses in between.
+    if mark.dry_run and (cluster := read_unchecked(pool)) is not None:
+        return msgspec.structs.replace(cluster, is_copy=True)
+    return cluster
+
+
+def read_unchecked(pool: Pool) -> Cluster | None:
+    """The row, which may be a copy. Raises `ConfigError` if it is a later version's."""
     if not has_table(pool, "cleancut_cluster") or not (rows := pool.run(_READ)):
         return None
     version, name, secret, store, leader, seats = rows[0]
@@ -106,7 +140,16 @@ def found_cluster(pool: Pool, name: str = "", store: str = "", secret: bytes | N
     """Make the tables and the cluster, with `dump` as its ledger. If somebody else was first, theirs is returned."""
     name, secret = cluster_name(name or DEFAULT_NAME), secret or secrets.token_bytes(SECRET_BYTES_MIN)
     pool.run(SCHEMA)
-    pool.run(_FOUND, name=name, secret=secret, store=store, dump=dump, dump_sum=zlib.crc32(dump.encode()))
+    demand_whole(pool)
+    pool.run(
+        _FOUND,
+        mark=first_mark(pool),
+        name=name,
+        secret=secret,
+        store=store,
+        dump=dump,
+        dump_sum=zlib.crc32(dump.encode()),
+    )
     if (cluster := read_cluster(pool)) is None:
         raise StoreError("open", pool.where, "the cluster's row was deleted while it was made")
     return cluster

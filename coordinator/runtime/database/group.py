@@ -10,7 +10,7 @@ import asyncio
 import logging
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from coordinator.election import Election
 from coordinator.ledger import Ledger
@@ -29,15 +29,6 @@ log = logging.getLogger("cleancut.service")
 T = TypeVar("T")
 
 
-class Review(NamedTuple):
-    """What a term begins with."""
-
-    mark: str
-    """See `Head.mark`."""
-    ledger: Ledger | None = None
-    """Takes the place of the one in the rows."""
-
-
 class RowGroup:
     """One coordinator's part in the election, and its replica of the ledger.
 
@@ -49,7 +40,7 @@ class RowGroup:
         thread: Runs the statements.
         applied: Learns of each entry, of its result, and whether it is old: it has come with a dump.
         leadership: Learns whether this coordinator leads, and the term; also after each round.
-        review: Asked before each attempt to take the lease. None: this coordinator only follows.
+        candidate: It takes the lease when that is free. Otherwise it only follows.
 
     Attributes:
         trouble: Why the last round has failed; "": it has not.
@@ -65,7 +56,7 @@ class RowGroup:
         thread: Executor,
         applied: Callable[[str, str, bool], object],
         leadership: Callable[[bool, int], object],
-        review: Callable[[Head], Awaitable[Review]] | None,
+        candidate: bool,
     ) -> None:
         self.rows = rows
         self.election = Election(holder)
@@ -75,7 +66,7 @@ class RowGroup:
         self._thread = thread
         self._applied = applied
         self._leadership = leadership
-        self._review = review
+        self._candidate = candidate
         self._proposed: dict[asyncio.Future[bool], str] = {}
         self._barriers: dict[asyncio.Future[bool], None] = {}
         self._wake = asyncio.Event()
@@ -140,6 +131,9 @@ class RowGroup:
         with suppress(StoreError):  # the lease and the seat run out by themselves
             if (write := self.election.release(self._now())) is not None:
                 await self._in_thread(self.rows.write, write)
+            elif self._candidate:
+                # The worker may end because its log has lost commits. Then only this process can testify to that.
+                await self._in_thread(self.rows.look, self.election.wanted)
             if self._sits_until:
                 await self._in_thread(self.rows.rise, self.election.holder)
 
@@ -181,13 +175,10 @@ class RowGroup:
 
     async def _follow(self) -> bool:
         await self.catch_up()
-        if self._review is None or not self.election.is_free or self._ending:
+        if not self._candidate or not self.election.is_free or self._ending:
             return True
-        mark, other = await self._review(self.election.head)
-        dump, above = None if other is None else other.dump(), (other or self._ledger).state.term
-        confirmed = await self._write(self.election.take(self._now(), above=above, mark=mark, dump=dump))
+        confirmed = await self._write(self.election.take(self._now(), above=self._ledger.state.term))
         if confirmed:
-            self._apply(dump, ())
             self._tell()
         return confirmed
 

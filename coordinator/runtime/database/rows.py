@@ -12,6 +12,8 @@ from protocol.data_format import DATA_FORMAT, too_new
 from protocol.errors import ConfigError, FencedError, RecoveryError, StoreError
 from protocol.postgres.cluster import SEAT_IS_FRESH, SEATS
 from protocol.postgres.statements import UNSAFE, loses_commits
+from protocol.postgres.witness import STAMP, Witness
+from protocol.system.disk_space import SERVER_AWAY
 
 if TYPE_CHECKING:
     from coordinator.election import Write
@@ -23,18 +25,19 @@ if TYPE_CHECKING:
 LOOK: Final = f"""
 SELECT format, sha256(secret || convert_to(store, 'UTF8')), {SEATS}, CASE WHEN %(after)s::bigint IS NULL THEN dump END,
   ARRAY(SELECT entry FROM cleancut_commands WHERE number > coalesce(%(after)s::bigint, dumped) ORDER BY number),
-  {", ".join(Head._fields)}
+  {", ".join(Head._fields)}, {STAMP}
 FROM cleancut_cluster"""
 WRITE: Final = f"""
 WITH allowed AS (
   UPDATE cleancut_cluster
   SET {", ".join(f"{name} = %({name})s" for name in Head._fields)}, dump = coalesce(%(dump)s::text, dump), renewed = now()
-  WHERE (term, holder, beat) = (%(old_term)s, %(old_holder)s, %(old_beat)s) AND {UNSAFE} = '' RETURNING one
+  WHERE (term, holder, beat) = (%(old_term)s, %(old_holder)s, %(old_beat)s) AND {UNSAFE} = ''
+  AND (%(stamp)s::text IS NULL OR {STAMP} = %(stamp)s) RETURNING one
 ), added AS (
   INSERT INTO cleancut_commands
   SELECT %(old_last)s + place, entry FROM allowed, unnest(%(entries)s::text[]) WITH ORDINALITY AS given (entry, place)
 ), forgotten AS (DELETE FROM cleancut_commands WHERE EXISTS (SELECT FROM allowed) AND number <= %(forget)s)
-SELECT EXISTS (SELECT FROM allowed), {UNSAFE}, {SEATS}"""
+SELECT EXISTS (SELECT FROM allowed), {UNSAFE}, {SEATS}, {STAMP}"""
 SIT: Final = f"""
 WITH gone AS (
   DELETE FROM cleancut_seats WHERE id IN (SELECT id FROM cleancut_seats WHERE id <> %(id)s AND NOT {SEAT_IS_FRESH} FOR UPDATE SKIP LOCKED)
@@ -47,13 +50,15 @@ class LedgerRows:
 
     Args:
         pool: Leads to the database.
-        cluster: The one that the caller belongs to; None: any will do.
+        cluster: The one that the caller belongs to; None: any will do, also a copy.
+        testifies: It notes in the database what it has found out about that (`Witness.check`).
 
     Attributes:
         seats: The APIs of some workers, as the last statement has found them.
     """
 
-    def __init__(self, pool: Pool, cluster: Cluster | None = None) -> None:
+    def __init__(self, pool: Pool, cluster: Cluster | None = None, *, testifies: bool = True) -> None:
+        self._witness, self._testifies = None if cluster is None else Witness(pool), testifies
         self._pool = pool
         self._digest = cluster and hashlib.sha256(cluster.secret + cluster.store.encode()).digest()
         self.where = pool.where
@@ -64,16 +69,18 @@ class LedgerRows:
 
         Raises:
             ConfigError: A later version has the cluster.
-            FencedError: The database has another cluster or store by now.
+            FencedError: The database has another cluster or store by now, or lacks what this process has seen.
             RecoveryError: The rows are damaged.
         """
         if not (rows := self._pool.run(LOOK, after=after)):
             raise StoreError("get", self.where, "the table cleancut_cluster is empty")
-        version, digest, seats, dump, entries, *head = rows[0]
+        version, digest, seats, dump, entries, *head, stamp = rows[0]
         if version > DATA_FORMAT:
             raise ConfigError("database", too_new(self.where, version))
         if self._digest not in {None, digest}:
             raise FencedError(f"{self.where} has another cluster or store than when this process joined")
+        if self._must_repeat(stamp, Head(*head).beat):
+            return self.look(after)
         found, self.seats = Found(Head(*head), dump, entries), tuple(seats)
         if after is None and not found.is_whole:
             raise RecoveryError(
@@ -85,13 +92,31 @@ class LedgerRows:
     def write(self, write: Write) -> bool:
         """Whether it is confirmed. If not, it may have counted all the same: the pool repeats one whose answer is lost."""
         old = {f"old_{name}": getattr(write.before, name) for name in ("term", "holder", "beat", "last")}
-        confirmed, unsafe, seats = self._pool.run(
-            WRITE, entries=list(write.entries), dump=write.dump, forget=write.forget, **old, **write.after._asdict()
+        known = self._witness and self._witness.stamp
+        confirmed, unsafe, seats, stamp = self._pool.run(
+            WRITE,
+            entries=list(write.entries),
+            dump=write.dump,
+            forget=write.forget,
+            stamp=known,
+            **old,
+            **write.after._asdict(),
         )[0]
         if unsafe:
             raise StoreError("put", self.where, loses_commits(unsafe))
+        if (confirmed or stamp != known) and self._must_repeat(stamp, write.after.beat):
+            return self.write(write)
         self.seats = tuple(seats)
         return bool(confirmed)
+
+    def _must_repeat(self, stamp: str, beat: int) -> bool:
+        """Whether a statement has met another server or mark, which has now proved to be in order."""
+        if self._witness is None or self._witness.follows(stamp, beat):
+            return False
+        if self._witness.check(writes=self._testifies).now.mark.older:
+            reason = "it may have lost commits in a failover: start a worker, or run `cleancut recover --database URL`"
+            raise StoreError("open", self.where, reason, errno_name=SERVER_AWAY)
+        return True
 
     def sit(self, holder: str, url: str) -> None:
         """List a coordinator's API for a while, and take those off the list that have not been heard of."""
@@ -104,7 +129,12 @@ class LedgerRows:
 
 def read_ledger(pool: Pool, cluster: str) -> Ledger:
     """The ledger as it is committed now, whether or not somebody leads. Blocks, and raises as `LedgerRows.look`."""
-    found, ledger = LedgerRows(pool).look(None), Ledger(cluster)
+    return ledger_of(LedgerRows(pool).look(None), cluster)
+
+
+def ledger_of(found: Found, cluster: str) -> Ledger:
+    """The ledger in a dump and its entries."""
+    ledger = Ledger(cluster)
     if found.dump:
         ledger.load(found.dump)
     for entry in found.entries:

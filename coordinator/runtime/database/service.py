@@ -25,7 +25,8 @@ from coordinator.ledger import Ledger, parse_result
 from coordinator.policy import FIRST_POLICY, MILLISECOND_NS
 from coordinator.runtime.api.app import build_app
 from coordinator.runtime.changes import Changes
-from coordinator.runtime.database.group import Review, RowGroup
+from coordinator.runtime.database.group import RowGroup
+from coordinator.runtime.database.recovery import recover_if_older
 from coordinator.runtime.database.rows import LedgerRows
 from coordinator.runtime.disasters.copies import LedgerCopies
 from coordinator.runtime.disasters.traces import read_traces
@@ -49,7 +50,6 @@ from protocol.system.loopback import is_loopback
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
-    from coordinator.election import Head
     from coordinator.ledger import EpochRecord
     from coordinator.policy import PolicySettings
     from coordinator.runtime.api.views import LiveView
@@ -116,15 +116,17 @@ class DatabaseService:
         self.ledger = Ledger(cluster.name)
         self._historian = LedgerEvents(self.ledger, self.events)
         self._pool, self._thread = Pool(url, tables=TABLES), ThreadPoolExecutor(1, "cleancut-ledger")
+        if candidate and not command:
+            recover_if_older(self._pool, cluster, self.store, at=self.clock.wall())
         self.group = RowGroup(
-            LedgerRows(self._pool, cluster),
+            LedgerRows(self._pool, cluster, testifies=candidate),
             self.ledger,
             holder=f"{name}.{boot_id}",
             now=self.clock.now,
             thread=self._thread,
             applied=self._applied,
             leadership=self._leadership,
-            review=self._review if candidate else None,
+            candidate=candidate,
         )
         leader = Leader(
             self.ledger,
@@ -193,7 +195,10 @@ class DatabaseService:
         """Read the ledger, and take part from now on. Call `close` after an error, too."""
         await self.group.catch_up()
         if self._traces is not None and (unknown := self._traces.unknown_to(self.ledger.state)):
-            raise RecoveryError(f"{self._pool.where} is older than its store, or another cluster's: {unknown}")
+            raise RecoveryError(
+                f"{self._pool.where} is older than its store, or another cluster's: {unknown}. If it was put back, "
+                "run `cleancut recover --database URL`; if it is a copy, add --copy"
+            )
         self.caught_up = True
         self._rounds = asyncio.create_task(self._take_part(), name="election")
 
@@ -230,9 +235,6 @@ class DatabaseService:
         self._thread.shutdown(wait=False)
 
     # --- the group ---
-
-    async def _review(self, head: Head) -> Review:
-        return Review(head.mark)
 
     def _leadership(self, leads: bool, term: int) -> None:  # noqa: FBT001 (the shape of the group's callback)
         self.driver.leadership_changed(leads, term)

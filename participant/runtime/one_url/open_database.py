@@ -96,6 +96,12 @@ class OpenDatabase:
         config = self._config
         store = store_beside(config.database, str(config.store or config.database))
         cluster = read_cluster(pool) or self._found(pool, store)
+        if self._cluster is not None and self._cluster.secret != cluster.secret:
+            lost = f"{pool.where} has lost this worker's cluster, and has a new one"
+            raise ConfigError("database", f"{lost}: stop all workers, and put its dump back into an empty database")
+        if cluster.is_copy and (config.effects != "" or config.transport != "websocket"):
+            shared = "transport" if config.effects == "" else "effects"
+            raise ConfigError(shared, f"{pool.where} is a copy, which would share that with its original: leave it out")
         if "cluster" in self._named and config.cluster != cluster.name:
             has = f"{pool.where} has the cluster {cluster.name}, not {config.cluster}"
             raise ConfigError("cluster", f"{has}: leave cluster= out. If this is another one, {_OWN_SCHEMA}")

@@ -226,7 +226,7 @@ class WebSocketTransport:
             if peer not in peers or (peer in before and peers[peer] != before[peer]):
                 self._drop(self._connections[peer], "not a peer at this address any more")
         for peer, address in peers.items():
-            if self._me < peer and peer not in self._dialing:
+            if address and self._me < peer and peer not in self._dialing:
                 self._dialing[peer] = self._tasks.spawn(self._dial(peer, address), name=f"dial {peer}")
             if peer in self._connections:
                 # The peer may have connected before our topology had it.

@@ -1,0 +1,190 @@
+"""What a process finds out about its database, after each thing that operators do to real servers."""
+
+import os
+import signal
+from contextlib import ExitStack, closing
+
+import pytest
+
+from coordinator.election import Election
+from coordinator.runtime.database.recovery import recover_if_older
+from coordinator.runtime.database.rows import LedgerRows, read_ledger
+from protocol.errors import ConfigError, FencedError, StoreError
+from protocol.postgres.cluster import TABLES, demand_whole, found_cluster, read_cluster
+from protocol.postgres.pool import Pool
+from protocol.storage import open_store
+from tests import backups, databases
+from tests.backups import sql, url_of
+from tests.waiting import block_until
+
+COPIED, UNSURE = "put back from a dump, or is a copy.*recover --database.*--copy", "no worker from before"
+
+
+class Coordinator:
+    def __init__(self, url):
+        self.url, self.pool = url, Pool(url)
+        self.cluster = found_cluster(self.pool)
+        self.rows, self.election = LedgerRows(self.pool, self.cluster), Election("one")
+        self.look()
+
+    def look(self):
+        self.election.looked(self.rows.look(None), 0, 0)
+
+    def write(self):
+        write = self.election.take(0, above=0)
+        assert self.rows.write(write)
+        self.election.confirmed(write, 0)
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def server():
+    with databases.postgresql_server() as running:
+        yield running
+
+
+def newcomer(url):
+    with closing(Pool(url)) as pool:
+        return read_cluster(pool)
+
+
+def gap_after_a_start(url):
+    with closing(Pool(url)) as pool:
+        cluster = read_cluster(pool)
+        recover_if_older(pool, cluster, open_store(url, cluster.name), at=2 * 10**18)
+        return read_ledger(pool, cluster.name).state.gaps.open
+
+
+def test_upkeep_and_restarts_raise_no_alarm(server):
+    name = backups.new_database(server)
+    old = Coordinator(url := url_of(name, server))
+
+    def shut_down():
+        pid = server.data / "postmaster.pid"
+        sql(server, "SELECT pg_switch_wal()")  # as with archive_mode
+        os.kill(int(pid.read_text().split()[0]), signal.SIGINT)
+        block_until(lambda: not pid.exists())
+
+    upkeep = "VACUUM FULL", "VACUUM FREEZE", "CLUSTER cleancut_mark USING cleancut_mark_pkey", "REINDEX SCHEMA public"
+    for each in (*upkeep, server.crash, shut_down):
+        if isinstance(each, str):
+            sql(server, each, name)
+        else:
+            each()
+            server.crash()
+            server.start()
+        assert gap_after_a_start(url) is None
+        old.write()
+    assert gap_after_a_start(url.replace("127.0.0.1", "localhost")) is None
+    old.write()
+    sql(server, "ALTER TABLE cleancut_mark ALTER mark TYPE text USING mark || ''", name)  # new rows, as from pg_repack
+    old.write()
+    assert gap_after_a_start(url) is None
+
+
+@pytest.mark.parametrize("way", ["--clean", "--data-only", "new database"])
+def test_a_dump_in_the_same_place_is_noticed_by_all(server, way):
+    name = backups.new_database(server)
+    old = Coordinator(url := url_of(name, server))
+    dumped = backups.dump(url)
+    old.write()
+    if way == "new database":
+        sql(server, f"DROP DATABASE {name} (FORCE)")
+        sql(server, f"CREATE DATABASE {name} OWNER team")
+    elif way == "--data-only":
+        sql(server, f"TRUNCATE {', '.join(TABLES)}", name)
+    backups.restore(url, dumped, *[way] * way.startswith("-"))
+    for attempt in (old.look, old.write):
+        with pytest.raises(FencedError, match="recover --database"):
+            attempt()
+    with pytest.raises(ConfigError, match=COPIED):
+        newcomer(url)
+
+
+def test_copies_are_noticed_and_their_original_goes_on(server):
+    name = backups.new_database(server)
+    Coordinator(url := url_of(name, server)).pool.close()
+    with pytest.raises(ConfigError, match=COPIED):
+        newcomer(url_of(backups.new_database(server, f"TEMPLATE {name}"), server))
+    with backups.base_backup(server) as copy:
+        copy.start()
+        sql(copy, "CHECKPOINT")
+        with pytest.raises(StoreError, match=f"may be a copy.*{server.port}"):
+            newcomer(url_of(name, copy))
+    assert gap_after_a_start(url) is None
+
+
+def test_nothing_begins_in_half_a_restore(server):
+    dumped = backups.dump(Coordinator(url_of(backups.new_database(server), server)).url)
+    with closing(Pool(url := url_of(backups.new_database(server), server))) as pool:
+        for section in ("pre-data", "data"):
+            backups.restore(url, dumped, f"--section={section}")
+            with pytest.raises(StoreError, match="let the restore finish"):
+                found_cluster(pool)
+        backups.restore(url, dumped, "--section=post-data")
+        demand_whole(pool)
+
+
+@pytest.mark.parametrize("until", ["", "noon"])
+def test_a_base_backup_waits_for_a_witness(server, until):
+    old = Coordinator(url := url_of(backups.new_database(server), server))
+    with backups.base_backup(server) as backup:
+        old.write()
+        sql(server, "SELECT pg_create_restore_point('noon')")
+        old.write()
+        backups.put_files_back(server, backup, until=until)
+    with pytest.raises(StoreError, match=UNSURE):
+        newcomer(url)
+    with pytest.raises(FencedError):
+        old.look()
+    assert gap_after_a_start(url)
+
+
+def test_a_late_witness_notices_files_that_were_taken_for_a_restart(server):
+    old = Coordinator(url := url_of(backups.new_database(server), server))
+    with backups.base_backup(server) as backup:
+        old.write()
+        backups.put_files_back(server, backup)
+    sql(server, "CHECKPOINT")
+    new = Coordinator(url)
+    for _ in range(3):
+        new.write()
+    for each in (old.look, new.write):
+        with pytest.raises(FencedError):
+            each()
+    gap = gap_after_a_start(url)
+    with pytest.raises(FencedError):
+        old.look()
+    assert gap_after_a_start(url) == gap is not None, "one loss is recovered once"
+
+
+@pytest.mark.parametrize("standby_was", ["synchronous", "asynchronous", "let go"])
+def test_only_a_synchronous_failover_leaves_no_gap(stack, standby_was):
+    primary = stack.enter_context(databases.postgresql_server())
+    name = backups.new_database(primary)
+    standby = stack.enter_context(databases.postgresql_server(standby_of=primary))
+    if standby_was != "asynchronous":
+        backups.make_synchronous(primary)
+    old = Coordinator(url := url_of(name, primary, standby))
+    old.write()
+    backups.await_standby(primary, standby)
+    backups.promote(standby)
+    if standby_was == "let go":
+        sql(primary, "ALTER SYSTEM RESET synchronous_standby_names")
+        sql(primary, "SELECT pg_reload_conf()")
+        old.write()
+    primary.crash()
+    with pytest.raises(StoreError, match=UNSURE):
+        newcomer(url)
+    if standby_was == "synchronous":
+        old.write()
+        sql(standby, "CHECKPOINT")
+    else:
+        with pytest.raises(FencedError):
+            old.write()
+    assert (gap_after_a_start(url) is None) == (standby_was == "synchronous")
