@@ -10,6 +10,8 @@ Rules:
     * The lease is free when it was given up, or when its beat has stood still for `LEAD_NS` on the reader's own clock.
     * A leader counts its lease from when it sent the last confirmed write. So it stops before another one begins, even if it
       hears nothing. The ledger does not need that, but participants take a leader's word that their agents are still theirs.
+    * A leader that has the database, and that none of two or more other workers reaches, stands back. Otherwise one machine
+      with a wrong address or a closed firewall would keep all others out.
     * A checksum runs through all entries. A replica that the rows do not continue is read anew from the dump.
 """
 
@@ -19,7 +21,7 @@ import zlib
 from functools import reduce
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from protocol.limits import LEAD_BEAT_NS, LEAD_NS, LEDGER_ROWS_APART
+from protocol.limits import LEAD_BEAT_NS, LEAD_NS, LEDGER_ROWS_APART, SEAT_NS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -97,7 +99,8 @@ class Election:
         self.head = Head()
         self._loaded = False
         self._still_since = self._looked_at = 0
-        self._term_max = 0
+        self._term_max = self._abstains_until = 0
+        self._alone_since: int | None = None
         self.leads_until: int | None = None
         """When `resign` is due; None: it does not lead."""
 
@@ -125,6 +128,15 @@ class Election:
     def is_free(self) -> bool:
         """Whether the last look has shown that no other coordinator leads."""
         return self.head.holder in {"", self.holder} or self._looked_at >= self._still_since + LEAD_NS
+
+    @property
+    def may_take(self) -> bool:
+        """Whether the lease is free, and the others have had their chance since this one stood back."""
+        return self.is_free and self._looked_at >= self._abstains_until
+
+    def is_behind(self, now: int) -> bool:
+        """Whether entries that come now may be much older than one look."""
+        return not self._loaded or now - self._looked_at > LEAD_NS
 
     def pause_ns(self, now: int) -> int:
         """Time until the next statement, if nothing is proposed."""
@@ -168,9 +180,19 @@ class Election:
         until = write.sent_at + _HELD_NS
         self.leads_until = until if goes_on and now < until else None
 
+    def count_others(self, now: int, *, seats: int, heard: bool) -> None:
+        """A leader finds so many other workers listed in the database. `heard`: one of them has a session."""
+        if heard or seats < 2:
+            self._alone_since = None
+        elif self._alone_since is None:
+            self._alone_since = now
+        elif now - self._alone_since > 3 * SEAT_NS:  # those that have died are not listed for so long
+            self.resign()
+            self._abstains_until = now + 3 * LEAD_NS
+
     def resign(self) -> None:
         """The term is over: its time has run out, a write was not confirmed, or the process ends."""
-        self.leads_until = None
+        self.leads_until = self._alone_since = None
 
 
 def begun_anew(head: Head, dump: str) -> Head:

@@ -45,6 +45,8 @@ def describe_fault(fault: Any) -> str:  # noqa: ANN401 - a Fault, imported late
 
 
 FORMAT: Final = 1
+LEADER: Final = "leader"
+"""As `Fault.who`, with `Options.one_url`: the participant that leads when the fault begins."""
 TOPOLOGIES: Final = ("mesh", "ring", "line", "star", "random", "one-way", "isolated")
 """``one-way``: not strongly connected, with a member that only sends and one that only receives; ``isolated``: a mesh, and a
 member without any channel."""
@@ -56,6 +58,7 @@ ASKED_FOR: Final = (
     "mixed",
     "mixed-unchanged",
     "fleet",
+    "one-url",
     "rules",
     "rota",
     "waiters",
@@ -242,6 +245,8 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """With `orders` and `elsewhere`: each participant has an effect ledger on its own disk, in place of one for all."""
     database: bool = False
     """With `elsewhere` and `deploys`: all logs are in one database, and hosts stand in for lost ones (`simulations.cluster.fleet`)."""
+    one_url: bool = False
+    """With `database`: the ledger is there, too, and each participant has a coordinator (`simulations.cluster.one_url`)."""
     mutant: str = ""
     """A planted bug (`simulations.mutants.planted`), for judging the harness."""
 

@@ -73,9 +73,9 @@ class Workers:
         self.url, self.folder, self.all = url, folder, []
         self.pool = Pool(url)
 
-    def start(self, count=1, *, program="tests.worker_program", env=(), wait=True, **settings):
+    def start(self, count=1, *, program="tests.worker_program", env=(), before=(), wait=True, **settings):
         """Start workers at the same moment. Another `program` can use `tests.worker_program.serve`."""
-        command = [sys.executable, "-m", program, json.dumps({"database": self.url, **settings})]
+        command = [*before, sys.executable, "-m", program, json.dumps({"database": self.url, **settings})]
         environment = {**os.environ, "TMPDIR": str(self.folder), **dict(env)}
         for _ in range(count):
             self.all.append(Worker(command, self.folder / f"worker-{len(self.all)}.log", environment))

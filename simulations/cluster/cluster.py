@@ -28,6 +28,7 @@ from simulations.cluster.limits import Limits
 from simulations.cluster.lines import ControlLine
 from simulations.cluster.lockstep import calls_in_lockstep
 from simulations.cluster.loop import Killed
+from simulations.cluster.one_url import RowLog
 from simulations.cluster.participant import ParticipantLife
 from simulations.faults.operators.forking import FORK_NAME, FORK_SECRET
 from simulations.faults.operators.operator import Operator
@@ -119,7 +120,7 @@ class SimulatedCluster:
         if forked is not None:
             self.store.preload(forked.objects)
         self.network = Network(self.world, options, self.probes)
-        self.log = ReplicatedLog(self.world, options, self.probes)
+        self.log = RowLog(self) if options.one_url else ReplicatedLog(self.world, options, self.probes)
         self.ghost = GhostLog()
         self.operator = Operator(self)
         self.placements = Placements(self)
@@ -245,6 +246,8 @@ class SimulatedCluster:
             self.limits.apply(stack, self._clocks)
             if self.options.database:
                 self.fleet.apply(stack)
+            if isinstance(self.log, RowLog):
+                self.log.apply(stack)
             if self.workload.real_threads:
                 stack.enter_context(calls_in_lockstep())
             if self.api is not None:
@@ -360,6 +363,10 @@ class SimulatedCluster:
         life.scheduler.stop()
         self.network.died(life)
         self.fleet.died(life)
+        if life.coordinator is not None and life.ended not in {"", "vanished"}:
+            life.coordinator.enter(life.coordinator.stop)
+        elif life.coordinator is not None:
+            self.end_coordinator(life.coordinator)
         line = life.dialer.line
         if line is not None:
             self.world.after(self.options.latency_ns, self._random, line.cut, reason)
@@ -410,7 +417,7 @@ class SimulatedCluster:
     def start_coordinator(self, name: str) -> None:
         """The next life of a coordinator."""
         before = self.log.lives.get(name)
-        if before is not None and before.alive:
+        if self.options.one_url or (before is not None and before.alive):
             return
         number = self._life_numbers[name] = self._life_numbers.get(name, 0) + 1
         life = CoordinatorLife(self, name, number, self._dumps.get(name))
@@ -422,18 +429,26 @@ class SimulatedCluster:
         life = self.log.lives.get(name)
         if life is None or not life.alive:
             return False
+        if self.options.one_url:
+            self.end_coordinator(life)
+            return not life.stopping and self.crash_participant(life.place, restart_ns)
         self.coordinator_deaths += 1
         if self._random.chance(1, 2):
             # Its snapshot is some time old. Later entries come from the log again.
             self._dumps[name] = (life.ledger.dump(), life.applied)
         self.trace.note(self.world.now, name, "Crashed", f"again in {restart_ns / 1e6:.0f} ms")
-        life.die()
-        self.store.died(name)
-        for line in list(life.lines.values()):
-            self.world.after(self.options.latency_ns, self._random, line.cut, "reset by peer")
+        self.end_coordinator(life)
         self.log.look()
         self.world.after(restart_ns, self._random, self.start_coordinator, name)
         return True
+
+    def end_coordinator(self, life: CoordinatorLife) -> None:
+        """A coordinator is gone, unless it was before."""
+        if life.alive:
+            life.die()
+            self.store.died(life.name)
+            for line in list(life.lines.values()):
+                self.world.after(self.options.latency_ns, self._random, line.cut, "reset by peer")
 
     def keep_dump(self, name: str, dump: tuple[str, int]) -> None:
         """A coordinator's snapshot of its ledger, with so many entries, is durable."""
@@ -504,6 +519,10 @@ class SimulatedCluster:
     def control_blocked(self, participant: str, coordinator: str) -> bool:
         """Whether there is a partition between these two."""
         blocks = self._control_blocks
+        if blocks and self.options.one_url:
+            worker = self.log.lives[coordinator].place
+            if worker == participant or worker in self.fleet.cut_off:
+                return worker != participant
         return bool(blocks) and bool(blocks.get((participant, coordinator)) or blocks.get((participant, "")))
 
     def address_of(self, participant: str) -> str:

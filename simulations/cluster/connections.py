@@ -232,6 +232,9 @@ class _Thread(Lockstep):
                 for each in (stand_in, cast("ParticipantLife", stand_in.host)):
                     if each is not self.life:
                         stack.enter_context(each.loop.lent_to(self))
+            for worker in (self.life, self.life.host):
+                if worker is not None and worker.coordinator is not None:
+                    stack.enter_context(worker.coordinator.loop.lent_to(self))
             super().advance()
 
 

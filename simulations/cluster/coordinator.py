@@ -53,8 +53,8 @@ if TYPE_CHECKING:
 
     from coordinator.leader.events import CutRefused, Effect, Event
     from coordinator.leader.fences import Fence
+    from coordinator.runtime.driver import Group
     from coordinator.runtime.participants.probes import Found
-    from coordinator.runtime.raft import RaftGroup
     from protocol.control.busy import Busy
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.lines import ControlLine
@@ -193,7 +193,9 @@ class SimulatedGroup:
 class CoordinatorLife(Process):
     """One process of a coordinator."""
 
-    def __init__(self, cluster: SimulatedCluster, name: str, number: int, dump: tuple[str, int] | None) -> None:
+    def __init__(
+        self, cluster: SimulatedCluster, name: str, number: int, dump: tuple[str, int] | None, place: str = ""
+    ) -> None:
         """Start.
 
         Args:
@@ -201,9 +203,10 @@ class CoordinatorLife(Process):
             name: Of the coordinator.
             number: Of this life, from 1.
             dump: Snapshot of a ledger, and how many entries it has.
+            place: The participant of which it is a thread; "": it has a machine of its own.
         """
         super().__init__(cluster.world, stream(cluster.options.seed, f"coordinator:{name}"), name)
-        self.cluster = cluster
+        self.cluster, self.place = cluster, place or name
         options = cluster.options
         self.ledger = Ledger(cluster.name)
         self.applied = 0
@@ -215,7 +218,7 @@ class CoordinatorLife(Process):
         self._compacted = self.applied
         self.machine = Leader(
             self.ledger,
-            coordinator=name,
+            coordinator=self.place,
             client=f"{name}.{number}",
             policy=PolicySettings(
                 kind=options.policy,
@@ -255,7 +258,7 @@ class CoordinatorLife(Process):
         self.store = ProcessStore(cluster, name, number)
         self.driver = WatchedDriver(
             cast("Leader", WatchedLeader(self.machine, self)),
-            cast("RaftGroup", self.group),
+            self._make_group(number),
             self.store,
             cluster.keys,
             clock=ProcessClock(self),
@@ -274,8 +277,12 @@ class CoordinatorLife(Process):
         """Counts of the hub that are probes."""
         self.service = None if cluster.api is None else cluster.api.service(self)
 
+    def _make_group(self, _number: int, /) -> Group:
+        return self.group
+
     def _keep_ages(self, since: Mapping[str, int]) -> None:
-        self.cluster.ages[self.name] = dict(since)
+        if not self.cluster.options.one_url:  # a worker has no disk for them
+            self.cluster.ages[self.name] = dict(since)
 
     async def _probe_address(self, address: str) -> Found:
         await asyncio.sleep(self.cluster.probe_travel() / 1e9)
@@ -330,16 +337,20 @@ class CoordinatorLife(Process):
         log = self.cluster.log
         while self.alive and self.applied < index and not log.isolated.get(self.name):
             text = log.entries[self.applied]
-            answer = self.ledger.apply(text)
-            command, result = log.commands[self.applied], log.result_of(answer)
-            self.applied += 1
-            self.cluster.ghost.entry_applied(self, command, result)
-            self.driver.pass_applied(text)
-            identity = (str(command["id"][0]), int(command["id"][1]))
-            self.driver.command_applied(identity, result, old=self.applied <= self.found)
-            self.group.answered(identity, answer)
-            if self.service is not None:
-                self.service.entry_applied(text, result)
+            self.entry_applied(text, self.ledger.apply(text), old=self.applied < self.found)
+
+    def entry_applied(self, text: str, answer: str, *, old: bool) -> None:
+        """Its ledger has applied the next entry."""
+        log = self.cluster.log
+        command, result = log.commands[self.applied], log.result_of(answer)
+        self.applied += 1
+        self.cluster.ghost.entry_applied(self, command, result)
+        self.driver.pass_applied(text)
+        identity = (str(command["id"][0]), int(command["id"][1]))
+        self.driver.command_applied(identity, result, old=old)
+        self.group.answered(identity, answer)
+        if self.service is not None:
+            self.service.entry_applied(text, result)
 
     def entries_arrived(self, index: int) -> None:
         """The log has this many entries now: write them to the journal, then apply them."""

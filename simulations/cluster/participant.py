@@ -47,6 +47,8 @@ if TYPE_CHECKING:
     from protocol.control.messages import Consulted, ToParticipant
     from protocol.control.operator_requests import ConsultRequest
     from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.coordinator import CoordinatorLife
+    from simulations.cluster.one_url import RowLog
     from simulations.oracles.ghost import GhostLife
     from simulations.world.event_queue import Timer
 
@@ -110,6 +112,8 @@ class ParticipantLife(Process):
     """The participant's driver; None: it has not started yet."""
     host: ParticipantLife | None = None
     """The process in which this one stands in (`simulations.cluster.fleet`); None: it is the participant itself."""
+    coordinator: CoordinatorLife | None = None
+    """Its thread, with `Options.one_url`."""
 
     def __init__(self, cluster: SimulatedCluster, name: str, number: int, agents: Sequence[Agent]) -> None:
         """Start.
@@ -150,6 +154,8 @@ class ParticipantLife(Process):
         names = cluster.log.names[first:] + cluster.log.names[:first]
         client = ControlClient if self.defers_markers else _AllMarkersClient
         control = client(coordinators=[f"{each}:1" for each in names], token="", dialer=dialer)
+        if options.one_url:
+            control = cast("RowLog", cluster.log).control(self)
         self.takes = cluster.workload.kinds if options.takeover_ns else ()
         needed = options.recovery or cluster.workload.outside_world
         kind = FolderOfLife if options.turns else SimulatedFolder
@@ -255,6 +261,18 @@ class ParticipantLife(Process):
         """The participant has restored its agents and turns to the others."""
         assert self.driver is not None, "its parts are there"
         self.scheduler = self.driver.scheduler
+
+    def suspend(self) -> None:
+        """See `Process`."""
+        super().suspend()
+        if self.coordinator is not None:
+            self.coordinator.suspend()
+
+    def resume(self) -> None:
+        """See `Process`."""
+        super().resume()
+        if self.coordinator is not None:
+            self.coordinator.resume()
 
     def die(self) -> None:
         killed = self.alive and not self.cluster.over

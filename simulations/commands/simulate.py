@@ -51,6 +51,7 @@ def simulate() -> None:
             "mixed",
             "mixed-unchanged",
             "fleet",
+            "one-url",
             "rules",
             "rota",
             "waiters",

@@ -63,6 +63,7 @@ class SeedRange(click.ParamType[range]):
             "mixed",
             "mixed-unchanged",
             "fleet",
+            "one-url",
             "rules",
             "rota",
             "waiters",

@@ -9,6 +9,8 @@ from __future__ import annotations
 import errno
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from coordinator.leader.events import AbortRequested, EpochTriggered, RestoreRequested
 from protocol.epochs.digests import manifest_key
 from protocol.ids import Epoch
@@ -21,7 +23,7 @@ from simulations.faults.operators.asking import ask
 from simulations.faults.operators.forking import take_fork
 from simulations.faults.operators.operator import REASON
 from simulations.faults.operators.requests import Wish
-from simulations.options import PATIENT_NS, Fault
+from simulations.options import LEADER, PATIENT_NS, Fault
 from simulations.oracles.stored.rot import check_listing
 from simulations.world.event_queue import SECOND
 from simulations.world.names import first_of
@@ -137,6 +139,8 @@ class Injector:
         cluster = self._cluster
         if cluster.healing:
             return
+        if fault.who == LEADER:
+            fault = replace(fault, who="p1" if cluster.log.leader is None else cluster.log.leader.place)
         cluster.trace.note(cluster.world.now, "fault", fault.kind, fault)
         begin, end = KINDS[fault.kind]
         if begin(cluster, fault, self):

@@ -23,6 +23,7 @@ from simulations.mutants import dead_letters as at_letters
 from simulations.mutants import disasters as at_disasters
 from simulations.mutants import drivers as at_drivers
 from simulations.mutants import edges as at_edges
+from simulations.mutants import election as at_election
 from simulations.mutants import handovers as at_handovers
 from simulations.mutants import history as at_history
 from simulations.mutants import layers as at_layers
@@ -568,6 +569,7 @@ _LONG_TURNS: Final[dict[str, Any]] = {"blind": False, "workload": "long-turns"}
 _SAME_WAY: Final[dict[str, Any]] = {"blind": False, "workload": "same-way"}
 _CANCELS: Final[dict[str, Any]] = {"blind": False, "workload": "cancels"}
 _FLEET: Final[dict[str, Any]] = {"blind": False, "workload": "fleet"}
+_ONE_URL: Final[dict[str, Any]] = {"blind": False, "workload": "one-url"}
 _RULES: Final[dict[str, Any]] = {"blind": False, "workload": "rules"}
 _CUT_OFF: Final[dict[str, Any]] = {"blind": False, "cut_off": True}
 _API: Final = {"api": True, "listens": True, "broker": False, "namesake": False}
@@ -1870,6 +1872,33 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=at_disasters.logs_given_up,
         faults=at_disasters.WHOLE,
         **_FLEET,
+    ),
+    "row-lease-unchecked": Mutant(
+        what="the database takes the write of a leader that was replaced", patch=at_election.lease_unchecked, **_ONE_URL
+    ),
+    "row-beat-unchecked": Mutant(
+        what="a write of the ledger that is sent again counts again", patch=at_election.beat_unchecked, **_ONE_URL
+    ),
+    "row-refusal-believed": Mutant(
+        what="a write of the ledger that was refused counts as confirmed",
+        patch=at_election.refusal_believed,
+        **_ONE_URL,
+    ),
+    "row-never-lapses": Mutant(
+        what="a leader whose statement hangs goes on leading", patch=at_election.never_lapses, **_ONE_URL
+    ),
+    "row-taken-early": Mutant(
+        what="a follower waits for half of the leader's lease", patch=at_election.taken_early, **_ONE_URL
+    ),
+    "row-gap-ignored": Mutant(
+        what="a follower that was away skips the deleted entries", patch=at_election.gap_ignored, **_ONE_URL
+    ),
+    "rows-kept": Mutant(what="a dump of the ledger deletes no entries", patch=at_election.rows_kept, **_ONE_URL),
+    "stays-with-leader": Mutant(
+        what="a worker never turns to a second leader", patch=at_election.stays_with_leader, **_ONE_URL
+    ),
+    "never-stands-back": Mutant(
+        what="a leader that no other worker reaches keeps the lease", patch=at_election.never_stands_back, **_ONE_URL
     ),
     "restored-outputs-leave": Mutant(
         what="outputs that come from an epoch do not wait for the rule", patch=at_rules.restored_outputs_leave, **_RULES

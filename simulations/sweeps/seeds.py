@@ -19,6 +19,7 @@ from simulations.faults.cut_off import CUT_OFF_ONE_OF, draw_cut_off
 from simulations.faults.fleet import draw_fleet
 from simulations.faults.left_out import draw_left_out
 from simulations.faults.mixed import draw_mixed
+from simulations.faults.one_url import draw_one_url
 from simulations.faults.operators.asking import ASKS_ONE_OF, add_asks
 from simulations.faults.ruled import draw_ruled
 from simulations.faults.same_way import draw_same_way
@@ -48,6 +49,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "mixed": draw_mixed,
     "mixed-unchanged": partial(draw_mixed, changes=False),
     "fleet": draw_fleet,
+    "one-url": draw_one_url,
     "rules": draw_ruled,
     "rota": draw_rota,
     "waiters": draw_waiters,

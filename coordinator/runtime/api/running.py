@@ -31,7 +31,10 @@ class Log(Protocol):
 class Connections(Protocol):
     """What the routes need of the listener."""
 
-    turned_away: int
+    @property
+    def turned_away(self) -> int:
+        """Connections that were refused because there were too many."""
+        ...
 
 
 class RunningCoordinator(Protocol):

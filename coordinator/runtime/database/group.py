@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, TypeVar
 from coordinator.election import Election
 from coordinator.ledger import Ledger
 from coordinator.ledger.results import understood
+from protocol.control.embedded import Whereabouts
 from protocol.errors import Refused, StoreError, Unreachable
 from protocol.limits import LEAD_BEAT_NS, LEDGER_ROWS_AT_ONCE_MAX, SEAT_NS
 
@@ -38,7 +39,7 @@ class RowGroup:
         holder: See `Election`.
         now: The driver's clock.
         thread: Runs the statements.
-        applied: Learns of each entry, of its result, and whether it is old: it has come with a dump.
+        applied: Learns of each entry, of its result, and whether it may be old, as after a start or a pause.
         leadership: Learns whether this coordinator leads, and the term; also after each round.
         candidate: It takes the lease when that is free. Otherwise it only follows.
 
@@ -83,6 +84,15 @@ class RowGroup:
     def other_leader(self) -> Head | None:
         """The row, if another coordinator leads as far as this one knows."""
         return None if self.election.is_free else self.election.head
+
+    @property
+    def whereabouts(self) -> Whereabouts:
+        """For this coordinator's worker."""
+        head, own = self.election.head, self.election.url
+        leader = head.url if self.leads or self.other_leader else ""
+        return Whereabouts(
+            leader, head.term, tuple(dict.fromkeys(filter(None, (leader, own, *sorted(self.rows.seats)))))
+        )
 
     async def submit(self, command: str, timeout: float) -> None:
         """Return when a command is committed and applied.
@@ -170,12 +180,13 @@ class RowGroup:
         while True:
             asked_at = self._now()
             found = await self._in_thread(self.rows.look, self.election.wanted)
+            old = self.election.is_behind(self._now())
             if self.election.looked(found, asked_at, self._now()):
-                return self._apply(found.dump, found.entries)
+                return self._apply(found.dump, found.entries, old=old)
 
     async def _follow(self) -> bool:
         await self.catch_up()
-        if not self._candidate or not self.election.is_free or self._ending:
+        if not self._candidate or not self.election.may_take or self._ending:
             return True
         confirmed = await self._write(self.election.take(self._now(), above=self._ledger.state.term))
         if confirmed:
@@ -187,10 +198,22 @@ class RowGroup:
         entries, confirmed = [self._proposed.pop(each) for each in taken], False
         try:
             if confirmed := await self._write(self.election.append(self._now(), entries, self._ledger.dump)):
-                self._apply(None, entries)
+                self._apply(None, entries, old=False)
         finally:
             _answer(taken, done=confirmed)
+        if self.leads and self.election.url and not entries:
+            self._count_others()
         return confirmed
+
+    def _count_others(self) -> None:
+        state, url = self._ledger.state, self.election.url
+        heard = any(each.live and state.leader not in {each.id, each.stands_in} for each in state.participants.values())
+        self.election.count_others(self._now(), seats=len({*self.rows.seats} - {url}), heard=heard)
+        if not self.leads:
+            log.warning(
+                "no other worker reaches this one at %s, so it lets them lead: see listen=, advertise= and http=", url
+            )
+            self._resign()
 
     async def _write(self, write: Write) -> bool:
         if confirmed := await self._in_thread(self.rows.write, write):
@@ -202,11 +225,11 @@ class RowGroup:
             self._lapse = asyncio.get_running_loop().call_later((until - self._now()) / 1e9, self._resign)
         return confirmed
 
-    def _apply(self, dump: str | None, entries: Sequence[str]) -> None:
+    def _apply(self, dump: str | None, entries: Sequence[str], *, old: bool) -> None:
         if dump is not None:
             self._ledger.load(dump or Ledger(self._ledger.state.cluster).dump())
         for entry in entries:
-            self._applied(entry, understood(self._ledger.apply(entry)), dump is not None)
+            self._applied(entry, understood(self._ledger.apply(entry)), old)
 
     def _resign(self) -> None:
         self.election.resign()

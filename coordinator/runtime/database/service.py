@@ -9,6 +9,7 @@ import asyncio
 import logging
 import secrets
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -36,9 +37,10 @@ from coordinator.runtime.http.event_stream import EventLog
 from coordinator.runtime.http.leader_client import LeaderClient
 from coordinator.runtime.http.listener import IDLE_SECONDS_MAX, Listener, raise_open_files
 from coordinator.runtime.ledger_events import LedgerEvents
-from protocol.errors import RecoveryError, Refused, SnapshotError
+from protocol.errors import RecoveryError, Refused, SnapshotError, Unreachable
 from protocol.host_certificates import server_context
 from protocol.ids import CoordinatorId
+from protocol.limits import LEAD_NS
 from protocol.postgres.cluster import TABLES
 from protocol.postgres.pool import Pool
 from protocol.restore.forks import read_fork
@@ -49,6 +51,8 @@ from protocol.system.loopback import is_loopback
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
+
+    from aiohttp.typedefs import Handler
 
     from coordinator.ledger import EpochRecord
     from coordinator.policy import PolicySettings
@@ -160,12 +164,21 @@ class DatabaseService:
         """Set the routes up. The result serves connections."""
         if self._runner is None:
             raise_open_files()
-            self._runner = web.AppRunner(
-                build_app(self), access_log=None, keepalive_timeout=IDLE_SECONDS_MAX, shutdown_timeout=1.0
-            )
+            app = build_app(self)
+            app.middlewares.append(self._look_first)
+            self._runner = web.AppRunner(app, access_log=None, keepalive_timeout=IDLE_SECONDS_MAX, shutdown_timeout=1.0)
             await self._runner.setup()
         assert self._runner.server is not None
         return self._runner.server
+
+    @web.middleware
+    async def _look_first(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Behind a load balancer, a client must find at one worker what it has just done at another."""
+        reads_ledger = request.path.startswith("/v1/") and request.path != "/v1/participant"
+        if reads_ledger and self.caught_up and not (self.group.leads or self.group.trouble):
+            with suppress(Unreachable):
+                await self.group.barrier(LEAD_NS / 1e9)
+        return await handler(request)
 
     async def listen(self, bound: str, known_as: str, port: ApiPort | None) -> str:
         """Offer the API to the other workers, with TLS. Call this before `api` and `start`. Raises `ConfigError`.

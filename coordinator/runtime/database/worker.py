@@ -94,10 +94,7 @@ class WorkerCoordinator:
         return self._whereabouts()
 
     def _whereabouts(self) -> Whereabouts:
-        service, own = self.service, self.service.group.election.url
-        leader = own if service.leads else service.leader_url or ""
-        urls = dict.fromkeys(filter(None, (leader, own, *sorted(service.group.rows.seats))))
-        return Whereabouts(leader, service.group.election.head.term, tuple(urls), service.failure)
+        return self.service.group.whereabouts._replace(failure=self.service.failure)
 
     async def _watch(self, tell: Callable[[Whereabouts], None]) -> None:
         told = None

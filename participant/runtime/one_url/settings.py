@@ -50,6 +50,8 @@ def complete(given: dict[str, Any], database: object, folder: str | os.PathLike[
             raise ConfigError(name, f"does not go with {source}: {why}. Leave one of the two out")
     if not isinstance(given["store"], str | os.PathLike) or str(given["store"]).startswith("memory:"):
         raise ConfigError("store", f"must be a URL that all workers can open, since they share {source}")
+    if given["transport"] == "memory":
+        raise ConfigError("transport", f"'memory' does not reach the other processes that share {source}. Leave it out")
     own = {"id": mint_id(), "cluster": DEFAULT_NAME, "durability": "turn", "log": url}
     return given | {name: value for name, value in own.items() if not given[name]} | {"database": url}
 

@@ -1,0 +1,206 @@
+"""Workers whose coordinators keep the ledger in the database (`Options.one_url`).
+
+The coordinator ``c2`` is a thread of the participant ``p2``: it starts, freezes and dies with it, and shares its way to the database.
+The product's `RowGroup` elects and commits, with its own statements, and the product's `WorkerControl` follows the leader.
+"""
+
+from __future__ import annotations
+
+from concurrent.futures import Executor, Future
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import msgspec
+
+from coordinator import election
+from coordinator.runtime.database.group import RowGroup
+from coordinator.runtime.database.rows import WRITE, LedgerRows
+from participant.runtime.one_url.control import LeaderNews, WorkerControl
+from protocol.control.embedded import Whereabouts
+from protocol.errors import StoreError
+from protocol.system.disk_space import SERVER_AWAY
+from simulations.cluster.connections import URL
+from simulations.cluster.coordinator import CoordinatorLife
+from simulations.oracles.election import ElectionOracle
+from simulations.storage.ledger_tables import LedgerTables
+from simulations.world.event_queue import MS, SECOND, US
+from simulations.world.prng import log_uniform, stream
+from simulations.world.replicated_log import ReplicatedLog
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from contextlib import ExitStack
+
+    from protocol.postgres.pool import Pool
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
+    from simulations.storage.step_tables import Rows
+
+_WAY_NS: Final = 10 * MS
+"""The longest way to the server, or back."""
+_LATE_NS: Final = 3 * SECOND
+"""A statement whose connection has broken may arrive after so long, when its lease is over."""
+
+
+class RowLog(ReplicatedLog):
+    """The ledger's tables. Faults and oracles read it as they read Raft's log, but it elects nobody."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        super().__init__(cluster.world, cluster.options, cluster.probes)
+        self.tables = LedgerTables()
+        self._apart = self._random.pick((4, 16, 64))
+        self.oracle = ElectionOracle(self, self._apart)
+
+    def apply(self, stack: ExitStack) -> None:
+        """Have the ledger dumped often."""
+        stack.callback(setattr, election, "LEDGER_ROWS_APART", vars(election)["LEDGER_ROWS_APART"])
+        vars(election)["LEDGER_ROWS_APART"] = self._apart
+
+    def look(self) -> None:
+        """The workers find out by themselves."""
+
+    def control(self, life: ParticipantLife) -> WorkerControl:
+        """The control connection of a new process. A worker gets its coordinator here, and a stand-in has that of its host."""
+        if life.host is None:
+            coordinator = life.coordinator = WorkerCoordinator(self, life)
+            if (before := self.lives.get(coordinator.name)) is not None:
+                life.cluster.end_coordinator(before)  # it may still be giving its lease up
+            self.lives[coordinator.name] = coordinator
+        worker = cast("WorkerCoordinator", (life.host or life).coordinator)
+        return WorkerControl(worker.news_for(life), "", life.dialer)
+
+    def execute(self, by: WorkerCoordinator, statement: str, values: dict[str, Any]) -> Rows:
+        """A statement arrives at the server."""
+        before = self.tables.head
+        rows = self.tables.execute(statement, values, self._world.now)
+        if statement is WRITE and self.tables.head is before:
+            self._probes.hit("rows.write_refused")
+        elif statement is WRITE:
+            self.oracle.written(by, before, values)
+            self.entries += values["entries"]
+            self.commands += map(msgspec.json.decode, values["entries"])
+            if (term := self.tables.head["term"]) != self.term:
+                self._probes.hit("rows.taken_again" if by is self.leader else "log.elected")
+                self.term, self.leader = term, by
+        return rows
+
+
+class WorkerCoordinator(CoordinatorLife):
+    """One worker's coordinator."""
+
+    def __init__(self, log: RowLog, worker: ParticipantLife) -> None:
+        self.log = log
+        super().__init__(worker.cluster, f"c{worker.name[1:]}", worker.number, None, place=worker.place)
+        self._told = Whereabouts(urls=(self.rows.election.url,))
+        self._listeners: dict[ParticipantLife, LeaderNews] = {}
+        load = self.ledger.load
+
+        def loading(text: str) -> None:
+            if self.applied:
+                self.cluster.probes.hit("log.snapshot_installed")
+            self.applied = log.oracle.dumps.get(text, 0)
+            load(text)
+
+        self.ledger.load = loading  # type: ignore[method-assign]
+        self._rounds = self.loop.create_task(self.rows.run(), name="election")
+        self._rounds.add_done_callback(self._stopped)
+
+    def _make_group(self, number: int, /) -> RowGroup:
+        way = _Way(self, number)
+        self.rows = RowGroup(
+            LedgerRows(cast("Pool", way)),
+            self.ledger,
+            holder=f"{self.place}.{number}",
+            now=lambda: self.now,
+            thread=way,
+            applied=self._applied,
+            leadership=self._leadership,
+            candidate=True,
+        )
+        self.rows.election.url = f"http://{self.name}:1"
+        return self.rows
+
+    def news_for(self, life: ParticipantLife) -> LeaderNews:
+        """Each simulated process has a loop of its own, so each gets the news by itself."""
+        news = self._listeners[life] = LeaderNews()
+        news.tell(self._told)
+        return news
+
+    def _applied(self, entry: str, answer: str, old: bool) -> None:  # noqa: FBT001 - the shape of the group's callback
+        self.log.oracle.applies(self, entry)
+        if old or not self.rows.leads:
+            self.found = self.applied + 1  # it learns of the entry late, so it knows its age only roughly
+        self.entry_applied(entry, answer, old=old)
+
+    def _leadership(self, leads: bool, term: int) -> None:  # noqa: FBT001 - as above
+        if not self.alive:
+            return
+        if self.leads_in is not None and not leads:
+            self.cluster.probes.hit("rows.resigned")
+        self.leads_in = term if leads else None
+        self.driver.leadership_changed(leads, term)
+        if (news := self.rows.whereabouts) != self._told:
+            self._told = news
+            for life, listener in self._listeners.items():
+                life.enter(partial(life.loop.call_soon, listener.tell, news))
+
+    def _leader_url(self) -> str:
+        return "" if self.rows.other_leader is None else self.rows.other_leader.url
+
+    def apply_through(self, index: int) -> None:
+        """It reads the rows by itself."""
+
+    def lost_leadership(self, leader: str, term: int) -> None:
+        """Nobody tells it."""
+
+    def stop(self) -> None:
+        """Its worker has ended in order."""
+        self.stopping = True
+        self.loop.call_soon(self.rows.end)
+
+
+class _Way(Executor):
+    """A coordinator's thread for statements, and its `Pool`. The work runs at the moment at which it reaches the server."""
+
+    where = URL
+
+    def __init__(self, life: WorkerCoordinator, number: int) -> None:
+        self._life, self._server = life, life.cluster.fleet.server
+        self._random = stream(life.cluster.options.seed, f"rows:{life.name}:{number}")
+
+    def run(self, statement: str, /, **values: object) -> Rows:
+        return self._life.log.execute(self._life, statement, values)
+
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **more: Any) -> Future[Any]:  # noqa: ANN401 - the function's own
+        future: Future[Any] = Future()
+        future.set_running_or_notify_cancel()
+        self._later(_WAY_NS, self._arrives, future, partial(fn, *args, **more))
+        return future
+
+    def _later(self, most_ns: int, action: Callable[..., Any], *arguments: object) -> None:
+        life = self._life
+        at = max(life.now, life.world.now) + log_uniform(self._random, 100 * US, most_ns)
+        life.world.at(at, self._random, action, *arguments)
+
+    def _arrives(self, future: Future[Any], work: Callable[[], Any]) -> None:
+        life, server, random = self._life, self._server, self._random
+        if server.is_down(life):
+            if random.chance(1, 2):
+                server.hanging.append(Future())
+                server.hanging[-1].add_done_callback(lambda _: self._arrives(future, work))
+                return
+        elif not (server.unheard and random.chance(server.unheard, 1000)):
+            self._later(_WAY_NS, life.enter, future.set_result, work())
+            return
+        else:
+            fate = random.pick(("statement_lost", "answer_lost", "statement_late"))
+            life.cluster.probes.hit(f"rows.{fate}")
+            if fate == "answer_lost":
+                work()
+            elif fate == "statement_late":
+                self._later(_LATE_NS, work)
+            if random.chance(1, 2):
+                self._later(SECOND, life.enter, self._arrives, future, work)  # the pool sends it again
+                return
+        broken = StoreError("open", URL, "the connection is lost", errno_name=SERVER_AWAY, definite=False)
+        self._later(SECOND, life.enter, future.set_exception, broken)

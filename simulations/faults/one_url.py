@@ -1,0 +1,65 @@
+"""Draws the worlds of `--workload one-url`: small fleets whose workers elect their leader in the database."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from simulations.faults.fleet import draw_fleet
+from simulations.options import LEADER, Fault, Run
+from simulations.oracles.election import LONELY_NS
+from simulations.world.event_queue import MS, SECOND
+from simulations.world.prng import log_uniform, stream
+from simulations.world.topologies import names_of
+
+_BUSY_ONE_OF: Final = 10
+"""The other worlds only pass a baton around, at a fifth of the cost."""
+_LONELY_ONE_OF: Final = 100
+"""In these worlds the leader reaches only the database, for long."""
+_NOT_HERE: Final = ("recover", "split-leader", "twin", "pause-coordinator", "crash-leader")
+_AT_THE_LEADER: Final = ("pause", "pause", "database-down", "database-down", "crash", "vanish", "deploy", "cut-off", "block-loop")  # fmt: skip
+_POINTS: Final = (
+    "start.applied", "seal.before_propose", "seal.applied", "manifest.before_put", "manifest.after_put", "commit.applied",
+)  # fmt: skip
+
+
+def draw_one_url(seed: int) -> Run:
+    """A world of `draw_fleet` with at least one fault that hits whoever leads."""
+    run, random = draw_fleet(seed), stream(seed, "one url")
+    options = run.options
+    options.one_url = True
+    options.markers = "in-use"
+    options.lease_ns, options.takeover_ns = 2 * SECOND, MS
+    options.tick_ns, options.interval_ns = max(options.tick_ns, 1500 * MS), max(options.interval_ns, 1500 * MS)
+    faults = [each for each in run.faults if each.kind not in _NOT_HERE and random.chance(1, 2)]
+    if options.nodes > 2 or not random.chance(1, _BUSY_ONE_OF):
+        faults, options.workload, options.faults_ns = [], "ring", 4500 * MS
+        options.nodes, options.spares = random.pick((1, 2, 2, 2, 2, 2, 2, 3)), random.below(2)
+        options.resend_ns, options.resend_ns_max = 500 * MS, 2 * SECOND
+    if random.chance(1, _LONELY_ONE_OF):
+        options.workload, options.nodes, options.spares, options.coordinators = "ring", 3, 0, 3
+        options.tick_ns = options.interval_ns = 5 * SECOND
+        options.faults_ns = LONELY_NS + 2 * SECOND
+        return Run(options=options, faults=[Fault(kind="cut-off", at_ns=SECOND, for_ns=options.faults_ns, who=LEADER)])
+    options.coordinators = options.nodes + options.spares
+
+    def add(kind: str, at_ns: int, **more: int | str) -> None:
+        faults.append(Fault(kind=kind, at_ns=at_ns, for_ns=log_uniform(random, SECOND, 5 * SECOND), **more))  # type: ignore[arg-type]
+
+    def moment() -> int:
+        return random.between(300 * MS, options.faults_ns - 2500 * MS)
+
+    for _ in range(random.pick((1, 1, 2))):
+        if random.chance(1, 4):
+            add(random.pick(("crash-at", "pause-coordinator")), moment(), point=random.pick(_POINTS))
+        else:
+            add(random.pick(_AT_THE_LEADER), moment(), who=LEADER)
+    if random.chance(1, 4):
+        add("database-unheard", moment(), rate=log_uniform(random, 30, 400))
+    if random.chance(1, 6):
+        add("database-down", moment())
+    if random.chance(1, 6):
+        kind, at_ns = random.pick(("vanish", "crash", "deploy")), moment()
+        for name in names_of(options):
+            add(kind, at_ns, who=name)
+    run.faults = sorted(faults, key=lambda fault: (fault.at_ns, fault.kind))
+    return run

@@ -1,0 +1,129 @@
+"""The ledger's statements at a real server, and at the simulator's rows in memory. Each answer and each row must be equal."""
+
+import hashlib
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from random import Random
+from threading import Barrier
+
+import pytest
+
+from coordinator.election import Election
+from coordinator.runtime.database import rows as statements
+from coordinator.runtime.database.rows import LedgerRows
+from protocol.errors import ConfigError, FencedError, RecoveryError
+from protocol.postgres.cluster import found_cluster
+from protocol.postgres.pool import Pool
+from simulations.storage.ledger_tables import LedgerTables
+
+HOUR_NS = 3600 * 10**9
+
+
+@pytest.fixture
+def pool(log_url):
+    with closing(Pool(log_url, size=8)) as opened:
+        yield opened
+
+
+class Both:
+    where = "both"
+
+    def __init__(self, pool):
+        self.pool, self.now, self.seen = pool, 0, set()
+        self.tables = LedgerTables(hashlib.sha256(found_cluster(pool).secret).digest())
+
+    def run(self, statement, /, **values):
+        pool, tables = self.pool, self.tables
+        self.now += 10**6
+        ages = [(self.now - at) / 1e9 for at, _ in tables.seats.values()]
+        pool.run(
+            "UPDATE cleancut_seats SET seen = now() - interval '1 s' * (%(ages)s::float8[])[array_position(%(ids)s::text[], id)]",
+            ages=ages,
+            ids=list(tables.seats),
+        )
+        real, simulated = pool.run(statement, **values), tables.execute(statement, values, self.now)
+        assert [row[:-1] for row in real] == [row[:-1] for row in simulated]  # the last column names the server
+        row = (tables.dump, *tables.head.values())
+        assert pool.run(f"SELECT dump, {', '.join(tables.head)} FROM cleancut_cluster") == [row]
+        assert dict(pool.run("SELECT * FROM cleancut_commands")) == tables.commands
+        assert pool.run("SELECT url FROM cleancut_seats ORDER BY seen") == [
+            each[1:] for each in sorted(tables.seats.values())
+        ]
+        self.seen.add(statement)
+        return real
+
+
+def catch_up(election, rows):
+    while not election.looked(rows.look(election.wanted), 0, 0):
+        pass
+
+
+def test_the_simulated_rows_are_those_of_a_real_server(pool, monkeypatch):
+    monkeypatch.setattr("coordinator.election.LEDGER_ROWS_APART", 3)
+    both, random = Both(pool), Random(0)
+    rows, elections, sent, outcomes = LedgerRows(both), [Election(f"w{number}") for number in range(7)], [], set()
+    election = elections[0]
+    for number in range(150):
+        if random.random() < 0.2:
+            election = random.choice(elections)
+        seat = random.choice(elections).holder
+        match random.randrange(10):
+            case 0 | 1 | 2:
+                both.now += HOUR_NS * (random.random() < 0.1)
+                rows.sit(seat, f"https://{seat}")
+            case 3:
+                rows.rise(seat)
+            case 4 if sent:
+                assert not rows.write(random.choice(sent[-3:]))
+            case _:
+                if election.leads_until is None:
+                    catch_up(election, rows)
+                    sent.append(election.release(0) or election.take(0, above=0))
+                else:
+                    entries = [f'{{"a": "\\"{number},%s"}}', "NULL", "{}"][: random.randrange(4)]
+                    sent.append(election.append(0, entries, f"dump {number}".upper))
+                if confirmed := rows.write(sent[-1]):
+                    election.confirmed(sent[-1], 0)
+                if not confirmed or random.random() < 0.1:
+                    election.resign()
+                outcomes.add((confirmed, bool(sent[-1].forget), bool(sent[-1].after.holder)))
+    assert outcomes >= {(True, True, True), (False, False, True), (True, False, False)}
+    assert both.seen == {statements.LOOK, statements.WRITE, statements.SIT, statements.RISE}
+
+
+def test_of_many_that_found_a_cluster_and_take_its_lease_at_once_one_wins(pool):
+    together = Barrier(8)
+
+    def start(number):
+        together.wait(60)
+        cluster, election, rows = found_cluster(pool), Election(f"w{number}"), LedgerRows(pool)
+        catch_up(election, rows)
+        together.wait(60)
+        return cluster.secret, rows.write(election.take(0, above=0))
+
+    with ThreadPoolExecutor(8) as threads:
+        secrets, won = zip(*threads.map(start, range(8)), strict=True)
+    assert (len(set(secrets)), sum(won)) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("change", "error", "words"),
+    [
+        ("DELETE FROM cleancut_commands WHERE number = 2", RecoveryError, "same backup"),
+        ("UPDATE cleancut_commands SET entry = 'c' WHERE number = 1", RecoveryError, "same backup"),
+        ("UPDATE cleancut_cluster SET dump = '{}'", RecoveryError, "same backup"),
+        ("UPDATE cleancut_cluster SET format = 99", ConfigError, "99"),
+        ("UPDATE cleancut_cluster SET secret = sha256(secret)", FencedError, "another cluster"),
+    ],
+)
+def test_rows_that_somebody_else_has_changed_are_refused(pool, change, error, words):
+    rows, election = LedgerRows(pool, found_cluster(pool)), Election("w")
+    catch_up(election, rows)
+    taken = election.take(0, above=0)
+    assert rows.write(taken)
+    election.confirmed(taken, 0)
+    assert rows.write(election.append(0, ["a", "b"], str))
+    assert rows.look(None).entries == ["a", "b"]
+    pool.run(change)
+    with pytest.raises(error, match=words):
+        rows.look(None)

@@ -1,0 +1,97 @@
+"""The rules of the lease row, without a database."""
+
+from coordinator.election import Election, Found, Head
+from protocol.limits import LEAD_NS, LEDGER_ROWS_APART, SEAT_NS
+
+
+def follower(head, now=0):
+    election = Election("b")
+    assert election.looked(Found(head, "", ()), now, now)
+    return election
+
+
+def leader(now=0):
+    election = Election("a")
+    election.looked(Found(Head(), "", ()), now, now)
+    election.confirmed(election.take(now, above=0), now)
+    return election
+
+
+def append(election, *entries, now=0):
+    election.confirmed(write := election.append(now, entries, lambda: "dump"), now)
+    return write
+
+
+def test_a_lease_is_free_only_after_a_look_that_began_when_its_time_was_over():
+    first = leader()
+    other, same = follower(first.head, now=5), Found(first.head, None, ())
+    other.looked(same, LEAD_NS + 4, 9 * LEAD_NS)
+    assert not other.is_free
+    other.looked(same, LEAD_NS + 5, 9 * LEAD_NS)
+    assert other.is_free
+    assert first.leads_until < LEAD_NS
+
+
+def test_each_beat_begins_the_wait_anew():
+    first = leader()
+    other = follower(first.head)
+    other.looked(Found(append(first).after, None, ()), 2 * LEAD_NS, 2 * LEAD_NS)
+    assert not other.is_free
+
+
+def test_a_lease_that_is_given_up_is_free_at_once_and_only_its_holder_gives_it_up():
+    first = leader()
+    assert follower(first.head).release(0) is None
+    first.resign()
+    assert follower(first.release(0).after).is_free
+
+
+def test_a_late_answer_neither_begins_a_term_nor_brings_one_back():
+    late = follower(Head())
+    late.confirmed(late.take(0, above=0), LEAD_NS)
+    first = leader()
+    write = first.append(0, ["x"], str)
+    first.resign()
+    first.confirmed(write, 1)
+    assert (late.leads_until, first.leads_until, first.head.last) == (None, None, 1)
+    assert first.is_free
+
+
+def test_a_term_is_above_all_that_were_seen_and_above_the_ledgers():
+    election = follower(Head(term=7))
+    election.looked(Found(Head(term=3), None, ()), 0, 0)
+    assert [election.take(0, above=above).after.term for above in (2, 20)] == [8, 21]
+
+
+def test_a_replica_that_the_rows_do_not_continue_wants_the_dump():
+    one, other = leader(), leader()
+    append(one, "x")
+    append(other, "y", "z")
+    for found in (Found(other.head, None, ["z"]), Found(other.head, None, []), Found(Head(), None, [])):
+        election = follower(one.head)
+        assert not election.looked(found, 0, 0)
+        assert election.wanted is None
+
+
+def test_a_dump_leaves_the_entries_since_the_one_before():
+    first = leader()
+    dumps = [each for _ in range(2 * LEDGER_ROWS_APART + 1) if (each := append(first, "x")).dump]
+    assert [each.forget for each in dumps] == [0, LEDGER_ROWS_APART]
+    assert Found(first.head, "dump", ["x"]).is_whole
+    assert not Found(first.head, "damp", ["x"]).is_whole
+
+
+def test_a_leader_that_none_of_two_other_workers_reaches_stands_back_for_a_while():
+    def stands_back(*looks):
+        election = leader()
+        for number, (seats, heard) in enumerate(looks):
+            election.count_others(number * 2 * SEAT_NS, seats=seats, heard=heard)
+        return election, election.leads_until is None
+
+    assert not stands_back((1, False), (1, False), (1, False))[1]
+    assert not stands_back((2, False), (2, True), (2, False), (2, False))[1]
+    election, has_resigned = stands_back((2, False), (2, False), (2, False))
+    assert has_resigned
+    for now, may_take in ((4 * SEAT_NS + LEAD_NS, False), (6 * SEAT_NS, True)):
+        election.looked(Found(election.head, None, ()), now, now)
+        assert election.may_take == may_take
