@@ -13,6 +13,10 @@ Rules:
 Secrets are not rotated. With a new one all participants and coordinators have to start again.
 
 That secret is shared by all processes, unless the cluster has separate keys (`protocol.separate_keys`).
+
+The key pair is the cluster's *authority*. It signs statements that its public half is enough to check.
+Each kind of statement has a purpose, which is
+signed with it, so that a token cannot pass for a manifest.
 """
 
 from __future__ import annotations
@@ -345,3 +349,24 @@ def _why(error: OSError | ValueError) -> str:
 def _same(expected: str, given: str) -> bool:
     # Over bytes: compare_digest of text refuses non-ASCII with a TypeError, and a stranger chooses `given`.
     return hmac.compare_digest(expected.encode(), given.encode("utf-8", "surrogatepass"))
+
+
+def sign(keys: ClusterKeys, purpose: str, data: bytes) -> bytes:
+    """The authority's 64 bytes over a statement. The same statement always gets the same ones."""
+    return keys.sign_ed25519(_statement(purpose, data))
+
+
+def is_signed(public_key: bytes, purpose: str, data: bytes, signature: bytes) -> bool:
+    """Whether `sign` made this signature, in the cluster that has this `ClusterKeys.public_key`. Takes about 0.1 ms."""
+    from cryptography.exceptions import InvalidSignature
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+
+    try:
+        Ed25519PublicKey.from_public_bytes(public_key).verify(signature, _statement(purpose, data))
+    except InvalidSignature:
+        return False
+    return True
+
+
+def _statement(purpose: str, data: bytes) -> bytes:
+    return f"cleancut {purpose}\0".encode() + data

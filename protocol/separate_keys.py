@@ -16,9 +16,8 @@ from typing import TYPE_CHECKING, Final, NoReturn
 import msgspec
 from blake3 import blake3
 
-from protocol.authority import is_signed, sign
 from protocol.errors import ConfigError
-from protocol.keys import ClusterKeys, is_named
+from protocol.keys import ClusterKeys, is_named, is_signed, sign
 from protocol.settings import decode_text
 
 if TYPE_CHECKING:

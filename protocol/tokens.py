@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias, get_args
 
 import msgspec
 
-from protocol.authority import is_signed, sign
 from protocol.errors import ConfigError, IllegalName
 from protocol.ids import NAME_PATTERN, agent_id
+from protocol.keys import is_signed, sign
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -6,6 +6,11 @@ Shards go at once to the members that host their kind and lack their fair share,
 
 The member loads them first, and the ledger places them afterwards. So code that does not fit their state costs nothing:
 they stay suspended, and the status says why.
+
+`Undeclared` finds agents that messages wait for, of a kind that participants take and none declares. A taker begins them.
+
+They are then placed by name, as if they had been taken over from a participant that never came. If it comes after all, it
+runs without them. Shards would not allow that, which is why ``takes=`` does not mean ``hosts=``.
 """
 
 from __future__ import annotations
@@ -15,7 +20,6 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from coordinator.leader.ages import epoch_started
-from coordinator.leader.undeclared import Undeclared
 from coordinator.ledger.commands import (
     BeginCommand,
     ReleaseCommand,
@@ -25,13 +29,14 @@ from coordinator.ledger.commands import (
     command_bytes,
     sentence,
 )
-from coordinator.ledger.handovers import share_of
+from coordinator.ledger.handovers import share_of, undeclared
 from coordinator.ledger.records import MEMBER
 from coordinator.ledger.shards import share_of_shards
+from protocol.control.alerts import MISSING_AGENT
 from protocol.control.messages import Resume
 from protocol.epochs.suspension import SuspendedPart
-from protocol.ids import Instant
-from protocol.limits import COMMAND_BYTES_MAX, RESUME_RETRY_NS
+from protocol.ids import AGENT_PATTERN, Instant
+from protocol.limits import ALERTS_LISTED_MAX, COMMAND_BYTES_MAX, RESUME_RETRY_NS, UNDECLARED_NS
 from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
@@ -317,3 +322,24 @@ class Handovers:
 def _fitting(agents: tuple[str, ...] | None) -> tuple[str, ...] | None:
     """The agents, if they fit an entry. None means all, which is always safe."""
     return agents if command_bytes(agents) <= COMMAND_BYTES_MAX // 2 else None
+
+
+class Undeclared:
+    """What one leader has heard of such agents."""
+
+    def __init__(self, context: LeaderContext) -> None:
+        self._context = context
+        self._since: dict[str, Instant] = {}
+        """Kind -> when it was first reported. A participant that only starts late gets time from then."""
+
+    def due(self, alerts: Alerts, now: Instant) -> list[str]:
+        """The agents in a member's alerts that are to begin now."""
+        context, state = self._context, self._context.ledger.state
+        names = [each.agent for each in alerts.listed if each.kind == MISSING_AGENT][:ALERTS_LISTED_MAX]
+        live = [record for record in state.participants.values() if record.live]
+        taken = {kind for record in live for kind in record.kinds}.difference(state.sharded)
+        names = [name for name in names if name.partition("/")[0] in taken and AGENT_PATTERN.fullmatch(name)]
+        if not names or not context.ledger.policy.takeover_after_ns:
+            return []
+        found = undeclared(state, context.ledger.lineage, names)
+        return [name for name in found if now >= self._since.setdefault(name.partition("/")[0], now) + UNDECLARED_NS]

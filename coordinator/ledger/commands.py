@@ -292,7 +292,7 @@ class ResumeCommand(CommandBase, frozen=True, kw_only=True, tag="resume"):
 
 
 class BeginCommand(CommandBase, frozen=True, kw_only=True, tag="begin"):
-    """A member has made agents that nobody declares, and hosts them from now on (`coordinator.leader.undeclared`)."""
+    """A member has made agents that nobody declares, and hosts them from now on (`coordinator.leader.handovers`)."""
 
     kind: ClassVar[str] = "begin"
     command_version: ClassVar[int] = LATER_KINDS

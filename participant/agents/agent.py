@@ -22,6 +22,8 @@ Rules:
     * `__init__` may set first values of saved fields. After that they change only inside turns.
     * An agent may have state of another form. It then implements `capture` and `restore`. Both are called between
       turns, and each of its turns costs one `capture`.
+
+`warn_of_unsaved` warns of attributes that look like saved state and are not: ``n: int = 0`` in an agent's class.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ import inspect
 import sys
 import types
 import typing
+import warnings
 from collections.abc import Callable, Mapping
 from functools import lru_cache, wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar, get_args, get_origin, overload
@@ -44,7 +47,7 @@ from participant.agents.messages import MessageRegistry, is_message_type
 from participant.agents.migrations import migrations_of
 from participant.agents.reading import reading
 from participant.agents.restoration import Restoration
-from participant.agents.unsaved import warn_of_unsaved
+from participant.state.encoding.exact import is_plain
 from participant.state.encoding.serializers import SERIALIZERS
 from participant.state.fields import TURN_CONTEXT, AgentState, Field, Keyed, Serializer, whole_cell
 from participant.state.warn_once import warn_once
@@ -65,6 +68,9 @@ F = TypeVar("F", bound="Callable[..., Any]")
 _MARK: Final = "__cleancut_handler__"
 _BLOCKING: Final = "__cleancut_blocking__"
 _READ_ONLY: Final = "__cleancut_read_only__"
+
+OWN: Final = frozenset({"kind", "state_version", "serializer", "failure", "id"})
+"""Names that `Agent` itself declares."""
 
 
 @overload
@@ -429,3 +435,41 @@ def _message_types(cls: type[Agent], function: Any, names: Mapping[str, Any]) ->
                 f"{where}: {option!r} is neither a dataclass nor a msgspec Struct nor a pydantic or protobuf class: write a class with @dataclass"
             )
     return tuple(options)
+
+
+class NotSaved(UserWarning):
+    """An attribute is in no epoch: each rollback and each restart sets it back."""
+
+
+def warn_of_unsaved(cls: type, *, stacklevel: int) -> None:
+    """Name plain data with a declared type in the body of an agent's class, and say what to write.
+
+    Constants (``ClassVar``, ``Final``, capitals) and names that begin with ``_`` (caches, connections) cause no warning.
+    """
+    for name, annotation in _annotations(cls).items():
+        default = cls.__dict__.get(name, _NOTHING)
+        shown = annotation if isinstance(annotation, str) else getattr(annotation, "__name__", str(annotation))
+        constant = get_origin(annotation) in {ClassVar, Final} or annotation in (ClassVar, Final)
+        constant = constant or shown.removeprefix("typing.").startswith(("ClassVar", "Final"))
+        if name in OWN or name.startswith("_") or name.isupper() or constant:
+            continue
+        if not is_plain(default) and not isinstance(default, tuple | set | frozenset):
+            continue
+        warnings.warn(
+            f"{cls.__qualname__}.{name} is not saved: a restart or a rollback sets it back to {default!r:.40}. Write "
+            f"{name} = value({shown}, default={default!r:.40}); if it never changes, {name}: ClassVar[{shown}] = {default!r:.40}",
+            NotSaved,
+            stacklevel=stacklevel + 1,
+        )
+
+
+_NOTHING: Final = object()
+
+
+def _annotations(cls: type) -> dict[str, Any]:
+    if sys.version_info >= (3, 14):
+        # They are evaluated when asked for, and may name what is there for type checkers alone.
+        from annotationlib import Format, get_annotations
+
+        return get_annotations(cls, format=Format.STRING)
+    return inspect.get_annotations(cls)

@@ -1,15 +1,21 @@
-"""Calls a program's blocking code in its thread: inside of `Hook.in_thread`, and with Django's connections renewed."""
+"""Calls a program's blocking code in its thread: inside of `Hook.in_thread`, and with Django's connections renewed.
+
+Django keeps a connection for each thread, and renews it only around requests. Without this, one restart of the database
+would make all later steps fail. Django is never imported here.
+"""
 
 from __future__ import annotations
 
+import logging
+import sys
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
-from participant.agents import django_connections
-
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
 Work: TypeAlias = Literal["step", "handler", "read"]
 
@@ -18,12 +24,58 @@ THREAD_HOOKS: Final[ContextVar[Callable[[Work, str, Callable[[], Any]], Any] | N
 )
 """Set in each turn and each read of a participant that has such hooks."""
 
+log = logging.getLogger("cleancut.participant.hooks")
+
+_check: Future[None] | None = None
+"""The last check of the connections of Django's async methods."""
+
 
 def call_hooked(kind: Work, step: str, function: Callable[..., Any], /, *arguments: object, **keywords: object) -> Any:  # noqa: ANN401 - the function's own
     """Call this in the thread, with the context variables of the turn or read. `step` is "" for a handler."""
     hooks, work = THREAD_HOOKS.get(), partial(function, *arguments, **keywords)
-    django_connections.renew()
+    renew()
     try:
         return work() if hooks is None else hooks(kind, step, work)
     finally:
-        django_connections.renew(thread_ends=kind == "handler")
+        renew(thread_ends=kind == "handler")
+
+
+def renew(*, thread_ends: bool = False) -> None:
+    """Close the connections of this thread that are broken or older than ``CONN_MAX_AGE``, as Django does for a request."""
+    for connection in _connections():
+        with _logging_errors(connection):
+            (connection.close if thread_ends else connection.close_if_unusable_or_obsolete)()
+
+
+def renew_for_async() -> None:
+    """Have broken connections closed in the one thread in which Django's async methods run.
+
+    That thread works in order, so nobody has to wait for this, and a check that has not begun serves this caller, too.
+    """
+    global _check  # noqa: PLW0603 - there is one such thread in a process
+    if "django.db" in sys.modules and (_check is None or _check.running() or _check.done()):
+        with suppress(KeyError, AttributeError, RuntimeError):  # Django is being imported, or the interpreter ends
+            _check = sys.modules["asgiref.sync"].SyncToAsync.single_thread_executor.submit(_close_broken)
+
+
+def _close_broken() -> None:
+    # Age is no reason here. All async code shares these connections, and some of it may be reading from a cursor.
+    for connection in _connections():
+        with _logging_errors(connection):
+            if connection.connection is not None and not connection.in_atomic_block and not connection.is_usable():
+                connection.close()
+
+
+@contextmanager
+def _logging_errors(connection: Any) -> Iterator[None]:  # noqa: ANN401 - Django's own
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - it must not change the outcome of a step, or leave other connections broken
+        log.warning("Django's connection %r cannot be closed: %s", connection.alias, error)
+
+
+def _connections() -> list[Any]:
+    connections = getattr(sys.modules.get("django.db"), "connections", None)
+    if connections is None or not sys.modules["django.conf"].settings.configured:
+        return []
+    return list(connections.all(initialized_only=True))

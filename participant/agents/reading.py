@@ -14,8 +14,7 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from participant.agents.context import Context
-from participant.agents.django_connections import renew_for_async
-from participant.agents.in_threads import call_hooked
+from participant.agents.in_threads import call_hooked, renew_for_async
 from participant.state.committed import CommittedState
 from participant.state.encoding.message_id import PrintedId
 from participant.state.fields import TURN_CONTEXT

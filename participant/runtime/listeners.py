@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from participant.effects.parked import Parked
     from participant.machine.events import Delivery, Event, LocalFailed, LocalPersisted, LocalProgressed
     from participant.runtime.control.activity import ActivityReporter
-    from participant.runtime.outputs.delivery import OutputDelivery
+    from participant.runtime.outputs import OutputDelivery
     from participant.runtime.outside.input_log import InputLog
     from participant.runtime.outside.reads import Reads
     from participant.runtime.outside.replies import Replies

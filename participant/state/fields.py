@@ -31,12 +31,11 @@ from participant.state.cells import KeyedState, ObjectCell, PlainCell, WholeCell
 from participant.state.encoding.lenient import CapturedForm
 from participant.state.encoding.schema import Kind, Schema
 from participant.state.encoding.serializers import Serializer, unpickle_own
-from participant.state.forms import BlocksForm, Form, PickleForm, whole_form
+from participant.state.forms import BlocksForm, Form, PickleForm, RedactedForm, whole_form
 from participant.state.history import MISSING, Cell, CutClock
 from participant.state.in_step import STEP_WATCH
 from participant.state.kept import Kept
 from participant.state.long.values import LongCell
-from participant.state.redaction import RedactedForm
 from protocol.errors import LocalProtocolError, Unsavable
 
 if TYPE_CHECKING:

@@ -5,6 +5,11 @@ Three forms, chosen per field:
     * `BlocksForm`: for a `value` declared as list or dict (`participant.state.long.blocks`). A block that a turn did not change
       keeps its bytes *and* its identity, so it is neither logged nor written in an epoch.
     * `PickleForm`: cloudpickle, opt-in per agent.
+
+`RedactedForm` is for a field with ``redact=``: what the hook returns is committed in place of the value.
+
+It runs before the value is committed, not when an epoch is written. So the log of turns never has the secret either, and the next turn
+sees what a restore would give it.
 """
 
 from __future__ import annotations
@@ -348,3 +353,29 @@ def _cut(value: Any, items: int) -> Iterator[Any]:  # noqa: ANN401 - a list or d
 
 def _same(one: bytes, other: bytes) -> bool:
     return one is other
+
+
+class RedactedForm:
+    """A `Form` around one that keeps a value in one piece."""
+
+    def __init__(self, form: Form, redact: Callable[[Any], Any]) -> None:
+        self._form = form
+        self._redact = redact
+
+    def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - the rest of `Form`
+        return getattr(self._form, name)
+
+    def save(self, value: object, agent: str, path: str) -> object:
+        return self._redacted(self._form.save(value, agent, path), agent, path)
+
+    def again(self, value: object, before: object, agent: str, path: str) -> object:
+        stored = self._form.again(value, before, agent, path)
+        return before if stored is before else self._redacted(stored, agent, path)
+
+    def _redacted(self, stored: object, agent: str, path: str) -> object:
+        copy = self._form.load(stored)  # the hook may change it, and the turn still needs its own
+        try:
+            kept = self._redact(copy)
+        except Exception as error:  # noqa: BLE001 - the user's code; its message may quote the secret
+            raise Unsavable(agent, path, type_name(copy), f"its redact function raised {type_name(error)}") from None
+        return self._form.save(kept, agent, f"redacted {path}")

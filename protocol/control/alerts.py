@@ -1,6 +1,8 @@
 """Alerts: what holds work up at a participant, and may need a person. Heartbeats carry them to the leader.
 
 An alert describes the present. It ends when a heartbeat no longer has it. No machine decides anything by it.
+
+They also carry `Restart`: what a participant that logs its turns says about its next restart.
 """
 
 from __future__ import annotations
@@ -139,3 +141,14 @@ def one_line(text: str, length_max: int = ALERT_DETAIL_CHARS_MAX) -> str:
     if not shown.isprintable():
         shown = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in shown)
     return shown if len(shown) <= length_max else shown[: length_max - 3] + "..."
+
+
+class Restart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What the next process would have to do if this one died now."""
+
+    ms: int = 0
+    """Estimated time to load the state and read the logs."""
+    replay_bytes: int = 0
+    """Of the log of turns."""
+    answered: int = 0
+    """Calls that were answered, and that only its log has. A takeover in place of the restart would undo them."""

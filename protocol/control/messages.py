@@ -19,12 +19,11 @@ import msgspec
 
 from protocol.audit import ROWS_MAX, Entry
 from protocol.channels.resumption import Resumption, UnfitLog
-from protocol.control.alerts import Alerts
+from protocol.control.alerts import Alerts, Restart
 from protocol.control.answered import AnsweredCall
 from protocol.control.gaps import NO_GAPS, Gaps
 from protocol.control.lease import LeaseRule
 from protocol.control.operator_requests import ConsultRequest, ReadReply, ReadStreams
-from protocol.control.restarts import Restart
 from protocol.control.rules import Clearance, VerdictState
 from protocol.control.same_version import PROTOCOL_VERSION
 from protocol.control.triggers import Triggers
@@ -530,7 +529,7 @@ class Resume(Control, frozen=True, kw_only=True, tag="resume"):
     ticket: str
     """Names this order."""
     part: SuspendedPart
-    """Without a snapshot: the agents are new (`coordinator.leader.undeclared`)."""
+    """Without a snapshot: the agents are new (`coordinator.leader.handovers`)."""
     agents: tuple[str, ...]
     """Those of the part that are to come here."""
     shards: Shards = NO_SHARDS

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from simulations.oracles.stored.scrub import demand_healed
+from simulations.oracles.stored.rot import demand_healed
 from simulations.world.event_queue import SECOND
 from simulations.world.violations import LivenessViolation, Violation
 

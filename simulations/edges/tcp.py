@@ -54,7 +54,7 @@ class Network:
         return own
 
     async def connected_socket(self, to: str, _port: int) -> Socket:
-        """As `participant.runtime.base.sockets.connected_socket`."""
+        """As `participant.runtime.transports.websocket.opening.connected_socket`."""
         await asyncio.sleep(2 * self.latency_ns / 1e9)
         loop = asyncio.get_running_loop()
         assert isinstance(loop, _Loop), "only hosts dial"

@@ -1,6 +1,8 @@
 """Shows alerts in the status, the doctor's checks, the metrics and the events of any coordinator.
 
 Only the leader hears heartbeats, so a follower asks the leader. What nobody could be asked about is never called well.
+
+`restarts` shows how long participants would take to come back from their logs of turns, as their heartbeats say.
 """
 
 from __future__ import annotations
@@ -11,7 +13,6 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.leader.placement import renamed_in_words
-from coordinator.runtime.api.restarts import restarts
 from coordinator.runtime.api.rules import rule_alerts
 from coordinator.runtime.api.takeover import takeover, undone_at_the_gone
 from coordinator.runtime.http.errors import ApiError
@@ -20,11 +21,14 @@ from protocol.control.alerts import RULE_BROKEN, RULE_UNKNOWN, SUSPENDED, Alert,
 from protocol.shards import whole_kind
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from aiohttp import web
 
     from coordinator.ledger import ParticipantRecord
     from coordinator.runtime.api.metrics import Exposition
     from coordinator.runtime.api.running import RunningCoordinator
+    from protocol.control.alerts import Restart
     from protocol.epochs.suspension import SuspendedPart
 
 ASK_SECONDS_MAX: Final = 2.0
@@ -35,6 +39,8 @@ SILENT_MS_MAX: Final = 3_000
 """After six heartbeats that did not come, the last one says nothing about the present."""
 NAMED_MAX: Final = 3
 """Alerts that one check of the doctor names."""
+
+LISTED_MAX: Final = 100
 
 
 class ClusterAlerts:
@@ -151,3 +157,21 @@ def add_alert_metrics(out: Exposition, document: dict[str, Any] | None) -> None:
     out.gauge("alerts_known", "1 if the alerts of all participants are known.", int(complete))
     if document is not None:
         out.gauges("alerts", "Messages or agents that are held up, in the whole cluster.", "kind", document["totals"])
+
+
+def restarts(reported: Mapping[str, Restart | None]) -> list[dict[str, Any]]:
+    """The slowest participants, the slowest first."""
+    rows = [restart(name, each) for name, each in reported.items() if each is not None]
+    rows.sort(key=lambda row: (-row["estimate_ms"], row["participant"]))
+    return rows[:LISTED_MAX]
+
+
+def restart(participant: str, reported: Restart) -> dict[str, Any]:
+    """What a participant would do if it died now."""
+    return {
+        "participant": participant,  # its id
+        "estimate_ms": reported.ms,  # to load its state and read its logs
+        "replay_bytes": reported.replay_bytes,  # of its log of turns
+        "own_checkpoint": False,  # always false
+        "trouble": "",  # always empty
+    }

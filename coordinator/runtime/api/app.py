@@ -25,13 +25,13 @@ from coordinator.runtime.api.agent_messages import add_ingest_routes
 from coordinator.runtime.api.agents import add_agent_routes
 from coordinator.runtime.api.alerts import ClusterAlerts, add_alert_metrics
 from coordinator.runtime.api.dead_letters import add_dead_letter_routes
-from coordinator.runtime.api.elections import elections
 from coordinator.runtime.api.gaps import GapRequests
 from coordinator.runtime.api.group import add_group_routes
 from coordinator.runtime.api.health import (
     add_health_metrics,
     check,
     cluster_checks,
+    elections,
     failed_checks,
     group_checks,
     has_quorum,
@@ -92,7 +92,7 @@ class Api:
         """The cluster at a glance.
 
         Returns:
-            `views.status`, and ``waiting``: `coordinator.runtime.participants.waiting_agents.WaitingAgents.document`, and ``alerts``: `coordinator.runtime.participants.alerts.alerts`. Both are null if no leader answers. ``restarts``: a list of `coordinator.runtime.api.restarts.restart` for participants that log their turns, the slowest first. ``takeover``: `coordinator.runtime.api.takeover.takeover`; null unless several participants log their turns. ``ending``: the participants that are leaving because of a signal. ``retention``: `coordinator.runtime.api.retention.retention_status`. ``elections``: `coordinator.runtime.api.elections.elections`, null with one coordinator. ``quorum``: whether most coordinators are reached, and one leads. ``problems``: a list of `coordinator.runtime.api.health.check`, empty if all is well.
+            `views.status`, and ``waiting``: `coordinator.runtime.participants.waiting_agents.WaitingAgents.document`, and ``alerts``: `coordinator.runtime.participants.alerts.alerts`. Both are null if no leader answers. ``restarts``: a list of `coordinator.runtime.api.alerts.restart` for participants that log their turns, the slowest first. ``takeover``: `coordinator.runtime.api.takeover.takeover`; null unless several participants log their turns. ``ending``: the participants that are leaving because of a signal. ``retention``: `coordinator.runtime.api.retention.retention_status`. ``elections``: `coordinator.runtime.api.health.elections`, null with one coordinator. ``quorum``: whether most coordinators are reached, and one leads. ``problems``: a list of `coordinator.runtime.api.health.check`, empty if all is well.
         """
         answer = await self._reader.of_leader(request)
         if answer is None:

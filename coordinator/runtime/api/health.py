@@ -1,4 +1,7 @@
-"""Judges the cluster by its status. `status`, `doctor`, the metrics and the page all show this one verdict."""
+"""Judges the cluster by its status. `status`, `doctor`, the metrics and the page all show this one verdict.
+
+`elections` counts recent elections. Each one holds up epochs and input for a moment, and leaves no other trace once a leader is there.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +15,21 @@ from protocol.control.embedded import COORDINATOR_ID
 from protocol.system.disk_space import WAY_OUT
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
     from coordinator.runtime.api.metrics import Exposition
 
 RESTORING_MS_MAX: Final = 5_000
 """No agent works during a rollback. One that takes longer is worth a look."""
 NAMED_MAX: Final = 6
 _RECOVERY_STATES: Final = ("running", "waiting", "restoring", "stopped", "failed")
+
+WORTH_TELLING: Final = 3
+"""Elections in ten minutes."""
+TOO_MANY_IN_A_MINUTE: Final = 5
+"""Starting a cluster, and then each of three coordinators again, takes four at most."""
+TOO_MANY_IN_TEN_MINUTES: Final = 10
+_MINUTE_MS: Final = 60_000
 
 
 def check(name: str, ok: bool, detail: str, hint: str) -> dict[str, Any]:  # noqa: FBT001 (four plain facts)
@@ -246,3 +258,17 @@ def _names(names: list[str], count: int = 0) -> str:
 
 def _moment(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
+
+
+def elections(events: Iterable[Mapping[str, Any]], now_ms: int) -> dict[str, Any]:
+    """How often a coordinator has begun to lead, by the events that this one still has."""
+    ages = [now_ms - event["at_ms"] for event in events if event["kind"] == "leader-elected"]
+    last, ten = (sum(abs(age) < minutes * _MINUTE_MS for age in ages) for minutes in (1, 10))
+    words = f"{ten} in the last ten minutes, {last} of them in the last minute"
+    return {
+        "summary": words if ten >= WORTH_TELLING else "",  # in words; empty if they are few
+        "last_minute": last,  # elections in the last minute
+        "last_ten_minutes": ten,  # and in the last ten
+        # whether they are a problem
+        "frequent": last >= TOO_MANY_IN_A_MINUTE or (last > 0 and ten >= TOO_MANY_IN_TEN_MINUTES),
+    }

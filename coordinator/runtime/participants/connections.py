@@ -54,9 +54,9 @@ if TYPE_CHECKING:
     import aiohttp
     from aiohttp import web
 
+    from protocol.control.alerts import Restart
     from protocol.control.busy import Busy
     from protocol.control.messages import Consult, FromLeader, Ingest, Inspect, Revoked, ToCoordinator
-    from protocol.control.restarts import Restart
 else:
     aiohttp = LazyModule("aiohttp")
     web = LazyModule("aiohttp.web")

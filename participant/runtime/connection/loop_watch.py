@@ -3,6 +3,8 @@
 Three things follow. The watchdog keeps the session. The log and the coordinators learn which code holds the loop. And no
 turn begins for a moment afterwards: a new connection or an epoch needs many rounds of the loop, and would otherwise get
 one round for each long turn.
+
+`holder_of` finds in the stack of the event loop's thread which agent, handler and line hold the loop.
 """
 
 from __future__ import annotations
@@ -10,19 +12,22 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import selectors
+import sys
 import threading
+from pathlib import Path
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from participant.runtime.connection.holder import holder_of
+from participant.agents.agent import Agent
+from participant.agents.host import Turn
 from participant.runtime.connection.monitor import MONITOR
 from participant.runtime.connection.watchdog import BUSY_SECONDS_MAX, NAMED_SECONDS, SILENT_SECONDS, Report
 from protocol.control.alerts import one_line
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-
-    from participant.runtime.connection.holder import Holder
+    from types import FrameType
 
 log = logging.getLogger("cleancut.participant.loop")
 
@@ -37,6 +42,9 @@ CATCH_UP_SECONDS: Final = 1.0
 """The watchdog goes on for this long after the loop is free, while the participant reads what has come meanwhile."""
 REPEAT_SECONDS: Final = 60.0
 """The log names the same handler at most this often."""
+
+_PACKAGES: Final = Path(__file__).parents[3]
+_LIBRARIES: Final = (f"{Path(os.__file__).parent}/", f"{_PACKAGES}/participant/", f"{_PACKAGES}/protocol/", "<frozen")
 
 
 class LoopWatch:
@@ -156,3 +164,49 @@ class LoopWatch:
 
 def _sentence(holder: Holder) -> str:
     return one_line(f"{holder.function} holds the event loop at {holder.line[-150:]}")
+
+
+class Holder(NamedTuple):
+    """The code that holds an event loop."""
+
+    agent: str
+    """"": the code belongs to no agent."""
+    function: str
+    """The handler, if there is one."""
+    line: str
+    """``file:number`` of the innermost call that is not in a library."""
+
+
+def holder_of(thread: int) -> Holder | None:
+    """What a thread runs now; None: it waits for events, or has ended."""
+    frame = sys._current_frames().get(thread)  # noqa: SLF001 - documented, in spite of its name
+    stack: list[FrameType] = []
+    # The frames outside of the loop's callback only started the loop.
+    while frame is not None and frame.f_code.co_qualname != "Handle._run":
+        stack.append(frame)
+        frame = frame.f_back
+    if not stack or (frame is None and stack[0].f_code.co_filename == selectors.__file__):
+        return None
+    agent, handler = _agent_in(stack)
+    # An agent may be installed like a library.
+    home = None if agent is None else type(agent).__module__
+    own = next((each for each in stack if each.f_globals.get("__name__") == home or not _in_library(each)), stack[0])
+    line = f"{own.f_code.co_filename}:{own.f_lineno}"
+    return Holder(getattr(agent, "id", ""), handler or own.f_code.co_qualname, line)
+
+
+def _agent_in(stack: list[FrameType]) -> tuple[Agent | None, str]:
+    """The agent whose code runs, and its handler. A task that a handler started, or a migration, has an agent and no handler."""
+    for frame in reversed(stack):
+        for name in ("turn", "self", "agent"):
+            found = frame.f_locals.get(name) if name in frame.f_code.co_varnames + frame.f_code.co_cellvars else None
+            if isinstance(found, Turn):
+                return getattr(found.context.host, "agent", None), found.handler_name
+            if isinstance(found, Agent):
+                return found, ""
+    return None, ""
+
+
+def _in_library(frame: FrameType) -> bool:
+    file = frame.f_code.co_filename
+    return file.startswith(_LIBRARIES) or "-packages/" in file

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from participant.runtime.control.retention import Retention
     from participant.runtime.history import Recorder
     from participant.runtime.hosting.departure import Departure
-    from participant.runtime.outputs.delivery import OutputDelivery
+    from participant.runtime.outputs import OutputDelivery
     from participant.runtime.outside.input_log import InputLog
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.event_stream import EventStream

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from participant.runtime.shared.core import Core
     from participant.runtime.sleep.sleeping_turns import SleepingTurns
     from participant.runtime.turns.scheduler import TurnScheduler
+    from protocol.control.alerts import Restart
     from protocol.control.messages import Heartbeat
-    from protocol.control.restarts import Restart
 
 
 class Heartbeats:

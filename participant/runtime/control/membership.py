@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from participant.runtime.hosting.restorer import Restorer
     from participant.runtime.operators.failures import Failures
     from participant.runtime.operators.inspection import Inspection
-    from participant.runtime.outputs.delivery import OutputDelivery
+    from participant.runtime.outputs import OutputDelivery
     from participant.runtime.outside.input_gate import InputGate
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.event_stream import EventStream

@@ -12,7 +12,7 @@ from protocol.errors import FencedError, StoreError
 
 if TYPE_CHECKING:
     from participant.runtime.disk.folder import LocalFolder
-    from participant.runtime.outputs.delivery import OutputDelivery
+    from participant.runtime.outputs import OutputDelivery
     from participant.runtime.postgres.folder import DatabaseFolder
     from participant.runtime.shared.core import Core
     from participant.runtime.steps.runner import StepRunner

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from participant.machine.events import AnnounceEarly, LoadSuspended, ResumeAgents
     from participant.runtime.disk.folder import LocalFolder
     from participant.runtime.hosting.restorer import Restorer
-    from participant.runtime.outputs.delivery import OutputDelivery
+    from participant.runtime.outputs import OutputDelivery
     from participant.runtime.shared.core import Core
     from participant.runtime.sleep.sleepers import Sleepers
     from participant.runtime.steps.runner import StepRunner

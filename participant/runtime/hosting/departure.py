@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from participant.machine.events import EndSuspended
-    from participant.runtime.outputs.delivery import OutputDelivery
+    from participant.runtime.outputs import OutputDelivery
     from participant.runtime.outside.input_gate import InputGate
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.program import Program

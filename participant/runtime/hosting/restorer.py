@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from participant.runtime.epochs.writer import EpochWriter
     from participant.runtime.hosting.admission import Admission
     from participant.runtime.hosting.folder_check import FolderCheck
-    from participant.runtime.outputs.delivery import OutputDelivery
+    from participant.runtime.outputs import OutputDelivery
     from participant.runtime.outside.input_log import InputLog
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.program import Program

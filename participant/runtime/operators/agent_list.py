@@ -1,4 +1,4 @@
-"""Lists the agents of a participant with what they wait for, in the form of the API. None of them wakes for that."""
+"""Lists the agents of a participant, what they wait for, and their timers, in the form of the API. None wakes for that."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
+from participant.runtime.base.threads import in_thread
 from protocol.control.operator_requests import page_of
+from protocol.control.timer_list import first_filed, overdue, timers_in, timers_page
 from protocol.errors import Refused
 
 if TYPE_CHECKING:
@@ -39,8 +41,6 @@ async def list_agents(core: Core, scheduler: TurnScheduler, sleepers: Sleepers, 
     if not scheduler.running:
         raise Refused("not-running", f"the agents of {core.id} do not run at the moment")
     if what.timers:
-        from participant.runtime.operators.timer_list import list_timers
-
         return await list_timers(core, sleepers, what, scheduler.calls.time_of_day() - core.clock.now())
     if what.only and not what.declared:
         return {"agents": _one(core.roster.get(what.only), sleepers, scheduler.calls, what), "more": False}
@@ -159,3 +159,31 @@ def _waits(questions: list[str], calls: list[tuple[str, str]], running: int, *, 
     ]
     counts = {"step": running, "sleep": int(sleeps)}
     return rows + [{"what": what, "count": count, "which": []} for what, count in counts.items() if count > 0]
+
+
+async def list_timers(core: Core, sleepers: Sleepers, what: ListAgents, offset: int) -> dict[str, Any]:
+    """The next ones. `offset` turns the driver's time into the time of day."""
+    count, asleep = what.limit + 1, sleepers.asleep
+    hosts = [host for host in core.roster.hosts if what.wants(host.id, asleep=False)]
+    found: list[tuple[int, str, Envelope]] = []
+    found += [(due + offset, host.id, message) for host in hosts for due, _, message, _ in host.timers[:count]]
+    found += [(at, host.id, message) for host in hosts for at, message in overdue(each for each, _ in host.unhandled())]
+    recent = (
+        (due, agent)
+        for agent, due in asleep.recent.items()
+        if due is not None and agent not in asleep.turns and what.wants(agent, asleep=True)
+    )
+    records = [sleepers.record(agent) for _, agent in nsmallest(count, recent)]
+    records += [sleepers.record(agent) for agent in asleep.turns if what.wants(agent, asleep=True)]
+    records += [host.stored for host in hosts if host.stored is not None and host.stored.timers_count]
+    views, lifted, chunks = asleep.filed.views, set(asleep.filed.lifted), sleepers.chunks()
+
+    def read() -> dict[str, Any]:
+        filed = first_filed(views, lambda agent: agent not in lifted and what.wants(agent, asleep=True), count)
+        for each in (*records, *filed):
+            start = (each.timers_at or 0) + offset
+            found.extend((start + left, each.id, message) for left, message in timers_in(chunks, each))
+        page = timers_page(found, what.limit)
+        return {"timers": page.rows, "more": page.more}
+
+    return await in_thread(read)

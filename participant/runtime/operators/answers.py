@@ -21,8 +21,7 @@ from participant.runtime.base.threads import in_thread
 from participant.runtime.operators.agent_now import agent_now
 from participant.runtime.operators.failure_answers import answer_failures
 from participant.runtime.steps.settlement import Happened, TakeRecorded, input_token_of, settle
-from participant.state.encoding.json_schema import json_schema
-from participant.state.encoding.misfits import misfit
+from participant.state.encoding.json_schema import json_schema, misfit
 from protocol.control.messages import Consulted, WaitingAgent
 from protocol.control.operator_requests import (
     CLAIMED,

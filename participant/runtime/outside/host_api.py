@@ -6,12 +6,18 @@ Rules:
     * Input is taken, and a reply leaves, only for an agent that is here and stays, and only once it is known that no other
       participant has got it (`LeaseKeeper.confirm`). Whoever is refused goes to the coordinators.
     * The leader is told of the calls that were answered and that no epoch has. It names them if a takeover undoes them.
+
+`answer_probe` answers the probes of a supervisor on the participant's port: ``/livez`` and ``/healthz``.
+
+They come every few seconds, without a token and without TLS, and tell nothing about the cluster. So they are answered here,
+and a participant that no client calls never loads a web server.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import socket
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
@@ -20,8 +26,7 @@ import msgspec
 
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
-from participant.runtime.outside.health import answer_probe
-from participant.runtime.transports.shared_port import Shares
+from participant.runtime.transports.shared_port import PROBE, Shares
 from protocol.calls import ELSEWHERE
 from protocol.channels.addresses import process_of
 from protocol.control.hosts import NOT_HERE, Hosts, hosts_of, keeps, needs_authority
@@ -30,7 +35,6 @@ from protocol.lazy import import_quickly
 from protocol.measures import Measures
 
 if TYPE_CHECKING:
-    import socket
     from collections.abc import Awaitable, Callable, Mapping, Sequence
 
     from participant.machine.events import EnterTopology
@@ -56,6 +60,9 @@ _TELL_SECONDS: Final = 0.02
 """At least so long lies between two messages about answered calls."""
 _TELL_AGAIN_SECONDS: Final = 0.5
 _TOLD_AT_ONCE: Final = 1_000
+
+_SECONDS_MAX: Final = 5.0
+_HEAD_BYTES_MAX: Final = 8_192
 
 
 class HostApi(Part):
@@ -210,3 +217,35 @@ class HostApi(Part):
             self._telling.cancel()
         if self._server is not None:
             await self._server.close()
+
+
+async def answer_probe(connected: socket.socket, unready: Callable[[], Awaitable[list[str]]]) -> bool:
+    """Answer and close the connection if its request is a probe. Otherwise leave it unread, and return False.
+
+    Args:
+        connected: Its first bytes have arrived.
+        unready: Says why the participant cannot work.
+
+    Raises:
+        OSError: The other end has gone, or is too slow.
+    """
+    asked = PROBE.match(connected.recv(16, socket.MSG_PEEK))
+    if asked is None:
+        return False
+    loop, head = asyncio.get_running_loop(), b""
+    with connected:
+        async with asyncio.timeout(_SECONDS_MAX):
+            # Closing a socket with unread bytes resets it, and the answer may be lost.
+            while b"\n\r\n" not in head and b"\n\n" not in head:
+                head += (piece := await loop.sock_recv(connected, _HEAD_BYTES_MAX))
+                if not piece or len(head) > _HEAD_BYTES_MAX:
+                    return True
+            alive = asked[2] == b"livez"
+            reasons = [] if alive else await unready()
+            body = json.dumps({"alive": True} if alive else {"ready": not reasons, "reasons": reasons})
+            answer = (
+                f"HTTP/1.1 {'503 Service Unavailable' if reasons else '200 OK'}\r\nContent-Type: application/json\r\n"
+                f"Content-Length: {len(body)}\r\nCache-Control: no-store\r\nConnection: close\r\n\r\n"
+            )
+            await loop.sock_sendall(connected, (answer + (body if asked[1] == b"GET" else "")).encode())
+    return True

@@ -2,6 +2,12 @@
 
 With a folder for local files, input goes through the `InputLog`, and is durable before it is acknowledged. Without one it
 enters at once, and is lost when its work is rolled back.
+
+`Relay` notes how far the input of a participant without agents has reached the agents' hosts.
+
+Nobody is rolled back when such a participant dies. So its next process sends again whatever may not have arrived
+(`InputLog.restore`). Each of its inputs has an id as if it came with a token, and a host drops those that it has had.
+Hosts remember only their newest ids, so the notes keep what is sent again to the last moments before the crash.
 """
 
 from __future__ import annotations
@@ -10,15 +16,14 @@ import asyncio
 import logging
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from participant.agents.cancelling import Named, WhenBusy, in_the_way, work_of
 from participant.agents.context import encode_envelope, too_long
-from participant.logs.inputs import check_token, process_message_ids, token_hash, token_message_id
+from participant.logs.inputs import Passed, check_token, process_message_ids, token_hash, token_message_id
 from participant.machine.events import MessageIngested
 from participant.runtime.disk.folder import Life
 from participant.runtime.outside.input_log import InputLog, Taken, TakenInVain, refusal_code
-from participant.runtime.outside.relay import Relay
 from participant.snapshots.takeover import renamed_delivery
 from protocol.calls import CANCEL_TYPE, SIGNAL, UNDO_PREFIX, encode
 from protocol.control.messages import Ingested
@@ -26,14 +31,15 @@ from protocol.envelope import OUTSIDE, Envelope
 from protocol.epochs.course import PROGRAM
 from protocol.errors import RecoveryError, Refused, SnapshotError
 from protocol.headers import BY_NEWER_INPUT, ORDERED_BY
-from protocol.ids import AgentId, MessageId, agent_id
-from protocol.limits import MESSAGE_BYTES_MAX, RELAY_END_SECONDS
+from protocol.ids import AgentId, Instant, MessageId, agent_id
+from protocol.limits import MESSAGE_BYTES_MAX, RELAY_END_SECONDS, RELAY_NOTE_NS, RELAY_WAITING_NOTE_NS
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
     from participant.config import ParticipantConfig
     from participant.machine.events import Delivery
+    from participant.runtime.base.clock import Cancellable
     from participant.runtime.disk.folder import LocalFolder
     from participant.runtime.disk.log import Log
     from participant.runtime.outside.backpressure import Backpressure
@@ -41,8 +47,10 @@ if TYPE_CHECKING:
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.program import Program
     from participant.runtime.turn_log.log import TurnLog
+    from protocol.channels.fifo import SendingEnd
     from protocol.control.messages import Ingest
     from protocol.headers import Headers
+    from protocol.snapshot.topology import Topology
 
 log = logging.getLogger("cleancut.participant")
 
@@ -409,3 +417,62 @@ class InputGate:
     def position(self) -> int:
         """Position in the log of the newest input that has entered; 0: there is none."""
         return 0 if self.log is None else self.log.position
+
+
+class _Sample(NamedTuple):
+    """What can be noted once each channel has acknowledged so many items."""
+
+    passed: Passed
+    topology: Topology | None
+    sent: list[tuple[SendingEnd, int]]
+
+    @property
+    def arrived(self) -> bool:
+        return all(end.sent - end.unacknowledged >= number for end, number in self.sent)
+
+
+class Relay:
+    """The notes of one participant."""
+
+    def __init__(self, core: Core, log: InputLog) -> None:
+        self._core = core
+        self._log = log
+        self._timer: Cancellable | None = None
+        self._sample: _Sample | None = None
+
+    def look_soon(self, after_ns: int = RELAY_NOTE_NS) -> None:
+        """Input has entered."""
+        if self._timer is None:
+            clock = self._core.clock
+            self._timer = clock.call_at(Instant(clock.now() + after_ns), self._look)
+
+    def _look(self) -> None:
+        self._timer = None
+        if self._core.lifetime.ended.is_set():
+            return
+        self._note()
+        if self._log.passed != Passed(self._log.position):
+            self.look_soon(RELAY_WAITING_NOTE_NS if self._core.machine.unrouted_bytes else RELAY_NOTE_NS)
+
+    def close(self) -> None:
+        """Make the last note."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._note()
+
+    def _note(self) -> None:
+        if not self._log.takes_input:
+            return
+        machine = self._core.machine
+        waiting = tuple(message.id for message, _ in machine.router.unrouted if message.source == OUTSIDE)
+        peers = machine.router.peers()
+        sent = [(peer.sending, peer.sending.sent + len(peer.waiting)) for peer in peers if peer.sending]
+        now, earlier = _Sample(Passed(self._log.position, waiting), machine.topology, sent), self._sample
+        # Under load something is always on its way. Then an earlier sample is noted.
+        if now.arrived:
+            self._log.note_passed(now.passed)
+        elif earlier is not None and earlier.topology is now.topology:
+            if not earlier.arrived:
+                return
+            self._log.note_passed(earlier.passed)
+        self._sample = now

@@ -131,7 +131,7 @@ class InputLog(Part):
         failed: Called once when nothing can be written any more.
         bytes_max: Limit for the size of the log.
         allow_lost: Let a restore go on although input is missing that should enter again.
-        relays: The participant declares no agents (`participant.runtime.outside.relay`).
+        relays: The participant declares no agents (`participant.runtime.outside.input_gate`).
         turns_logged: Input enters before it is durable.
     """
 

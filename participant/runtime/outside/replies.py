@@ -3,6 +3,10 @@
 A reply leaves only when no crash can undo its turn, as an output does. Otherwise the turn could run again with another
 result, and the same token would get two replies. The log of turns does not outlast a takeover, so the calls that only it
 has are noted (`protocol.control.answered`).
+
+`StoredReplies` finds the sleeping agent that has a reply, for a caller who knows only its token.
+
+Few callers ask so late. So replies are read from the store only when one does, once for each time that an agent has slept.
 """
 
 from __future__ import annotations
@@ -11,6 +15,7 @@ import asyncio
 import logging
 from collections import OrderedDict
 from contextlib import suppress
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -19,12 +24,15 @@ from participant.agents.calls.answers import FORGOTTEN, failure_sentence
 from participant.logs.inputs import came_with_token, token_hash, token_message_id
 from participant.machine.events import EpochWanted
 from participant.runtime.base.part import Part
+from participant.runtime.base.threads import in_thread
 from participant.runtime.outside.reply_json import document_of
-from participant.runtime.outside.stored_replies import StoredReplies
+from participant.snapshots.filed import local
 from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, REJECTED
 from protocol.control.answered import AnsweredCall, AnsweredCalls, undone_lines
 from protocol.control.messages import CALLER_WAITS, Consulted
 from protocol.envelope import OUTSIDE
+from protocol.epochs.contents import decode_replies
+from protocol.epochs.packs import ChunkReader
 from protocol.errors import SnapshotError
 from protocol.headers import LEFT_OUT
 from protocol.limits import ANSWERED_CALLS_MAX, FORGOTTEN_REPLY_NS, REPLIES_BYTES_MAX, REPLIES_MAX
@@ -45,6 +53,8 @@ if TYPE_CHECKING:
     from protocol.control.alerts import Alert
     from protocol.control.messages import Consult
     from protocol.control.operator_requests import ReadReply
+    from protocol.epochs.manifest import AgentSnapshot
+    from protocol.epochs.sleeper_files import View
     from protocol.ports import ObjectStore
 
 log = logging.getLogger("cleancut.participant")
@@ -55,6 +65,8 @@ _STORE_SECONDS: Final = 1.0
 """The store gets so long for the replies of sleeping agents, however short the caller's time is."""
 _LOG_SECONDS: Final = 2.0
 """The log of turns gets so long for a reply that is there, however short the caller's time is."""
+
+_BATCH: Final = 256
 
 
 class Outcome(NamedTuple):
@@ -435,3 +447,66 @@ def _outcome(agent: str, answer: Answer) -> Outcome:
 
 def _waits_at(host: AgentHost, request: bytes) -> bool:
     return any(message.id == request and message.is_call for message, _ in host.unhandled())
+
+
+class StoredReplies:
+    def __init__(self, core: Core, sleepers: Sleepers, store: ObjectStore) -> None:
+        self._core = core
+        self._sleepers = sleepers
+        self._store = store
+        self._unread = sleepers.unread_replies
+        self._agents: dict[bytes, str] = {}
+        """By request, as long as its token is remembered."""
+        self._task: asyncio.Task[None] | None = None
+
+    def agent_of(self, request: bytes) -> str | None:
+        """The agent that had this reply. "": no sleeping one has it. None: not all are read."""
+        return self._agents.get(request) or (None if self._unread or self._task or self._unread_files() else "")
+
+    async def read(self, seconds: float) -> None:
+        """Read what is not known yet. That goes on when the time is over."""
+        if self._task is None:
+            self._task = self._core.tasks.spawn(self._read(), name="read the replies of sleeping agents")
+        await asyncio.wait({self._task}, timeout=seconds)
+
+    async def _read(self) -> None:
+        reader = ChunkReader(self._store)
+        failed: list[str] = []
+        while self._unread:
+            agents = [self._unread.popitem()[0] for _ in range(min(_BATCH, len(self._unread)))]
+            records = [self._sleepers.record(agent) for agent in agents if agent in self._sleepers.asleep]
+            try:
+                self._agents |= self._remembered(await in_thread(_requests, records, reader))
+            except SnapshotError as error:
+                log.warning("the replies of sleeping agents cannot be read: %s", error)
+                failed += agents
+        self._unread.update(dict.fromkeys(failed))
+        for view in self._unread_files():
+            try:
+                await self._read_file(view, reader)
+            except SnapshotError as error:
+                log.warning("the replies of sleeping agents cannot be read: %s", error)
+        self._agents, self._task = self._remembered(self._agents), None
+
+    def _unread_files(self) -> list[View]:
+        return [view for view in self._sleepers.asleep.filed.views if local(view).unread_replies]
+
+    async def _read_file(self, view: View, reader: ChunkReader) -> None:
+        found = self._sleepers.asleep.filed.records_in(view)
+        while batch := list(islice(found, _BATCH)):
+            records = [record for record in batch if record is not None and record.replies]
+            self._agents |= self._remembered(await in_thread(_requests, records, reader))
+        local(view).unread_replies = False
+
+    def _remembered(self, agents: dict[bytes, str]) -> dict[bytes, str]:
+        inputs = self._core.machine.inputs
+        return {request: agent for request, agent in agents.items() if inputs.digest(request) is not None}
+
+
+def _requests(records: list[AgentSnapshot], reader: ChunkReader) -> dict[bytes, str]:
+    return {
+        answer.request: record.id
+        for record in records
+        for ref in record.replies
+        for answer in decode_replies(reader.read(ref), f"replies of {record.id}")
+    }

@@ -2,6 +2,11 @@
 
 asyncio has a hook for tasks, and none for the others. So ``call_at`` and ``run_in_executor`` are wrapped, on the loop
 itself. All other timers and threads pass through unchanged: those of libraries, of the participant, and of the program outside of its turns.
+
+It also gives the sets that asyncio makes for a turn the same order in each run.
+
+A set of tasks or coroutines is ordered by their addresses, which differ from run to run. That would decide which task
+``done.pop()`` gives after `asyncio.wait`, and in which order `asyncio.as_completed` starts its coroutines.
 """
 
 from __future__ import annotations
@@ -11,6 +16,7 @@ import contextlib
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
+from zlib import crc32
 
 from participant.agents.context import Context
 from participant.agents.lanes import LANE, NO_LANE, ONE_LANE
@@ -18,13 +24,12 @@ from participant.agents.steps.rules import INNER
 from participant.agents.trail import LIMIT, PAUSE
 from participant.runtime.replay.order import Wait
 from participant.runtime.replay.run import run_of
-from participant.runtime.replay.set_order import keep_order_of_coroutines, lane_task
 from participant.runtime.replay.strands import ThreadStrand
 from participant.state.fields import TURN_CONTEXT
 
 if TYPE_CHECKING:
     import contextvars
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable, Iterator
 
     from participant.runtime.replay.order import Order
 
@@ -190,3 +195,43 @@ class _Timer:
         if self._wait is not None:
             self.cancel()
             self._callback(*self._arguments)
+
+
+class LaneTask(asyncio.Task[Any]):
+    """A task whose hash is made of its turn's message and its lane."""
+
+    # The hash is asked for often, and a method in Python would take three times as long as a built-in one in a slot.
+    __slots__ = ("__hash__",)
+
+
+def lane_task(message: bytes, lane: str) -> LaneTask:
+    """A task that is still to be initialised. It needs its hash for that."""
+    task = LaneTask.__new__(LaneTask)
+    task.__hash__ = crc32(lane.encode() + message).__index__  # type: ignore[method-assign]
+    return task
+
+
+class _InOrder(set[Any]):
+    """What `asyncio.as_completed` makes of its argument. It only iterates over it."""
+
+    def __init__(self, items: list[Any]) -> None:
+        super().__init__(items)
+        self._items = dict.fromkeys(items)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._items)
+
+
+def keep_order_of_coroutines(in_turn: Callable[[], object]) -> None:
+    """Have `asyncio.as_completed` start a turn's coroutines in the order in which it gets them.
+
+    A wrapper would miss programs that have imported the function by its name. So its module gets a ``set`` of its own.
+    """
+
+    def make(items: Iterable[Any] = ()) -> set[Any]:
+        if not in_turn():
+            return set(items)
+        listed = list(items)
+        return _InOrder(listed) if any(map(asyncio.iscoroutine, listed)) else set(listed)
+
+    vars(asyncio.tasks).setdefault("set", make)

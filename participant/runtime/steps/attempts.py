@@ -11,9 +11,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.calls.errors import Rejected
-from participant.agents.django_connections import renew_for_async
 from participant.agents.failures.failed_steps import DONE_BUT
-from participant.agents.in_threads import call_hooked
+from participant.agents.in_threads import call_hooked, renew_for_async
 from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.running import watched
 from participant.agents.steps.courses import meet

@@ -1,9 +1,10 @@
-"""A declared type as JSON Schema, so that people can be given a form for it."""
+"""A declared type for people: as JSON Schema for a form, and in plain words where what they have typed does not fit."""
 
 from __future__ import annotations
 
+import re
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -11,6 +12,23 @@ from participant.state.encoding.models import is_pydantic
 
 if TYPE_CHECKING:
     from participant.state.encoding.schema import Schema
+
+_SUCH_AS: Final = {
+    "decimal": "a number such as 1.10",
+    "float": "a number such as 1.5",
+    "int": "a whole number",
+    "bool": "true or false",
+    "str": "a text",
+    "datetime": "a time such as 2030-01-31T14:00:00Z",
+    "date": "a date such as 2030-01-31",
+    "time": "a time of day such as 14:00:00",
+    "duration": "a duration such as PT90M",
+    "uuid": "a UUID",
+    "array": "a list",
+    "object": 'an object such as {"name": "value"}',
+    "null": "null",
+}
+_BOUNDS: Final = {">=": "at least", "<=": "at most", ">": "more than", "<": "less than"}
 
 
 @lru_cache(256)
@@ -32,3 +50,43 @@ def json_schema(schema: Schema) -> dict[str, Any] | None:
         return msgspec.json.decode(msgspec.json.encode(found), type=dict)  # defaults may be no JSON
     except Exception:  # noqa: BLE001 - a model's own hooks may raise anything
         return None
+
+
+def misfit(error: Exception, what: str) -> str:
+    """A sentence such as "Amount must be a number such as 1.10." `what` names the whole value."""
+    problem, at, where = str(error).rpartition(" - at `$")
+    problem, path = (problem, re.findall(r"[^.\[\]`]+", where)) if at else (where, [])
+    cause: Any = error.__cause__ or error
+    if type(cause).__module__.startswith("pydantic") and hasattr(cause, "errors"):
+        first = cause.errors()[0]
+        path, says = [*path, *map(str, first["loc"])], _of_pydantic(first["type"], first["msg"])
+    elif field := re.fullmatch(r"Object (missing required|contains unknown) field `(.*)`", problem):
+        path, says = [*path, field[2]], "is missing" if field[1].startswith("missing") else "is not asked for"
+    else:
+        says = _of_msgspec(problem)
+    parts = [f"item {int(each) + 1}" if re.fullmatch("[0-9]{1,9}", each) else each.replace("_", " ") for each in path]
+    name = " of ".join(reversed(parts)) or f"the {what}"
+    return f"{name[0].upper()}{name[1:]} {says.rstrip('.')}."
+
+
+def _of_msgspec(problem: str) -> str:
+    if bound := re.fullmatch(r"Expected `\w+`( of length)? ([<>]=?) (\S+)", problem):
+        return f"must {'have a length of' if bound[1] else 'be'} {_BOUNDS[bound[2]]} {bound[3]}"
+    if problem.startswith("Invalid enum value "):
+        return f"cannot be {problem.removeprefix('Invalid enum value ')}: that is none of the choices"
+    wanted = re.fullmatch(r"Expected `(.*?)`, got .*|Invalid (?:RFC3339 encoded |ISO8601 )?(\w+)(?: string)?", problem)
+    names = (wanted[1] or wanted[2]).lower().split(" | ") if wanted else [""]
+    return (
+        f"must be {' or '.join(_SUCH_AS[each] for each in names)}"
+        if {*names} <= {*_SUCH_AS}
+        else f"is refused: {problem}"
+    )
+
+
+def _of_pydantic(sort: str, problem: str) -> str:
+    name, _, how = sort.replace("string", "str").partition("_")
+    if name in _SUCH_AS and how.endswith(("parsing", "type", "from_float")):
+        return f"must be {_SUCH_AS[name]}"
+    if problem.startswith("Input should "):
+        return problem.replace("Input should", "must", 1)
+    return "is missing" if sort == "missing" else f"is refused: {problem.removeprefix('Value error, ')}"

@@ -1,18 +1,22 @@
-"""The two ways of a check: with an epoch, and with the copy of a program's folder, which also has what was logged since."""
+"""The two ways of a check: with an epoch, and with the copy of a program's folder, which also has what was logged since.
+
+`app_of` sorts what ``--app`` names into declared agents and kinds on demand, as the stored agents were.
+"""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from participant.agents.agent import Agent
 from participant.runtime.disk.folder import elsewhere_of
 from participant.runtime.offline.folder_reader import has_turn_log, logged_sinks, participants_in
 from participant.runtime.participant import Participant
 from participant.runtime.shared.program import Program
 from participant.sinks.memory import MemorySink
 from participant.state.encoding.serializers import allow_own_pickle
-from participant.testing.check.app import app_of
 from participant.testing.check.epoch import EpochTrial
 from participant.testing.check.rehearsal import NoSteps
 from participant.testing.check.report import Report
@@ -20,7 +24,7 @@ from participant.testing.recorded import at_server, in_folder
 from protocol.epochs.contents import decode_outputs
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.stored import StoredEpoch, read_outline
-from protocol.errors import SnapshotError
+from protocol.errors import ConfigError, SnapshotError, describe
 from protocol.ids import cluster_name
 from protocol.limits import CONTENT_BYTES_MAX
 from protocol.offline.verify import newest_epoch
@@ -28,7 +32,8 @@ from protocol.storage import open_store
 from protocol.system.folder import LOCAL_NAME, local_root, read_description
 
 if TYPE_CHECKING:
-    from participant.testing.check.app import App
+    from collections.abc import Callable, Iterable, Iterator
+
     from protocol.ports import ObjectStore
     from protocol.restore.last_program import LastProgram
 
@@ -141,3 +146,58 @@ def _sinks_in(store: ObjectStore, epoch: int) -> set[str]:
     holders = (each for name in stored.rows for each in stored.unfiled(name) if each.outputs_count)
     held = (decode_outputs(chunks.join(each.outputs, size_max=CONTENT_BYTES_MAX), each.id) for each in holders)
     return {output.sink for outputs in held for output in outputs}
+
+
+class App(NamedTuple):
+    """The arguments of a participant."""
+
+    agents: tuple[Agent, ...]
+    hosts: dict[type[Agent], Callable[[str], Agent]]
+
+
+def app_of(given: object, named: Iterable[str], on_demand: Iterable[str], report: Report) -> App:
+    """Make a program of agents, classes, and lists or dicts of them. A dict by classes is read as ``hosts=`` reads it.
+
+    Args:
+        given: The objects that ``--app`` names.
+        named: The stored agents that were declared. A class stands for those of its kind.
+        on_demand: The stored kinds on demand.
+        report: Learns of agents that cannot be made.
+
+    Raises:
+        ConfigError: Something else was given.
+    """
+    items = list(_flat(given))
+    if not items:
+        raise ConfigError("--app", "it holds no agents: name a list of agents, or of their classes")
+    agents = {str(each.id): each for each, _ in items if isinstance(each, Agent)}
+    makers = {each: make for each, make in items if _is_class(each)}
+    by_kind = {kind: cls for cls in makers for kind in cls.__cleancut_kinds__}
+    for agent in named:
+        kind, _, name = agent.partition("/")
+        if agent not in agents and (cls := by_kind.get(kind)) is not None:
+            try:
+                agents[agent] = makers[cls](name if kind == cls.kind else agent)
+            except Exception as error:  # noqa: BLE001 - the user's code
+                way = "if its class needs more than a name, give --app the agent itself"
+                report.add("problem", agent, f"it cannot be made from its name: {describe(error)}; {way}")
+    hosted = {by_kind[kind] for kind in on_demand if kind in by_kind}
+    return App(tuple(agents.values()), {cls: make for cls, make in makers.items() if cls in hosted})
+
+
+def _flat(given: object) -> Iterator[tuple[Any, Any]]:
+    """Each agent, and each class with what makes its agents."""
+    if isinstance(given, Agent) or _is_class(given):
+        yield given, given
+    elif isinstance(given, Mapping):
+        for key, each in given.items():
+            yield from [(key, each)] if _is_class(key) else _flat(each)
+    elif isinstance(given, list | tuple | set | frozenset):
+        for each in given:
+            yield from _flat(each)
+    else:
+        raise ConfigError("--app", f"{given!r:.100} is no agent: name a list of agents, or of their classes")
+
+
+def _is_class(given: object) -> bool:
+    return isinstance(given, type) and issubclass(given, Agent)

@@ -11,7 +11,7 @@ from coordinator.cli.root import run
 from participant import Agent, Participant, Retry, handler
 from participant.logs.inputs import InputsMissing
 from participant.runtime.base.tasks import TaskSet
-from participant.runtime.outputs.token_expiry import TokenExpiry
+from participant.runtime.outputs import TokenExpiry
 from participant.sinks import FileSink
 from participant.sinks.base import SinkOutput
 from protocol.limits import KIB

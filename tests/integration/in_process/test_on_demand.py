@@ -210,7 +210,7 @@ async def test_an_agent_that_cannot_be_made_holds_up_nobody_and_keeps_its_messag
 
 
 async def test_a_taker_begins_what_nobody_declares_and_a_late_participant_runs_without_it(world, monkeypatch):
-    monkeypatch.setattr("coordinator.leader.undeclared.UNDECLARED_NS", 0)
+    monkeypatch.setattr("coordinator.leader.handovers.UNDECLARED_NS", 0)
     monkeypatch.setattr("participant.runtime.shared.alerts.MISSING_AGENT_NS", 0)
     taker = await world.start("a", takes=[Customer])
     await taker.ingest(LOW, Note(1, "charge"))

@@ -1,5 +1,4 @@
-from protocol.authority import is_signed, sign
-from protocol.keys import ClusterKeys
+from protocol.keys import ClusterKeys, is_signed, sign
 
 
 def test_a_signature_holds_for_one_cluster_one_purpose_and_one_statement():

@@ -4,8 +4,7 @@ import base64
 
 import pytest
 
-from protocol.authority import sign
-from protocol.keys import ClusterKeys
+from protocol.keys import ClusterKeys, sign
 from protocol.separate_keys import former_digest, keys_in, secret_file
 
 FORMER = ClusterKeys.from_secret(bytes(range(1, 33)))

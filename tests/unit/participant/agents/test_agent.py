@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING, ClassVar
 import msgspec
 import pytest
 
-from participant.agents.agent import Agent, handler, handler_never_awaits
-from participant.agents.unsaved import NotSaved
+from participant.agents.agent import Agent, NotSaved, handler, handler_never_awaits
 from participant.state.fields import keyed, value
 from protocol.errors import IllegalName
 

@@ -10,7 +10,7 @@ import msgspec
 import pydantic
 import pytest
 
-from participant.state.encoding.misfits import misfit
+from participant.state.encoding.json_schema import misfit
 from participant.state.encoding.schema import Schema
 
 

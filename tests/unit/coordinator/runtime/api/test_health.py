@@ -4,7 +4,7 @@ import pytest
 
 from coordinator.ledger import ForgetCommand, MarkLostCommand
 from coordinator.runtime.api import health, views
-from coordinator.runtime.api.elections import elections
+from coordinator.runtime.api.health import elections
 from tests.unit.coordinator.ledger.test_rollbacks import fence, recovering, restored, roll_back
 
 

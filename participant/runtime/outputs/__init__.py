@@ -1,1 +1,0 @@
-"""Delivers outputs to their sinks."""
