@@ -21,7 +21,7 @@ _Word = Annotated[str, msgspec.Meta(max_length=80)]
 _Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
 
 
-class Entry(msgspec.Struct, frozen=True, kw_only=True):
+class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
     """An order, or a refusal and its repetitions."""
 
     kind: Kind
@@ -48,15 +48,15 @@ class Tally:
     """Refusals. Whoever causes many uses up only their own rows, and the rest of theirs is counted in one."""
 
     def __init__(self) -> None:
-        self._rows: dict[tuple[object, ...], Entry] = {}
+        self._rows: dict[tuple[object, ...], AuditEntry] = {}
         self._used: Counter[tuple[str, ...]] = Counter()
 
     @property
-    def entries(self) -> tuple[Entry, ...]:
+    def entries(self) -> tuple[AuditEntry, ...]:
         """All rows."""
         return tuple(self._rows.values())
 
-    def add(self, entry: Entry, *, reported: bool = False) -> None:
+    def add(self, entry: AuditEntry, *, reported: bool = False) -> None:
         """Count a refusal. One that a participant has `reported` may name anybody, so it takes that participant's rows."""
         caller = () if entry.kind == "stranger" else (entry.server,) if reported else (entry.role, entry.name)
         key: tuple[object, ...] = (

@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 
 from participant.effects.ledger import Fenced, encode_change
-from participant.logs.parts import Life, PartName, Run
+from participant.logs.parts import Life, PartName, Stretch
 from participant.logs.recovery import LogIdentity
 from participant.runtime.disk.folder import LocalFolder, Owner
 from participant.runtime.disk.log_files import LogFiles
@@ -45,7 +45,9 @@ def written(
 ) -> None:
     """One batch with these records in each of the parts. `anew` is the number with which they begin anew."""
     data = b"".join(record(number, size) for number in numbers)
-    log.write({part: Run(anew or log.extent(part).next, len(numbers), data, bool(anew)) for part in parts}, sync=sync)
+    log.write(
+        {part: Stretch(anew or log.extent(part).next, len(numbers), data, bool(anew)) for part in parts}, sync=sync
+    )
 
 
 def found_in(files: Files, after: int = 0, part: PartName = TURNS) -> list[int]:
@@ -70,6 +72,6 @@ def lose_steps(folder: Path) -> None:
     """Take the effect ledger out of a participant's folder, as if it had been elsewhere."""
     log = LogFiles(FolderFiles(folder / "log"), LogIdentity("test", folder.name))
     log.begin(LocalFolder(folder.parent, folder.name).highest())
-    log.write({EFFECTS: Run(1, 1, encode_change(Fenced(folder.name, 1, 1)), anew=True)}, sync=True)
+    log.write({EFFECTS: Stretch(1, 1, encode_change(Fenced(folder.name, 1, 1)), anew=True)}, sync=True)
     log.close()
     (folder / "log/name.json").unlink()

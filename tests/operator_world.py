@@ -10,7 +10,7 @@ import msgspec
 
 from participant import Agent, Context, Participant, Retry, handler, value
 from participant.agents.failures.policies import Backoff
-from participant.logs.parts import PartName, Run
+from participant.logs.parts import PartName, Stretch
 from participant.logs.recovery import LogIdentity
 from participant.logs.turns.records import EndedRecord, TurnRecord, encode_record
 from participant.runtime.disk.folder import Life
@@ -196,8 +196,8 @@ def log_turns(participant: Path, agent: str, count: int, *, segment_bytes: int =
     )
     log.begin(Life(1, 1))
     for number in range(count):
-        log.write({PartName.TURNS: Run(number + 1, 1, turn_record(agent, number, payload))}, sync=True)
+        log.write({PartName.TURNS: Stretch(number + 1, 1, turn_record(agent, number, payload))}, sync=True)
     reason = EndedRecord(agent, bytes(16), "p9", count + 1, stopped=False, reason="ValueError: no", message_type="Order",
                          sender="buyer/other", attempts=3, at=1_796_000_001_000_000_000)  # fmt: skip
-    log.write({PartName.TURNS: Run(count + 1, 1, encode_record(reason))}, sync=True)
+    log.write({PartName.TURNS: Stretch(count + 1, 1, encode_record(reason))}, sync=True)
     log.close()

@@ -15,7 +15,7 @@ from protocol.epochs.digests import DIGEST_PREFIX
 from protocol.ids import Digest
 from protocol.offline.files import blobs_of, files_of, kept_for_undo
 from protocol.trees.diff import as_text
-from protocol.trees.nodes import EMPTY, Entry, find, walk
+from protocol.trees.nodes import EMPTY, TreeEntry, find, walk
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -102,9 +102,9 @@ class Chosen:
             for at, tree, what in sorted(found, key=lambda each: each[0])
         ]
 
-    def entry(self) -> Entry:
+    def entry(self) -> TreeEntry:
         """What is at the path. It may also be written with the escapes that `files list` shows."""
-        entry = find(self.get, self.tree, self.path) if self.path else Entry(b"", "folder", 0, self.tree)
+        entry = find(self.get, self.tree, self.path) if self.path else TreeEntry(b"", "folder", 0, self.tree)
         if entry is None and b"\\" in self.path:
             alike = [each for each in walk(self.get, self.tree) if as_text(each[0]) == as_text(self.path)]
             self.path, entry = alike[0] if len(alike) == 1 else (self.path, None)
@@ -113,7 +113,7 @@ class Chosen:
             raise Failure(Exit.NOT_FOUND, f"{self} has no {as_text(self.path)}", hint)
         return entry
 
-    def entries(self) -> Iterable[tuple[bytes, Entry]]:
+    def entries(self) -> Iterable[tuple[bytes, TreeEntry]]:
         """All that is in the folder at the path, or the one file there."""
         entry = self.entry()
         return (

@@ -11,10 +11,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from participant.effects.entries import Entry
-    from participant.effects.undone import History
+    from participant.effects.undone import Descent
 
 
-def orphaned_questions(entries: Iterable[Entry], history: History) -> Iterator[str]:
+def orphaned_questions(entries: Iterable[Entry], history: Descent) -> Iterator[str]:
     """Their tokens.
 
     Where all later input is left out, only its taker knows which that is. So each undone question from before the restore

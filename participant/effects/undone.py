@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 _TOLD_MAX: Final = 3
 
 
-class History(NamedTuple):
+class Descent(NamedTuple):
     """What the present comes from, as one participant knows it."""
 
     ancestry: Ancestry
@@ -172,7 +172,7 @@ class UndoneEffects:
         self._have_steps: set[str] = set()
         """Tokens of the steps inside which something was done."""
         self._known = False
-        self._history: History | None = None
+        self._history: Descent | None = None
         self.partial = False
         """The ledger has more entries than were learned. The caller adds those that a turn may need."""
         self.unread: dict[bytes, None] = {}
@@ -181,7 +181,7 @@ class UndoneEffects:
         """Messages for which `add_turn` was called, until their turns are over."""
 
     def learn(
-        self, entries: Iterable[Entry], history: History, *, partial: bool = False, running: Container[bytes] = ()
+        self, entries: Iterable[Entry], history: Descent, *, partial: bool = False, running: Container[bytes] = ()
     ) -> None:
         """Take note of what the ledger has of the agent, by time of claim.
 

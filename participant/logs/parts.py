@@ -33,7 +33,7 @@ class Life(NamedTuple):
     session: int
 
 
-class Run(NamedTuple):
+class Stretch(NamedTuple):
     """Records of one part that follow each other."""
 
     first: int
@@ -61,7 +61,7 @@ class Extent(NamedTuple):
 class WritesAtOnce(Protocol):
     """A `LogHome` for which a short write without a sync costs less than the way to a thread and back."""
 
-    def write_at_once(self, runs: Mapping[PartName, Run]) -> bool:
+    def write_at_once(self, runs: Mapping[PartName, Stretch]) -> bool:
         """As `LogHome.write` without `sync`, on the event loop. False: that would wait or has failed, so `write` is to follow."""
         ...
 
@@ -102,7 +102,7 @@ class LogHome(Protocol):
         """
         ...
 
-    def write(self, runs: Mapping[PartName, Run], *, sync: bool) -> None:
+    def write(self, runs: Mapping[PartName, Stretch], *, sync: bool) -> None:
         """Add these records, all or none. They outlive this process. With `sync`, they and all before them are durable.
 
         Raises:
@@ -111,7 +111,7 @@ class LogHome(Protocol):
         ...
 
     def drop(self, part: PartName, before: int) -> None:
-        """Records below this number are not needed any more. Some may stay. What `Run.anew` has replaced goes, too.
+        """Records below this number are not needed any more. Some may stay. What `Stretch.anew` has replaced goes, too.
 
         Raises:
             FencedError: Another process is the writer.

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from participant.logs.parts import PartName, Run
+from participant.logs.parts import PartName, Stretch
 from participant.logs.segment import (
     Batch,
     CorruptLog,
@@ -69,14 +69,14 @@ class Segment(NamedTuple):
 class Contents(NamedTuple):
     """What a segment holds."""
 
-    runs: tuple[list[Run], ...]
+    runs: tuple[list[Stretch], ...]
     """By part."""
     damage: dict[PartName, CorruptLog]
     """The parts of which runs are missing."""
     end: End
 
 
-def encode_runs(runs: Mapping[PartName, Run]) -> list[bytes]:
+def encode_runs(runs: Mapping[PartName, Stretch]) -> list[bytes]:
     """The items of a batch."""
     items = [*_NO_RUNS]
     for part, (first, count, data, _) in runs.items():
@@ -184,7 +184,7 @@ def contents_of(data: bytes, segment: Segment, size: int | None, following: Segm
             found.damage.update(dict.fromkeys(bad, error))
         for runs, item in zip(found.runs, items, strict=True):
             if item is not None and (not batch.damaged or _is_whole(*item)):
-                runs.append(Run(item[0], item[1], item[3]))
+                runs.append(Stretch(item[0], item[1], item[3]))
     return found
 
 
@@ -196,7 +196,7 @@ def _offset(data: bytes, body: memoryview) -> int:
     return data.find(body)
 
 
-def runs_of(contents: Contents, part: PartName, first: int, end: int, where: str) -> Iterator[Run]:
+def runs_of(contents: Contents, part: PartName, first: int, end: int, where: str) -> Iterator[Stretch]:
     """A part's records in a segment, which must be those from `first` up to before `end`. Raises `CorruptLog`."""
     if part in contents.damage:
         raise contents.damage[part]
@@ -206,17 +206,17 @@ def runs_of(contents: Contents, part: PartName, first: int, end: int, where: str
         if run.first != number:
             break
         if size + len(run.data) > _JOINED_BYTES and joined:
-            yield Run(first, number - first, b"".join(joined))
+            yield Stretch(first, number - first, b"".join(joined))
             joined, first, size = [], number, 0
         joined.append(run.data)
         number, size = number + run.records_count, size + len(run.data)
     if number != end:
         raise CorruptLog(where, contents.end.size, f"its {part} end before record {number}, and not before {end}")
     if joined:
-        yield Run(first, number - first, b"".join(joined))
+        yield Stretch(first, number - first, b"".join(joined))
 
 
-def batch_of(run: Run, after: int, before: int | None) -> Batch | None:
+def batch_of(run: Stretch, after: int, before: int | None) -> Batch | None:
     """The records of a run whose numbers lie between these two; None: it has none."""
     end = run.first + run.records_count
     first, data = max(run.first, after + 1), run.data

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from participant.snapshots.file_writer import Growth, NewScratch
     from participant.snapshots.packing import Chunk, ChunkWriter
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef
-    from protocol.epochs.sleeper_files import Entry, SleeperFile
+    from protocol.epochs.sleeper_files import FiledAgent, SleeperFile
     from protocol.ports import ObjectStore
 
 MERGED_AT: Final = 4
@@ -182,7 +182,7 @@ class Filed:
         chunks = tuple(local(view).chunks for view in self.views)
         return FrozenFiles(self.views, chunks, self._state_bytes, self.purge_at)
 
-    def _find(self, agent: str) -> Entry | None:
+    def _find(self, agent: str) -> FiledAgent | None:
         return None if agent in self.lifted else find(self.views, agent)
 
     def _set(self, views: Iterable[View]) -> None:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     import socket  # noqa: TID251 - only its name
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
-    from protocol.audit import Entry
+    from protocol.audit import AuditEntry
     from protocol.control.messages import Ingest, Ingested
     from protocol.control.operator_requests import Listener, ReadReply
     from protocol.keys import ClusterKeys
@@ -165,7 +165,7 @@ class Hosting(Protocol):
         """For its metrics."""
         ...
 
-    def refused(self, entry: Entry) -> None:
+    def refused(self, entry: AuditEntry) -> None:
         """Have a refusal put into the audit."""
         ...
 

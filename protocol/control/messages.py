@@ -17,7 +17,7 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from protocol.audit import ROWS_MAX, Entry
+from protocol.audit import ROWS_MAX, AuditEntry
 from protocol.channels.resumption import Resumption, UnfitLog
 from protocol.control.alerts import Alerts, Restart
 from protocol.control.answered import AnsweredCall
@@ -259,7 +259,7 @@ class AskRevoked(Control, frozen=True, kw_only=True, tag="ask-revoked"):
     """By the participant's clock."""
     stamp: int = 0
     """Of the list that it has."""
-    refusals: Annotated[tuple[Entry, ...], msgspec.Meta(max_length=2 * ROWS_MAX)] = ()
+    refusals: Annotated[tuple[AuditEntry, ...], msgspec.Meta(max_length=2 * ROWS_MAX)] = ()
 
 
 class Revoked(Control, frozen=True, kw_only=True, tag="revoked"):

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from protocol.control.operator_requests import ListAgents
     from protocol.envelope import Envelope
     from protocol.epochs.manifest import AgentSnapshot
-    from protocol.epochs.sleeper_files import Entry, View
+    from protocol.epochs.sleeper_files import FiledAgent, View
     from protocol.ports import ObjectStore
 
 
@@ -71,7 +71,7 @@ def first_filed(views: tuple[View, ...], wanted: Callable[[str], bool], count: i
     pages = [
         (due + view.ref.shift, view, page) for view in views for page, due in enumerate(view.file.dues) if due < NEVER
     ]
-    best: list[tuple[int, Entry]] = []
+    best: list[tuple[int, FiledAgent]] = []
     for earliest, view, page in sorted(pages, key=itemgetter(0)):
         if len(best) == count and earliest >= best[-1][0]:
             break

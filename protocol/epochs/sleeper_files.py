@@ -235,7 +235,7 @@ class View(NamedTuple):
         return record
 
 
-class Entry(NamedTuple):
+class FiledAgent(NamedTuple):
     """An agent in one file."""
 
     agent: str
@@ -250,28 +250,28 @@ class Entry(NamedTuple):
         return self.view.decode(self.agent, self.data or file.records(file.page_of(self.agent))[self.agent])
 
 
-def find(views: tuple[View, ...], agent: str) -> Entry | None:
+def find(views: tuple[View, ...], agent: str) -> FiledAgent | None:
     """An agent's newest entry in a stack of files, unless that is a tombstone."""
     for view in reversed(views):
         if agent in view.ref.shards and view.file.has(agent):
             due = view.file.keys(view.file.page_of(agent))[agent]
-            return None if due is False else Entry(agent, due, view, b"")
+            return None if due is False else FiledAgent(agent, due, view, b"")
     return None
 
 
-def entries(views: Iterable[View], *, after: str = "", records: bool = True) -> Iterator[Entry]:
+def entries(views: Iterable[View], *, after: str = "", records: bool = True) -> Iterator[FiledAgent]:
     """The newest entry of each agent behind `after`, in order, tombstones included. One page of each file is in memory."""
     newest_first = [_entries(view, after, records=records) for view in views][::-1]
     return (next(same) for _, same in groupby(merge(*newest_first, key=itemgetter(0)), itemgetter(0)))
 
 
-def _entries(view: View, after: str, *, records: bool) -> Iterator[Entry]:
+def _entries(view: View, after: str, *, records: bool) -> Iterator[FiledAgent]:
     file, shards = view.file, view.ref.shards
     for page in range(file.page_of(after), len(file.firsts)):
         data = file.records(page) if records else {}
         for agent, due in file.keys(page).items():
             if agent > after and agent in shards:
-                yield Entry(agent, due, view, data.get(agent, b""))
+                yield FiledAgent(agent, due, view, data.get(agent, b""))
 
 
 def stored_view(reader: ChunkReader, ref: SleeperFileRef) -> View:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from protocol.epochs.heads import HeadDecoder
     from protocol.epochs.manifest import AgentSnapshot, LocalSnapshot, Manifest, ManifestMember
-    from protocol.epochs.sleeper_files import Entry, View
+    from protocol.epochs.sleeper_files import FiledAgent, View
     from protocol.ports import ObjectStore
 
 
@@ -218,7 +218,7 @@ class StoredEpoch:
         sleepers, chunks = self.without_sleepers(participant).sleepers, ChunkReader(self._store)
         return tuple(stored_view(chunks, ref) for ref in sleepers.files) if sleepers else ()
 
-    def filed(self, participant: str, after: str, *, records: bool = False) -> Iterator[Entry]:
+    def filed(self, participant: str, after: str, *, records: bool = False) -> Iterator[FiledAgent]:
         """A member's other agents behind an id, in order. Without `records`, one is read only when it is asked for."""
         row, newer = self.rows[participant], {each.id for each in self.without_sleepers(participant).agents}
         for each in entries(self.views(participant), after=after, records=records):

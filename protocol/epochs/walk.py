@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef, SleeperFileRef
-    from protocol.epochs.sleeper_files import Entry
+    from protocol.epochs.sleeper_files import FiledAgent
     from protocol.epochs.stored import SnapshotObject
     from protocol.ports import ObjectStore
 
@@ -96,7 +96,7 @@ class _Unfolded:
         if not files or (same == len(old) == len(files) and not uncovered):
             return
         views = tuple(stored_view(reader, ref) for ref in files)
-        found: Iterable[Entry | None] = entries(views)
+        found: Iterable[FiledAgent | None] = entries(views)
         if same:
             others = entries((*views[same:], *(stored_view(reader, ref) for ref in old[same:])), records=False)
             found = (find(views, agent) for agent in merge(sorted(uncovered), (each.agent for each in others)))

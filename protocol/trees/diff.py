@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from protocol.ids import Digest
 from protocol.limits import DIFF_CHARS_MAX, DIFF_FILE_BYTES_MAX, DIFF_FILES_MAX, DIFF_STEPS_MAX, MIB
-from protocol.trees.nodes import EMPTY, Entry, Get, below, content, listing
+from protocol.trees.nodes import EMPTY, Get, TreeEntry, below, content, listing
 
 _HIDDEN: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff]")
 """What a terminal would obey, and marks that hide or reorder text."""
@@ -28,7 +28,7 @@ def _visible(text: str) -> str:
 
 def changes(
     get: Get, old: Digest, new: Digest, prefix: bytes = b""
-) -> Iterator[tuple[bytes, Entry | None, Entry | None]]:
+) -> Iterator[tuple[bytes, TreeEntry | None, TreeEntry | None]]:
     """Each path that differs, with its entry before and after. A folder itself is named only if it comes or goes empty."""
     if old == new:
         return
@@ -91,7 +91,7 @@ def difference_lines(found: Mapping[str, Any]) -> Iterator[str]:
         yield f"and {found['more']:,} more: `cleancut files diff` shows all"
 
 
-def _compare(get: Get, *pair: Entry | None) -> tuple[Iterator[str], str]:
+def _compare(get: Get, *pair: TreeEntry | None) -> tuple[Iterator[str], str]:
     """The lines of a unified diff, or why there are none."""
     sizes = " -> ".join(f"{entry.size:,}" for entry in pair if entry) + " bytes"
     if any(entry and entry.size > DIFF_FILE_BYTES_MAX for entry in pair):

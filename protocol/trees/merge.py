@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from protocol.ids import Digest
-from protocol.trees.nodes import EMPTY, Entry, Get, Put, below, listing, write_list
+from protocol.trees.nodes import EMPTY, Get, Put, TreeEntry, below, listing, write_list
 
 
 def merge(
@@ -17,13 +17,15 @@ def merge(
     """
     conflicts: list[bytes] = []
 
-    def folder(own_name: bytes, prefix: bytes, *trees: Digest) -> Entry:
+    def folder(own_name: bytes, prefix: bytes, *trees: Digest) -> TreeEntry:
         old, new, present = (listing(get, tree, prefix.count(b"/")) for tree in trees)
         names = sorted(old.keys() | new.keys() | present.keys())
         merged = (one(name, prefix, old.get(name), new.get(name), present.get(name)) for name in names)
         return write_list(put, own_name, "folder", [entry for entry in merged if entry])
 
-    def one(name: bytes, prefix: bytes, old: Entry | None, new: Entry | None, present: Entry | None) -> Entry | None:
+    def one(
+        name: bytes, prefix: bytes, old: TreeEntry | None, new: TreeEntry | None, present: TreeEntry | None
+    ) -> TreeEntry | None:
         if new in (old, present):
             return present
         if present == old:

@@ -40,7 +40,7 @@ _LEVELS_MAX: Final = 8
 """Parts within parts. Each level shortens a list to a sixteenth at least."""
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class TreeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a folder holds under one name. Pieces and parts have no name."""
 
     name: bytes
@@ -55,7 +55,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.kind in {"folder", "part"} or self.size > PIECE_BYTES_MAX
 
 
-_decode: Final = msgspec.msgpack.Decoder(list[Entry]).decode
+_decode: Final = msgspec.msgpack.Decoder(list[TreeEntry]).decode
 EMPTY: Final = digest(_NODE + msgspec.msgpack.encode([]))
 """The tree of an empty folder. It needs no blob."""
 
@@ -71,12 +71,12 @@ def write_bytes(put: Put, data: bytes | memoryview) -> Digest:
     return _write(put, _BYTES + data)
 
 
-def write_list(put: Put, name: bytes, kind: Kind, entries: list[Entry]) -> Entry:
+def write_list(put: Put, name: bytes, kind: Kind, entries: list[TreeEntry]) -> TreeEntry:
     """Store a folder's entries, which are in the order of their names, or the pieces of a large file."""
     while len(entries) > _PART_ENTRIES_MAX:
         entries = [write_list(put, b"", "part", part) for part in _parts(entries)]
     node = _write(put, _NODE + msgspec.msgpack.encode(entries)) if entries else EMPTY
-    return Entry(name, kind, sum(entry.size for entry in entries), node)
+    return TreeEntry(name, kind, sum(entry.size for entry in entries), node)
 
 
 def _write(put: Put, blob: bytes) -> Digest:
@@ -85,7 +85,7 @@ def _write(put: Put, blob: bytes) -> Digest:
     return name
 
 
-def _parts(entries: list[Entry]) -> Iterator[list[Entry]]:
+def _parts(entries: list[TreeEntry]) -> Iterator[list[TreeEntry]]:
     start = 0
     for end, entry in enumerate(entries, 1):
         chosen = end - start >= _PART_ENTRIES_MIN and crc32(entry.name or entry.digest.encode()) % _PART_ENTRIES == 0
@@ -103,7 +103,7 @@ def _read(get: Get, name: Digest, form: bytes) -> bytes:
     return blob[1:]
 
 
-def _node(get: Get, name: Digest) -> list[Entry]:
+def _node(get: Get, name: Digest) -> list[TreeEntry]:
     try:
         entries = [] if name == EMPTY else _decode(_read(get, name, _NODE))
     except msgspec.DecodeError as error:
@@ -113,7 +113,7 @@ def _node(get: Get, name: Digest) -> list[Entry]:
     return entries
 
 
-def _list(get: Get, name: Digest, level: int = 0) -> Iterator[Entry]:
+def _list(get: Get, name: Digest, level: int = 0) -> Iterator[TreeEntry]:
     entries = _node(get, name)
     if level > _LEVELS_MAX or (level and not entries):
         raise ObjectCorrupt("get", name, "this part of a workspace's node is empty, or nested too deeply")
@@ -124,7 +124,7 @@ def _list(get: Get, name: Digest, level: int = 0) -> Iterator[Entry]:
             yield entry
 
 
-def listing(get: Get, tree: Digest, depth: int = 0) -> dict[bytes, Entry]:
+def listing(get: Get, tree: Digest, depth: int = 0) -> dict[bytes, TreeEntry]:
     """The entries of one folder, which lies `depth` folders below the top, in the order of their names.
 
     Raises:
@@ -141,12 +141,12 @@ def listing(get: Get, tree: Digest, depth: int = 0) -> dict[bytes, Entry]:
     return found
 
 
-def below(entry: Entry | None) -> Digest:
+def below(entry: TreeEntry | None) -> Digest:
     """The tree of a folder's entry. Nothing is below anything else."""
     return entry.digest if entry is not None and entry.kind == "folder" else EMPTY
 
 
-def walk(get: Get, tree: Digest, prefix: bytes = b"") -> Iterator[tuple[bytes, Entry]]:
+def walk(get: Get, tree: Digest, prefix: bytes = b"") -> Iterator[tuple[bytes, TreeEntry]]:
     """Every path of a tree with its entry. A folder comes before what is in it."""
     for name, entry in listing(get, tree, prefix.count(b"/")).items():
         yield prefix + name, entry
@@ -154,7 +154,7 @@ def walk(get: Get, tree: Digest, prefix: bytes = b"") -> Iterator[tuple[bytes, E
             yield from walk(get, entry.digest, prefix + name + b"/")
 
 
-def find(get: Get, tree: Digest, path: bytes) -> Entry | None:
+def find(get: Get, tree: Digest, path: bytes) -> TreeEntry | None:
     """The entry at a path such as ``src/main.py``. No link is followed."""
     entry = None
     for name in path.split(b"/"):
@@ -163,7 +163,7 @@ def find(get: Get, tree: Digest, path: bytes) -> Entry | None:
     return entry
 
 
-def content(get: Get, entry: Entry) -> Iterator[bytes]:
+def content(get: Get, entry: TreeEntry) -> Iterator[bytes]:
     """The bytes of a file, or the target of a link, piece by piece."""
     left = entry.size
     for piece in _list(get, entry.digest) if entry.has_node else (entry,):

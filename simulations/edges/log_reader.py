@@ -20,7 +20,7 @@ import msgspec
 
 from participant.effects.entries import Entry, Kind
 from participant.effects.ledger import Put, encode_change
-from participant.logs.parts import Life, PartName, Run
+from participant.logs.parts import Life, PartName, Stretch
 from participant.logs.recovery import LogIdentity
 from participant.logs.turns.records import TurnRecord, encode_record
 from participant.runtime.disk.folder import OWNER_NAME
@@ -86,7 +86,7 @@ class _Writer(SimulatedFiles):
                 PartName.INPUTS: [b"\xa5input"] * random.between(1, 2),
             }
             runs = {
-                part: Run(written[part] + 1, len(some), b"".join(some), anew and part is PartName.EFFECTS)
+                part: Stretch(written[part] + 1, len(some), b"".join(some), anew and part is PartName.EFFECTS)
                 for part, some in records.items()
             }
             self._drops = False

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 import participant
 from participant.effects.entries import Kind, Place, State
 from participant.effects.ledger import EffectLedger
-from participant.logs.parts import Life, PartName, Run
+from participant.logs.parts import Life, PartName, Stretch
 from participant.runtime.disk.belonging import Belonging
 from participant.runtime.disk.log import Log
 from participant.runtime.ledgers import postgres_ledger
@@ -133,7 +133,7 @@ def change_records(random, home, records):
     runs = {}
     for part in random.sample(list(PartName), random.randint(1, 3)):
         first, values = home.extent(part).next, [random.randrange(100) for _ in range(random.randint(1, 4))]
-        runs[part] = Run(first, len(values), bytes(values), anew=random.random() < 0.15)
+        runs[part] = Stretch(first, len(values), bytes(values), anew=random.random() < 0.15)
         records[part] = ({} if runs[part].anew else records[part]) | dict(enumerate(values, first))
     home.write(runs, sync=True)
     if random.random() < 0.3:
@@ -159,7 +159,7 @@ def draw_logs(rig):
         life = Life(life.incarnation + random.randrange(2), life.session + random.randrange(2))
         writer.home.begin(life)
         with pytest.raises(FencedError):
-            old.home.write({PartName.TURNS: Run(1, 1, b"\x01", anew=True)}, sync=True)
+            old.home.write({PartName.TURNS: Stretch(1, 1, b"\x01", anew=True)}, sync=True)
         for part, wanted in records.items():
             batches = writer.home.read(part, min(wanted, default=1) - 1)
             found = [pair for each in batches for pair in enumerate(msgspec.msgpack.decode(each.body), each.first)]
@@ -313,7 +313,7 @@ def gone_hosts(rig):
     waiting = rig.folder("taken")
     for each in folders.values():
         each.home.begin(Life(1, 1))
-        each.home.write({PartName.INPUTS: Run(1, 1, b"\xc0")}, sync=True)
+        each.home.write({PartName.INPUTS: Stretch(1, 1, b"\xc0")}, sync=True)
         each.replace("base", b"1")
         each.note_left(Life(1, 1), 5)
     rig.folder("back")

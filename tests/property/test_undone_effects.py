@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from participant.effects.entries import Entry, Kind, Place, State, effect_token, intent_digest
 from participant.effects.ledger import Claimed, EffectLedger
-from participant.effects.undone import History, UndoneEffects, Wanted
+from participant.effects.undone import Descent, UndoneEffects, Wanted
 from protocol.outputs.output import FencingToken
 from protocol.restore.ancestry import Ancestry
 
@@ -92,7 +92,7 @@ class Agent:
 
     def learn(self, *resumed: Any) -> None:
         ancestry = Ancestry(incarnation=self.incarnation, through=self.through[self.incarnation])
-        history = History(ancestry, *resumed)
+        history = Descent(ancestry, *resumed)
         entries = list(self.ledger.entries.values() if resumed else self.ledger.loose())
         for entry in entries:
             if lost := history.lost(entry):

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from coordinator.cli.settings import Session
     from coordinator.cli.stored_files import Chosen
-    from protocol.trees.nodes import Entry, Get
+    from protocol.trees.nodes import Get, TreeEntry
 
 
 @click.group()
@@ -193,7 +193,7 @@ def get_files(session: Session, *, out: Path, **choice: Any) -> None:  # noqa: A
         say(f"{out} has {plural(count, 'file')} of {chosen}")
 
 
-def _make(get: Get, entry: Entry, path: Path) -> int:
+def _make(get: Get, entry: TreeEntry, path: Path) -> int:
     """Returns the number of files. It fails if the name is taken, so nothing is written through a link."""
     from protocol.trees.nodes import content
 

@@ -31,7 +31,7 @@ _NOT_CONFINED: Final = (
 )
 
 
-class Place(NamedTuple):
+class ForkHome(NamedTuple):
     """Store, name and secret of a fork."""
 
     cluster: str
@@ -42,7 +42,7 @@ class Place(NamedTuple):
 def fork(
     session: Session,
     number: int | str,
-    place: Place,
+    place: ForkHome,
     *,
     from_store: str | None,
     from_cluster: str | None,
@@ -124,7 +124,7 @@ def fork(
     note("then start its coordinators with this cluster, store and secret, and participants that host its agents")
 
 
-def open_target(place: Place, *, encrypt: bool) -> tuple[ClusterName, ObjectStore, ClusterKeys, str]:
+def open_target(place: ForkHome, *, encrypt: bool) -> tuple[ClusterName, ObjectStore, ClusterKeys, str]:
     """Name, store, keys and identity of a fork. With `encrypt`, a store without epochs is encrypted first."""
     from protocol.epochs.digests import EPOCHS_PREFIX
     from protocol.ids import cluster_name
@@ -148,7 +148,7 @@ def open_target(place: Place, *, encrypt: bool) -> tuple[ClusterName, ObjectStor
     return name, open_store(place.store, name, secret_file=place.secret_file), keys, identity
 
 
-def place_of(cluster: str | None, store: str | None, secret_file: Path | None, into: Path | None) -> Place:
+def place_of(cluster: str | None, store: str | None, secret_file: Path | None, into: Path | None) -> ForkHome:
     """Where the fork goes, by options or by the folder that `keys init` made for it.
 
     Raises:
@@ -169,7 +169,7 @@ def place_of(cluster: str | None, store: str | None, secret_file: Path | None, i
     secret = secret_file or said.get("secret_file")
     if secret is None:
         secret = Path(f"{name}.secret")
-    return Place(str(name), str(where), Path(secret))
+    return ForkHome(str(name), str(where), Path(secret))
 
 
 def _secret_of(path: Path, original: Path | None) -> bool:

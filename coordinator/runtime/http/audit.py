@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from protocol.audit import Entry, Kind, Tally
+from protocol.audit import AuditEntry, Kind, Tally
 from protocol.errors import ObjectCorrupt, ObjectMissing, SnapshotError
 from protocol.limits import MIB
 from protocol.ports import side_by_side
@@ -65,7 +65,7 @@ def now_ms() -> int:
 class Found(msgspec.Struct):
     """A part of the audit."""
 
-    entries: list[Entry] = []
+    entries: list[AuditEntry] = []
     """Newest first."""
     before: dict[str, int] = {}
     """Kind -> ``before`` for the next request, if there may be older ones."""
@@ -85,21 +85,21 @@ class Audit:
         self._keys = keys
         self._writes = writes
         self._thread = ThreadPoolExecutor(1, "store-audit")
-        self._unwritten: dict[str, tuple[Entry, ...]] = {}
+        self._unwritten: dict[str, tuple[AuditEntry, ...]] = {}
         self._writer: asyncio.Task[None] | None = None
         self._written = asyncio.Event()
         self._tally, self._tally_key, self._tally_writes = Tally(), "", 0
         self._timer: asyncio.TimerHandle | None = None
         self._pruned_at, self._lost_key = 0, ""
 
-    async def order(self, entry: Entry, key: str = "") -> str:
+    async def order(self, entry: AuditEntry, key: str = "") -> str:
         """Record an order; with the `key` that this has returned, record it anew."""
         key = key or _new_key(_ORDERS, entry.at_ms)
         self._put(key, (entry,))
         await self._wait(key)
         return key
 
-    def refused(self, entry: Entry, *, reported: bool = False) -> None:
+    def refused(self, entry: AuditEntry, *, reported: bool = False) -> None:
         """Record a refusal. See `Tally.add`."""
         if not self._writes:
             return
@@ -153,7 +153,7 @@ class Audit:
             self._tally_writes += 1
             self._put(self._tally_key, self._tally.entries)
 
-    def _put(self, key: str, entries: tuple[Entry, ...]) -> None:
+    def _put(self, key: str, entries: tuple[AuditEntry, ...]) -> None:
         if not self._writes:
             return
         if key not in self._unwritten and len(self._unwritten) >= UNWRITTEN_MAX:
@@ -185,7 +185,7 @@ class Audit:
             if self.trouble:
                 await asyncio.sleep(RETRY_SECONDS)
 
-    def _write_now(self, key: str, entries: tuple[Entry, ...]) -> None:
+    def _write_now(self, key: str, entries: tuple[AuditEntry, ...]) -> None:
         data = msgspec.json.encode(entries)
         self._store.replace(key, f"{self._keys.sign_manifest(_signed(key, data))}\n".encode() + data)
         if (now := now_ms()) - self._pruned_at >= DAY_MS:
@@ -199,7 +199,7 @@ class Audit:
 class AuditReader:
     """The audit of all coordinators. Blocks."""
 
-    def __init__(self, store: ObjectStore, keys: ClusterKeys, unwritten: dict[str, tuple[Entry, ...]]) -> None:
+    def __init__(self, store: ObjectStore, keys: ClusterKeys, unwritten: dict[str, tuple[AuditEntry, ...]]) -> None:
         self._store = store
         self._keys = keys
         self._unwritten = unwritten
@@ -208,7 +208,7 @@ class AuditReader:
         """The newest entries: so many of each kind, so that no kind hides another."""
         found = Found()
         for kind in kinds:
-            entries: list[Entry] = []
+            entries: list[AuditEntry] = []
             read = 0
             for reached, batch in self._batches(kind, since, before):
                 for key, part in zip(batch, side_by_side(self._store, self._read_object, batch), strict=True):
@@ -241,13 +241,13 @@ class AuditReader:
                 batch = []
         yield since, batch
 
-    def _read_object(self, key: str) -> tuple[Entry, ...] | None:
+    def _read_object(self, key: str) -> tuple[AuditEntry, ...] | None:
         if key in self._unwritten:
             return self._unwritten[key]
         try:
             signature, _, data = self._store.get(key, size_max=_OBJECT_BYTES_MAX).partition(b"\n")
             if self._keys.verify_manifest(_signed(key, data), signature.decode()):
-                return msgspec.json.decode(data, type=tuple[Entry, ...])
+                return msgspec.json.decode(data, type=tuple[AuditEntry, ...])
         except ObjectMissing:
             return ()
         except (ObjectCorrupt, msgspec.MsgspecError, ValueError):

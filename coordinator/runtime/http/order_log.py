@@ -18,7 +18,7 @@ from coordinator.runtime.http.audit import now_ms
 from coordinator.runtime.http.leader_client import AUDITED, FORWARDED
 from coordinator.runtime.http.named_tokens import AUDITED_KEY
 from coordinator.runtime.logs import overloads, printable, refusals
-from protocol.audit import TEXT_CHARS_MAX, Entry, Kind
+from protocol.audit import TEXT_CHARS_MAX, AuditEntry, Kind
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -34,7 +34,7 @@ WHAT_KEY = web.RequestKey("what", str)
 REFUSAL_KEY = web.RequestKey("refusal", str)
 """Set by a handler that refuses access after its answer has begun."""
 BEGUN: Final = "begun; no end is recorded"
-_BEGUN_KEY: Final = web.RequestKey("begun", tuple[str, Entry])
+_BEGUN_KEY: Final = web.RequestKey("begun", tuple[str, AuditEntry])
 
 
 class OrderLog:
@@ -46,7 +46,7 @@ class OrderLog:
         audit: Takes orders. None: a participant serves no orders.
     """
 
-    def __init__(self, server: str, refused: Callable[[Entry], None], audit: Audit | None = None) -> None:
+    def __init__(self, server: str, refused: Callable[[AuditEntry], None], audit: Audit | None = None) -> None:
         self._server = server
         self._refused = refused
         self._audit = audit
@@ -75,8 +75,8 @@ class OrderLog:
                 request[_BEGUN_KEY], request[AUDITED_KEY] = (key, entry), audit.proof(caller, entry.at_ms)
         return await handler(request)
 
-    def _entry(self, request: web.Request, kind: Kind, what: str, outcome: str) -> Entry:
-        return Entry(
+    def _entry(self, request: web.Request, kind: Kind, what: str, outcome: str) -> AuditEntry:
+        return AuditEntry(
             kind=kind,
             at_ms=now_ms(),
             name=name_of(request),

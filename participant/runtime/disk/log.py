@@ -22,7 +22,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from participant.logs.parts import PartName, Run, WritesAtOnce
+from participant.logs.parts import PartName, Stretch, WritesAtOnce
 from participant.runtime.base.threads import PromptThread
 from protocol.errors import FencedError, LimitExceeded, StoreError
 from protocol.limits import KIB, LOG_BATCH_TARGET_BYTES, LOG_RECORD_BYTES_MAX, LOG_UNSYNCED_SECONDS
@@ -56,10 +56,10 @@ class _Batch:
         self.anew: PartName | None = None
         self.count = self.size = 0
 
-    def runs(self) -> dict[PartName, Run]:
+    def runs(self) -> dict[PartName, Stretch]:
         runs = {}
         for part, (first, records) in self.records.items():
-            runs[part] = Run(first, len(records), b"".join(records), part is self.anew)
+            runs[part] = Stretch(first, len(records), b"".join(records), part is self.anew)
         return runs
 
 
@@ -82,7 +82,7 @@ class Log:
         """The number of the oldest write that no sync has followed; 0: there is none."""
         self._writes = 0
         self._sync_timer: asyncio.TimerHandle | None = None
-        self.syncing: dict[PartName, Run] = {}
+        self.syncing: dict[PartName, Stretch] = {}
         """What the write that is under way makes durable."""
         self.writing = False
         """Whether a batch is on its way to the disk. Callbacks take it there, since a task for each would cost more."""
@@ -192,7 +192,7 @@ class Log:
         self._thread.run(partial(self.home.write, runs, sync=sync), partial(self._step, self._returned, runs, sync))
         return True
 
-    def _returned(self, runs: dict[PartName, Run], sync: bool, write: asyncio.Future[None]) -> bool:  # noqa: FBT001
+    def _returned(self, runs: dict[PartName, Stretch], sync: bool, write: asyncio.Future[None]) -> bool:  # noqa: FBT001
         write.result()
         self.syncing = {}
         self._written(runs, sync=sync)
@@ -207,7 +207,7 @@ class Log:
             waiting.clear()
             self._written(runs, sync=False)
 
-    def _written(self, runs: dict[PartName, Run], *, sync: bool) -> None:
+    def _written(self, runs: dict[PartName, Stretch], *, sync: bool) -> None:
         for part, run in runs.items():
             self._parts[part].written = run.first + run.records_count - 1
         self._writes += 1

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from participant.logs.parts import Extent, Life, PartName, Run
+from participant.logs.parts import Extent, Life, PartName, Stretch
 from participant.logs.recovery import KIND, Segment, batch_of, contents_of, encode_runs, oldest_in, runs_of, segments_of
 from participant.logs.segment import (
     Batch,
@@ -149,7 +149,7 @@ class LogFiles:
         """The parts that are damaged there."""
         self._writes_as: Life | None = None
         """Whose segment takes the next batch; None: a new one is due."""
-        self._unsynced: list[Mapping[PartName, Run]] = []
+        self._unsynced: list[Mapping[PartName, Stretch]] = []
         self._written: list[End] = []
         """Where those of them end that the file has."""
         self._fault: OSError | None = None
@@ -290,13 +290,13 @@ class LogFiles:
         behind = span.following and (span.following.header.size, span.following.header.chain)
         return (lambda: kept) if behind == (kept.end.size, kept.end.chain) else None
 
-    def _runs(self, span: _Span, contents: Contents, part: PartName) -> Iterator[Run]:
+    def _runs(self, span: _Span, contents: Contents, part: PartName) -> Iterator[Stretch]:
         name, header, _ = span.segment
         return runs_of(contents, part, header.marks[part].first, span.ends[part].first, f"{self.where}/{name}")
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
-    def write(self, runs: Mapping[PartName, Run], *, sync: bool) -> None:
+    def write(self, runs: Mapping[PartName, Stretch], *, sync: bool) -> None:
         """See `LogHome.write`. Raises `LogPoisoned`."""
         if runs:
             self._unsynced.append(runs)
@@ -309,7 +309,7 @@ class LogFiles:
         except (OSError, StoreError) as error:
             raise self._poisoned(error) from error
 
-    def write_at_once(self, runs: Mapping[PartName, Run]) -> bool:
+    def write_at_once(self, runs: Mapping[PartName, Stretch]) -> bool:
         if self._fault is not None or not self._fits(runs):
             return False
         try:
@@ -345,7 +345,7 @@ class LogFiles:
         if sync:
             self._sync()
 
-    def _fits(self, runs: Mapping[PartName, Run]) -> bool:
+    def _fits(self, runs: Mapping[PartName, Stretch]) -> bool:
         """Whether the newest segment takes these records."""
         if self._writes_as is None or self._writes_as != self._life or True in [run.anew for run in runs.values()]:
             return False
@@ -358,7 +358,7 @@ class LogFiles:
         """For a batch in the newest segment, and for the first one of a new segment."""
         fp("log.before_append")
 
-    def _append(self, files: Files, runs: Mapping[PartName, Run]) -> None:
+    def _append(self, files: Files, runs: Mapping[PartName, Stretch]) -> None:
         self._before_append()
         end = self._written[-1] if self._written else self._end
         batch, new_end = encode_batch(end, encode_runs(runs), self._now(), synced=not self._written)
@@ -380,7 +380,7 @@ class LogFiles:
             self._end, self._newest = end, None
         self._unsynced, self._written = self._unsynced[batches:], []
 
-    def _begin_segment(self, runs: Mapping[PartName, Run]) -> None:
+    def _begin_segment(self, runs: Mapping[PartName, Stretch]) -> None:
         life, ordinal = self._life, self._ordinal + 1
         assert life is not None, "begin comes first"
         assert self._identity is not None, "it is not only read"

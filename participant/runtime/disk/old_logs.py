@@ -16,7 +16,7 @@ import shutil
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from participant.logs.parts import Life, PartName, Run
+from participant.logs.parts import Life, PartName, Stretch
 from participant.logs.recovery import newest_first
 from participant.logs.segment import CorruptLog, array_header, ordinal_of, read_batches
 from participant.runtime.disk.folder import OWNER_NAME, store_error
@@ -157,17 +157,17 @@ def _fill(draft: Path, paths: list[Path], identity: LogIdentity, input_bytes: in
     return True
 
 
-def joined(batches: Iterator[Batch], size: int) -> Iterator[Run]:
+def joined(batches: Iterator[Batch], size: int) -> Iterator[Stretch]:
     """The same records, in runs of about this size. The part begins with the first."""
     data, count, end, anew = bytearray(), 0, 0, True
     for batch in batches:
         data += batch.body[len(array_header(batch.records_count)) :]
         count, end = count + batch.records_count, batch.first + batch.records_count
         if len(data) >= size:
-            yield Run(end - count, count, bytes(data), anew)
+            yield Stretch(end - count, count, bytes(data), anew)
             data, count, anew = bytearray(), 0, False
     if count:
-        yield Run(end - count, count, bytes(data), anew)
+        yield Stretch(end - count, count, bytes(data), anew)
 
 
 def _link(path: Path, to: Path) -> None:

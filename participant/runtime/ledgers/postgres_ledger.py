@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
     from participant.effects.backend import Operation, Rule
     from participant.effects.entries import Entry
-    from participant.logs.parts import Run
+    from participant.logs.parts import Stretch
     from participant.runtime.disk.log import Log
     from participant.runtime.ledgers.archive import Archive
     from participant.runtime.postgres.folder import DatabaseFolder
@@ -319,7 +319,7 @@ class PostgresEffects(RuledEffects):
             if tuple(outcome) != _UNKNOWN:
                 return outcome
 
-    def _carry(self, run: Run, commit: Callable[..., list[tuple[Any, ...]] | None]) -> None:
+    def _carry(self, run: Stretch, commit: Callable[..., list[tuple[Any, ...]] | None]) -> None:
         """See `LogRows.carry_steps`. Runs in the log's thread."""
         changes = _decode(array_header(run.records_count) + run.data)
         alone = any(each.what in {"open", "reopen"} for each in changes)

@@ -89,7 +89,7 @@ end
 """
 
 
-class History:
+class SeenCounters:
     """What one client has seen of the ledger's counters.
 
     Args:

@@ -209,7 +209,9 @@ class RedisEffects(RuledEffects):
         self._expired_before = 0
         """What is left before this epoch stays, and need not be looked at again."""
         file = None if folder is None else folder / "redis-seen.json"
-        self._history = redis_history.History(client.shown, fixed=bool(client.replicas), settled=settled, file=file)
+        self._history = redis_history.SeenCounters(
+            client.shown, fixed=bool(client.replicas), settled=settled, file=file
+        )
         self._open: dict[str, tuple[Entry, FencingToken]] = {}
         """Claims without an end that turns here have met. If the server loses one, it is put back."""
 

@@ -19,7 +19,7 @@ import msgspec
 from participant.effects.ledger import Lasts
 from participant.effects.reach import SHARED
 from participant.logs.input_summary import SUMMARY_NAME
-from participant.logs.parts import Life, PartName, Run
+from participant.logs.parts import Life, PartName, Stretch
 from participant.logs.recovery import LogIdentity
 from participant.logs.segment import CorruptLog
 from participant.runtime.disk import processes
@@ -133,7 +133,7 @@ def _copy(old: LocalFolder, new: DatabaseFolder, identity: LogIdentity) -> dict[
 def _copy_part(files: LogFiles, new: DatabaseFolder, part: PartName) -> int:
     extent = files.extent(part)
     # Epochs and the base of the turns name records by number, so the numbers go on even if no record is left.
-    new.home.write({part: Run(extent.next, 0, b"", anew=True)}, sync=True)
+    new.home.write({part: Stretch(extent.next, 0, b"", anew=True)}, sync=True)
     for run in joined(files.read(part, extent.first - 1), MIB):
         new.home.write({part: run}, sync=True)
     return extent.next - extent.first

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from participant.runtime.outside.streams import Streams
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.lease import LeaseKeeper
-    from protocol.audit import Entry
+    from protocol.audit import AuditEntry
     from protocol.control.hosts import HostServer
     from protocol.control.messages import Ingest
     from protocol.control.operator_requests import Listener, ReadReply
@@ -186,7 +186,7 @@ class HostApi(Part):
 
         return read_revoked(self._store, self.keys)
 
-    def refused(self, entry: Entry) -> None:
+    def refused(self, entry: AuditEntry) -> None:
         self._lease.guard.refused(entry)
 
     def _tell(self) -> None:

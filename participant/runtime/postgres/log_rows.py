@@ -13,7 +13,7 @@ from protocol.limits import MIB
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from participant.logs.parts import Life, Run
+    from participant.logs.parts import Life, Stretch
     from participant.runtime.postgres.database import Database
 
 PAGE_ROWS: Final = 2_000
@@ -49,7 +49,7 @@ class LogRows:
         self.where = database.where
         self._extents = dict.fromkeys(PartName, Extent())
         self._begun = False
-        self.carry_steps: Callable[[Run, Callable[..., Any]], None] | None = None
+        self.carry_steps: Callable[[Stretch, Callable[..., Any]], None] | None = None
         """Gets the records of steps, which are then only counted here, and makes the commit of the others with its own changes."""
 
     def open(self) -> None:
@@ -86,7 +86,7 @@ class LogRows:
                 count, after = last - first + 1, last
                 yield Batch(first, count, 0, memoryview(array_header(count) + data))
 
-    def write(self, runs: Mapping[PartName, Run], *, sync: bool) -> None:
+    def write(self, runs: Mapping[PartName, Stretch], *, sync: bool) -> None:
         """See `LogHome.write`. What outlives this process is in the database, so each write is durable."""
         del sync
         if not runs:

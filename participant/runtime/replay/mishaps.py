@@ -36,7 +36,7 @@ _LATE_RESULT_BYTES_MAX: Final = 4_096
 _RUNS_ON: Final = "the turn has not waited for its end, so it may have happened"
 
 
-class Run(Protocol):
+class RunCalls(Protocol):
     """What is needed of `participant.runtime.replay.run.Run`, which describes each of these."""
 
     order: Order
@@ -45,17 +45,17 @@ class Run(Protocol):
     inside: list[Entry]
 
     @property
-    def top(self) -> Run: ...
+    def top(self) -> RunCalls: ...
     @property
     def trail(self) -> Trail: ...
     @property
     def keeps_history(self) -> bool: ...
     def came_to(self, begun: Begun) -> bool: ...
-    def at_work(self) -> Iterator[tuple[Run, Begun]]: ...
+    def at_work(self) -> Iterator[tuple[RunCalls, Begun]]: ...
     def keep_soon(self, *, durable: bool) -> None: ...
 
 
-def course_so_far(run: Run, call: Call, token: str, *, begun: bool) -> Course:
+def course_so_far(run: RunCalls, call: Call, token: str, *, begun: bool) -> Course:
     """Of a step that is about to be claimed, as earlier runs have left it. `begun`: one of them came to it."""
     known = _known(run, call)
     if known is None or (known.course is not None and known.course.token != token):
@@ -63,14 +63,14 @@ def course_so_far(run: Run, call: Call, token: str, *, begun: bool) -> Course:
     return Course(exact=False, token=token) if known.course is None else replace(known.course)
 
 
-def cut_off(run: Run, call: StepCall) -> None:
+def cut_off(run: RunCalls, call: StepCall) -> None:
     """A step that is made of steps ends with its run, and the next run calls its function again."""
     if call.course is not None and call.claim and (trail := run.top.order.trail) and call.turn_id == trail.turn_id:
         call.course.claim = call.claim
         _note(run, call, "open", 0, "")
 
 
-def last_error(run: Run, call: Call, claim: bytes) -> str:
+def last_error(run: RunCalls, call: Call, claim: bytes) -> str:
     """What the last call under this claim has raised; "": that is not known."""
     known = _known(run, call)
     if known is None or known.course is None or (known.course.how, known.course.claim) != (IN_DOUBT, claim):
@@ -78,7 +78,7 @@ def last_error(run: Run, call: Call, claim: bytes) -> str:
     return known.failed_with if known.state == CANCELLED else known.reason
 
 
-def parks(run: Run, call: Call | None) -> None:
+def parks(run: RunCalls, call: Call | None) -> None:
     """This call parks its turn."""
     if call is not None and call.course is not None and call.course.how == IN_DOUBT:
         known = _known(run, call)
@@ -86,14 +86,14 @@ def parks(run: Run, call: Call | None) -> None:
             _note(run, call, "open", 0, "" if known is None or known.state == CANCELLED else known.reason)
 
 
-def has_raised(run: Run, what: Call | Envelope | None, error: BaseException, *, again: bool = False) -> None:
+def has_raised(run: RunCalls, what: Call | Envelope | None, error: BaseException, *, again: bool = False) -> None:
     """An attempt at a step, or a call, has raised this. `again`: in an earlier run, which has most likely noted it."""
     if what is not None and not (again and _known(run, what)):
         reason = one_line(describe(error), REASON_CHARS_MAX)
         _note(run, what, "failed", 0 if again else read_clocks().wall, reason)
 
 
-def ended_late(run: Run, call: Call, task: asyncio.Task[Known]) -> None:
+def ended_late(run: RunCalls, call: Call, task: asyncio.Task[Known]) -> None:
     """A step has ended after the handler had given up waiting for it."""
     if task.cancelled() or isinstance(error := task.exception(), Parking):
         return
@@ -106,7 +106,7 @@ def ended_late(run: Run, call: Call, task: asyncio.Task[Known]) -> None:
         _note(run, call, end.state, end.ended, end.reason, result, end.course)
 
 
-def given_up(run: Run, begun: Begun) -> None:
+def given_up(run: RunCalls, begun: Begun) -> None:
     """The handler waits for a call no longer."""
     if (what := begun.call or begun.request) is None:
         return
@@ -118,7 +118,7 @@ def given_up(run: Run, begun: Begun) -> None:
         _note(run, what, CANCELLED, 0 if again else read_clocks().wall, _RUNS_ON if runs_on else "")
 
 
-def mishaps_of(top: Run, *, over: bool) -> dict[Position, Step]:
+def mishaps_of(top: RunCalls, *, over: bool) -> dict[Position, Step]:
     """See `participant.agents.context.TurnRun.mishaps`."""
     for run, begun in top.at_work() if over else ():
         given_up(run, begun)
@@ -132,13 +132,19 @@ def mishaps_of(top: Run, *, over: bool) -> dict[Position, Step]:
     return found
 
 
-def _known(run: Run, what: Call | Envelope) -> Step | None:
+def _known(run: RunCalls, what: Call | Envelope) -> Step | None:
     trail = run.top.order.trail
     return None if trail is None or not trail.mishaps else trail.mishaps.get(_shown(run, what, "")[0])
 
 
 def _note(
-    run: Run, what: Call | Envelope, state: str, at: int, reason: str, result: bytes = b"", course: Course | None = None
+    run: RunCalls,
+    what: Call | Envelope,
+    state: str,
+    at: int,
+    reason: str,
+    result: bytes = b"",
+    course: Course | None = None,
 ) -> None:
     """Write into the handler's own trail, since that of a step's function is not kept once the step has an end."""
     if run.keeps_history:
@@ -154,7 +160,7 @@ def _note(
         run.top.keep_soon(durable=False)
 
 
-def _shown(run: Run, what: Call | Envelope, state: str) -> tuple[Position, Step]:
+def _shown(run: RunCalls, what: Call | Envelope, state: str) -> tuple[Position, Step]:
     """A call without its end, and its position in the journal."""
     if isinstance(what, Envelope):
         began = run.began.get((CALL, "", 0, what.id), 0)

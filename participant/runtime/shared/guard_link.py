@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from participant.runtime.base.threads import in_thread
-from protocol.audit import ROWS_MAX, Entry, Tally
+from protocol.audit import ROWS_MAX, AuditEntry, Tally
 from protocol.control.messages import AskRevoked
 from protocol.errors import SnapshotError
 
@@ -104,7 +104,7 @@ class GuardLink:
         self._answered.set()
         self._answered.clear()
 
-    def refused(self, entry: Entry) -> None:
+    def refused(self, entry: AuditEntry) -> None:
         self._tally.add(entry)
         if self._timer is None and not self._core.lifetime.closed:
             self._timer = asyncio.get_running_loop().call_later(_REPORT_SECONDS, self._report)
@@ -116,7 +116,7 @@ class GuardLink:
         elif not self._core.lifetime.closed:
             self._timer = asyncio.get_running_loop().call_later(_REPORT_SECONDS, self._report)
 
-    def _ask(self, refusals: tuple[Entry, ...] = ()) -> bool:
+    def _ask(self, refusals: tuple[AuditEntry, ...] = ()) -> bool:
         core = self._core
         asked = AskRevoked(
             session=core.machine.session, asked_at=core.clock.now(), stamp=self._stamp, refusals=refusals

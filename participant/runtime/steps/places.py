@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.agents.steps.rules import Call
     from participant.effects.entries import Entry, Place
-    from participant.effects.undone import History
+    from participant.effects.undone import Descent
     from participant.runtime.ledgers.view import LedgerView
     from participant.runtime.steps.ledger_client import LedgerClient
     from protocol.shards import Shards
@@ -56,7 +56,7 @@ class Places:
         self._expected: list[Expected] = []
         self._absent: dict[str, UndoneEffects] = {}
         """Undone steps of agents on demand that have no host now."""
-        self._partial: History | None = None
+        self._partial: Descent | None = None
         """Set if the archive has more undone steps than were read."""
         self.learning: asyncio.Task[None] | None = None
         """The task that reads which steps the last rollback has undone."""
@@ -105,7 +105,7 @@ class Places:
         if host.undone is not None and (host.undone.unread or not host.undone.empty):
             self._absent[host.id] = host.undone
 
-    async def learn(self, history: History, undone: Expected) -> None:
+    async def learn(self, history: Descent, undone: Expected) -> None:
         """Read which steps were undone. The ledger must know of the rollback before.
 
         Args:
@@ -135,7 +135,7 @@ class Places:
                 if not each.empty:
                     self._absent[agent] = each
 
-    async def _perhaps_undone(self, history: History, undone: Expected) -> tuple[list[Entry], bool]:
+    async def _perhaps_undone(self, history: Descent, undone: Expected) -> tuple[list[Entry], bool]:
         # The ledger may know that a turn has ended although the log does not have that turn.
         logged, backend = bool(history.participant), self._ledger.backend
         closed_from = history.base if history.session else None
@@ -270,7 +270,7 @@ class UndoneReader:
         given: Tokens that have a new place, of which the ledger does not know yet.
     """
 
-    def __init__(self, view: LedgerView, history: History, agent: str, given: Container[str]) -> None:
+    def __init__(self, view: LedgerView, history: Descent, agent: str, given: Container[str]) -> None:
         assert view.archive is not None, "there is more to read"
         self._view = view
         self._archive = view.archive

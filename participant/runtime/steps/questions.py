@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.agents.steps.rules import AskCall, TurnSteps
     from participant.effects.entries import Entry
-    from participant.effects.undone import History
+    from participant.effects.undone import Descent
     from participant.runtime.base.clock import Clock
     from participant.runtime.steps.ledger_client import LedgerClient
     from participant.runtime.steps.running import Runner
@@ -315,7 +315,7 @@ class Questions:
         host.questions.pop(token, None)
         self._runner.spawn(self._end_as_withdrawn(token))
 
-    async def withdraw_left_out(self, history: History) -> None:
+    async def withdraw_left_out(self, history: Descent) -> None:
         """Withdraw the questions of undone turns that may have come of left-out input. A turn that does come again asks anew."""
         from participant.effects.left_out import orphaned_questions
 

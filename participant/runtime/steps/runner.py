@@ -19,7 +19,7 @@ from participant.agents.failures.failed_steps import round_of
 from participant.agents.steps.rules import DoubtfulStep, encode_given
 from participant.agents.trail import decode_page, rests
 from participant.effects.entries import LEFT_OVER, Kind, State, effect_token, round_token, step_around
-from participant.effects.undone import History
+from participant.effects.undone import Descent
 from participant.runtime.base.part import Part
 from participant.runtime.replay.run import Run, is_busy, run_of
 from participant.runtime.steps.attempts import StepCaller
@@ -230,7 +230,7 @@ class StepRunner(Part):
             base: The epoch. For a process that continues from its log of turns, the epoch from which the log was
                 replayed.
             ancestry: The incarnation's ancestry. None: not known; then a step is found only at its own place.
-            line: See `History.line`.
+            line: See `Descent.line`.
             shards: The shards that are here.
         """
         if self._unheard is not None:
@@ -242,9 +242,9 @@ class StepRunner(Part):
             self.spawn(self._reopen())
             return
         fence = self._fence()
-        history = History(ancestry)
+        history = Descent(ancestry)
         if self.logged is not None:
-            history = History(ancestry, fence.participant, fence.session, base, self.logged, line)
+            history = Descent(ancestry, fence.participant, fence.session, base, self.logged, line)
         self._places.learning = self._begun(self._learn(history, self._places.rolled_back(shards)))
         self.questions.check(self._hosts)
 
@@ -254,7 +254,7 @@ class StepRunner(Part):
         """Suspended agents have come here. They may not have repeated all turns yet that a crash had undone."""
         if not self.extras.has_places or (ancestry.incarnation == 1 and not logged):
             return
-        history = History(ancestry, self._fence().participant if logged else "")
+        history = Descent(ancestry, self._fence().participant if logged else "")
         earlier, undone = self._places.learning, self._places.expect(hosts, shards)
 
         async def learn() -> None:
@@ -507,7 +507,7 @@ class StepRunner(Part):
             self._unheard = None
             self._heard.set()
 
-    async def _learn(self, history: History, undone: Expected) -> None:
+    async def _learn(self, history: Descent, undone: Expected) -> None:
         await self._reopen()
         # A step of an undone turn goes on, even if the ledger has not yet answered its claim.
         await self._caller.wait_claimed()

@@ -24,7 +24,7 @@ from participant.runtime.workspaces.scan import AS_FOLDER, HALF_WRITTEN, REPLACE
 from protocol.ids import Digest
 from protocol.limits import IGNORE_FILE_BYTES_MAX
 from protocol.system.fsync import sync_file
-from protocol.trees.nodes import Entry, Get, below, content, listing
+from protocol.trees.nodes import Get, TreeEntry, below, content, listing
 
 _SINGLE_SYNCS_MAX: Final = 100
 """With more files and folders, one sync of the whole file system is quicker."""
@@ -38,7 +38,7 @@ class _View(NamedTuple):
     """One folder as a tree has it, with the rules that held there."""
 
     prefix: str
-    entries: dict[str, Entry]
+    entries: dict[str, TreeEntry]
     rules: Rules
 
     def ignores(self, name: str, *, folder: bool) -> bool:
@@ -124,7 +124,7 @@ class PuttingBack:
             os.close(opened)
 
     def _replace(
-        self, folder: int, prefix: str, entry: Entry, saved: SeenFile | None, old: os.stat_result | None
+        self, folder: int, prefix: str, entry: TreeEntry, saved: SeenFile | None, old: os.stat_result | None
     ) -> None:
         name = os.fsdecode(entry.name)
         with suppress(FileNotFoundError):
@@ -143,7 +143,7 @@ class PuttingBack:
                 raise OSError(error.errno, error.strerror, prefix + name) from None
             raise
 
-    def _write(self, folder: int, entry: Entry, old: os.stat_result | None) -> None:
+    def _write(self, folder: int, entry: TreeEntry, old: os.stat_result | None) -> None:
         executable = entry.kind == "executable"
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
         with open(os.open(HALF_WRITTEN, flags, 0o777 if executable else 0o666, dir_fd=folder), "wb") as file:

@@ -26,7 +26,7 @@ import msgspec
 from participant.runtime.workspaces.ignore import IGNORE_FILE, Rules
 from protocol.errors import LimitExceeded
 from protocol.limits import IGNORE_FILE_BYTES_MAX, MIB, WORKSPACE_DEPTH_MAX
-from protocol.trees.nodes import PIECE_BYTES_MAX, Entry, Kind, Put, write_bytes, write_list
+from protocol.trees.nodes import PIECE_BYTES_MAX, Kind, Put, TreeEntry, write_bytes, write_list
 
 Mark: TypeAlias = tuple[int, int, int, int, int]
 mark_of: Final = attrgetter("st_mode", "st_size", "st_mtime_ns", "st_ctime_ns", "st_ino")
@@ -52,7 +52,7 @@ class SeenFile(msgspec.Struct, gc=False):
     mark: Mark
     tick_ends: float
     """By `time.monotonic`. Whatever is written later changes the mark."""
-    entry: Entry | None = None
+    entry: TreeEntry | None = None
     settled: bool = False
     """The entry holds for as long as the mark does."""
 
@@ -72,7 +72,7 @@ class SeenFolder(msgspec.Struct):
     """Files, links and folders in it, at any depth."""
     whole: bool = True
     """Nothing is passed over in it, at any depth."""
-    entry: Entry | None = None
+    entry: TreeEntry | None = None
     settled: bool = False
 
 
@@ -158,7 +158,7 @@ def _leave_out(seen: SeenFolder, name: str, error: OSError) -> None:
     seen.rules, seen.settled = None, False
 
 
-def keep(folder: int, seen: SeenFolder, put: Put, own_name: str = "") -> Entry:
+def keep(folder: int, seen: SeenFolder, put: Put, own_name: str = "") -> TreeEntry:
     """Store what `look` has found to be new, and return the folder's entry."""
     for name, file in [each for each in seen.files.items() if not each[1].settled]:
         if file.mark[1] >= _WORTH_A_TICK_BYTES:
@@ -188,17 +188,17 @@ def _open(folder: int, seen: SeenFolder, name: str, flags: int) -> int | None:
         return None
 
 
-def _keep_link(folder: int, seen: SeenFolder, name: str, put: Put) -> Entry | None:
+def _keep_link(folder: int, seen: SeenFolder, name: str, put: Put) -> TreeEntry | None:
     try:
         target = os.readlink(os.fsencode(name), dir_fd=folder)
     except OSError as error:
         if error.errno != errno.EINVAL:  # it is a link no longer
             _leave_out(seen, name, error)
         return None
-    return Entry(os.fsencode(name), "link", len(target), write_bytes(put, target))
+    return TreeEntry(os.fsencode(name), "link", len(target), write_bytes(put, target))
 
 
-def _keep_file(folder: int, seen: SeenFolder, name: str, put: Put) -> Entry | None:
+def _keep_file(folder: int, seen: SeenFolder, name: str, put: Put) -> TreeEntry | None:
     if (file := _open(folder, seen, name, _AS_FILE)) is None:
         return None
     try:
@@ -208,8 +208,10 @@ def _keep_file(folder: int, seen: SeenFolder, name: str, put: Put) -> Entry | No
         kind: Kind = "executable" if found.st_mode & stat.S_IXUSR else "file"
         data = _read(file, min(found.st_size, 4 * PIECE_BYTES_MAX))
         if len(data) <= PIECE_BYTES_MAX:
-            return Entry(os.fsencode(name), kind, len(data), write_bytes(put, data))
-        pieces = [Entry(b"", "piece", len(each), write_bytes(put, each)) for each in _pieces(file, data, found.st_size)]
+            return TreeEntry(os.fsencode(name), kind, len(data), write_bytes(put, data))
+        pieces = [
+            TreeEntry(b"", "piece", len(each), write_bytes(put, each)) for each in _pieces(file, data, found.st_size)
+        ]
         return write_list(put, os.fsencode(name), kind, pieces)
     finally:
         os.close(file)

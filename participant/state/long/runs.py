@@ -28,7 +28,7 @@ _TRIED_MAX: Final = 3
 """So many pieces that begin with the same item are tried at one place."""
 
 
-class Run(NamedTuple):
+class DecodedBlocks(NamedTuple):
     """Some blocks, and their decoded items."""
 
     blocks: Blocks
@@ -54,12 +54,12 @@ class Runs:
 
     __slots__ = ("_runs", "_schema", "_whole", "blocks", "size")
 
-    def __init__(self, schema: Schema, blocks: Blocks, runs: list[Run] | None = None) -> None:
+    def __init__(self, schema: Schema, blocks: Blocks, runs: list[DecodedBlocks] | None = None) -> None:
         self._schema = schema
         self.blocks = blocks
         self._runs = list(_into_runs(blocks)) if runs is None else runs
         self.size = sum(run.size for run in self._runs)
-        self._whole: list[tuple[dict[Any, Any], list[Run]]] = []
+        self._whole: list[tuple[dict[Any, Any], list[DecodedBlocks]]] = []
         """The last dict that was filled, and its runs. To copy one is much faster than to fill one."""
 
     def fill(self, empty: Any) -> None:  # noqa: ANN401 - a list or dict
@@ -76,7 +76,7 @@ class Runs:
         empty.update(whole := _updated(whole, old, runs))
         self._whole[:] = [(whole, runs)]
 
-    def _decoded(self, run: Run) -> Run:
+    def _decoded(self, run: DecodedBlocks) -> DecodedBlocks:
         is_map = self._schema.container is dict
         part = self._schema.decode(b"".join(joined_blocks(run.blocks, is_map=is_map)))
         items, values = (list(part), list(part.values())) if is_map else (part, [])
@@ -98,7 +98,7 @@ class Runs:
         is_map = type(value) is dict
         all_items, all_values = list(value), list(value.values()) if is_map else []
 
-        def fits(run: Run, at: int) -> int:
+        def fits(run: DecodedBlocks, at: int) -> int:
             place = slice(at, at + run.length)
             same = same_objects(run.items, all_items[place]) and same_objects(run.values, all_values[place])
             return run.length if same and run.intact() else 0
@@ -133,7 +133,7 @@ class Runs:
         return changed
 
 
-def _updated(whole: dict[Any, Any], old: list[Run], runs: list[Run]) -> dict[Any, Any]:
+def _updated(whole: dict[Any, Any], old: list[DecodedBlocks], runs: list[DecodedBlocks]) -> dict[Any, Any]:
     """Change the dict of the old runs into that of the new ones. It keeps all in front of the first key that has changed."""
     same = 0
     for before, run in zip(old, runs, strict=False):
@@ -170,7 +170,7 @@ def _blocks_of(data: bytes, before: list[bytes], *, is_map: bool) -> Iterator[by
             yield from into_blocks(items[found[0]], is_map=is_map)
 
 
-def _into_runs(blocks: Iterable[bytes]) -> Iterator[Run]:
+def _into_runs(blocks: Iterable[bytes]) -> Iterator[DecodedBlocks]:
     waiting: list[bytes] = []
     length = size = 0
     for block in blocks:
@@ -178,10 +178,10 @@ def _into_runs(blocks: Iterable[bytes]) -> Iterator[Run]:
         length += size_of(block)[0]
         size += len(block)
         if length >= RUN_ITEMS or size >= RUN_BYTES:
-            yield Run(Blocks(waiting), length, size)
+            yield DecodedBlocks(Blocks(waiting), length, size)
             waiting, length, size = [], 0, 0
     if waiting:
-        yield Run(Blocks(waiting), length, size)
+        yield DecodedBlocks(Blocks(waiting), length, size)
 
 
 def _align(

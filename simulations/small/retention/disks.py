@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from participant.logs.parts import Life, PartName, Run
+from participant.logs.parts import Life, PartName, Stretch
 from participant.logs.recovery import LogIdentity
 from participant.logs.segment import CorruptLog
 from participant.runtime.disk.log_files import LogFiles
@@ -54,7 +54,7 @@ class _History:
     """What was written to a log, in order, and what may be gone."""
 
     def __init__(self) -> None:
-        self.batches: list[dict[PartName, Run]] = []
+        self.batches: list[dict[PartName, Stretch]] = []
         self.durable = self.written = 0
         """So many batches were acknowledged, and so many outlive the process."""
         self.needed = dict.fromkeys(PartName, 0)
@@ -125,7 +125,7 @@ def _write(home: LogFiles, history: _History, random: Prng) -> None:
     runs = {}
     for part in [part for part in PartName if random.chance(1, 2)]:
         data = msgspec.msgpack.encode(f"{random.below(1 << 30)} " * random.between(1, 60))
-        runs[part] = Run(max(history.records(part), default=0) + 1, 1, data, anew=random.chance(1, 12))
+        runs[part] = Stretch(max(history.records(part), default=0) + 1, 1, data, anew=random.chance(1, 12))
     history.batches.append(runs)
     sync = random.chance(2, 3)
     home.write(runs, sync=sync)

@@ -5,7 +5,7 @@ import asyncio
 import psycopg
 import pytest
 
-from participant.logs.parts import Life, PartName, Run
+from participant.logs.parts import Life, PartName, Stretch
 from participant.runtime.disk.log import Log
 from participant.runtime.ledgers.postgres_ledger import PostgresEffects
 from participant.runtime.postgres.database import _TAKE_OVER
@@ -13,7 +13,7 @@ from protocol.errors import FencedError, StoreError
 from protocol.outputs.output import FencingToken
 from tests.waiting import until
 
-RECORD = {PartName.INPUTS: Run(1, 1, b"\x01")}
+RECORD = {PartName.INPUTS: Stretch(1, 1, b"\x01")}
 
 
 def before_takeover(folder, act):

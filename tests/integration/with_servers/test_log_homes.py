@@ -13,7 +13,7 @@ import psycopg
 import pytest
 
 from cleancut import Agent, Context, Participant, handler, value
-from participant.logs.parts import Extent, Life, PartName, Run
+from participant.logs.parts import Extent, Life, PartName, Stretch
 from participant.logs.recovery import LogIdentity
 from participant.logs.segment import CorruptLog
 from participant.runtime.disk.folder import LocalFolder
@@ -61,7 +61,7 @@ def process(request, tmp_path, monkeypatch):
 
 
 def run(first, *records, anew=False):
-    return Run(first, len(records), b"".join(map(msgspec.msgpack.encode, records)), anew)
+    return Stretch(first, len(records), b"".join(map(msgspec.msgpack.encode, records)), anew)
 
 
 def records(home, part, after=0):

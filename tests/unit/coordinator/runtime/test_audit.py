@@ -5,7 +5,7 @@ from contextlib import aclosing
 
 from coordinator.runtime.http import audit as module
 from coordinator.runtime.http.audit import HOUR_MS, KEPT_DAYS, Audit, AuditReader, now_ms
-from protocol.audit import FURTHER, KINDS, ROWS_MAX, ROWS_OF_ONE_MAX, Entry, Tally
+from protocol.audit import FURTHER, KINDS, ROWS_MAX, ROWS_OF_ONE_MAX, AuditEntry, Tally
 from protocol.errors import StoreError
 from protocol.keys import ClusterKeys
 from protocol.storage.memory import MemoryStore
@@ -28,8 +28,8 @@ async def test_pages_have_each_entry_once_also_if_several_have_one_instant():
     now = now_ms()
     async with aclosing(Closing(MemoryStore("shop"), KEYS)) as audit:
         for number in range(100):
-            await audit.order(Entry(kind="order", at_ms=now - number // 3, what=str(number)))
-            audit.refused(Entry(kind="refusal", at_ms=now - number // 3 * HOUR_MS // 2, what=str(number)))
+            await audit.order(AuditEntry(kind="order", at_ms=now - number // 3, what=str(number)))
+            audit.refused(AuditEntry(kind="refusal", at_ms=now - number // 3 * HOUR_MS // 2, what=str(number)))
         for kind in ("order", "refusal"):
             seen, before = [], 1 << 62
             while before:
@@ -43,7 +43,7 @@ async def test_age_alone_removes_entries():
     store, now = MemoryStore("shop"), now_ms()
     for days in (KEPT_DAYS + 1, KEPT_DAYS - 1, 0):
         async with aclosing(Closing(store, KEYS)) as audit:
-            await audit.order(Entry(kind="order", at_ms=now - days * DAY_MS, what=str(days)))
+            await audit.order(AuditEntry(kind="order", at_ms=now - days * DAY_MS, what=str(days)))
             await until(lambda: not audit._unwritten)
     await until(lambda: [each.what for each in read(store).entries] == ["0", str(KEPT_DAYS - 1)])
 
@@ -51,7 +51,7 @@ async def test_age_alone_removes_entries():
 async def test_an_entry_that_was_changed_or_moved_is_named_and_not_shown():
     store = MemoryStore("shop")
     async with aclosing(Closing(store, KEYS)) as audit:
-        key = await audit.order(Entry(kind="order", at_ms=now_ms(), name="ann"))
+        key = await audit.order(AuditEntry(kind="order", at_ms=now_ms(), name="ann"))
         await until(lambda: read(store).entries)
     data = store.get(key, size_max=1000)
     store.put(f"{key}0", data)
@@ -72,7 +72,7 @@ async def test_a_store_that_fails_stops_no_order_and_loses_no_entry(monkeypatch,
     store = Failing("shop")
     async with aclosing(Closing(store, KEYS)) as audit:
         for _ in range(3):
-            await audit.order(Entry(kind="order", at_ms=now_ms()))
+            await audit.order(AuditEntry(kind="order", at_ms=now_ms()))
         await until(lambda: "no room" in audit.trouble)
         assert len(read(audit).entries) == 3
         store.fails = False
@@ -92,7 +92,7 @@ async def test_an_object_that_the_store_refuses_for_ever_holds_up_no_other(monke
     store.before_operation = refuse
     async with aclosing(Closing(store, KEYS)) as audit:
         for what in ("refused", "taken"):
-            await audit.order(Entry(kind="order", at_ms=now_ms(), what=what))
+            await audit.order(AuditEntry(kind="order", at_ms=now_ms(), what=what))
         await until(lambda: [each.what for each in read(store).entries] == ["taken"])
         await until(lambda: audit.trouble == "never")
     assert "1 objects of the audit are lost" in caplog.text
@@ -105,7 +105,7 @@ async def test_a_store_that_hangs_stops_no_order_and_what_finds_no_room_is_count
     store.before_operation = lambda *_: over.wait(60)
     async with aclosing(Closing(store, KEYS)) as audit:
         for _ in range(5):
-            entry = Entry(kind="order", at_ms=now_ms())
+            entry = AuditEntry(kind="order", at_ms=now_ms())
             await audit.order(entry, await audit.order(entry))
         assert (audit.trouble, audit.lost) == ("the store is slow", 3)
         over.set()
@@ -116,8 +116,8 @@ async def test_a_store_that_hangs_stops_no_order_and_what_finds_no_room_is_count
 def test_a_participant_that_reports_many_callers_uses_up_only_its_own_rows():
     tally = Tally()
     for number in range(2 * ROWS_MAX):
-        tally.add(Entry(kind="refusal", at_ms=1, name=f"n{number}", server="p1"), reported=True)
-    tally.add(Entry(kind="refusal", at_ms=2, name="n1", server="c1", what="real"))
+        tally.add(AuditEntry(kind="refusal", at_ms=1, name=f"n{number}", server="p1"), reported=True)
+    tally.add(AuditEntry(kind="refusal", at_ms=2, name="n1", server="c1", what="real"))
     *_, rest, real = tally.entries
     assert (len(tally.entries), real.what) == (ROWS_OF_ONE_MAX + 2, "real")
     assert (rest.name, rest.what, rest.count) == ("", FURTHER, 2 * ROWS_MAX - ROWS_OF_ONE_MAX)

@@ -8,10 +8,10 @@ import msgspec
 import pytest
 
 from participant.effects.entries import PLACES_MAX, UNKNOWN_ARGUMENTS, Entry, Kind, Place, State
-from participant.effects.undone import Found, History, UndoneEffects, Wanted
+from participant.effects.undone import Descent, Found, UndoneEffects, Wanted
 from protocol.restore.ancestry import Ancestry
 
-BACK_TO_3 = History(Ancestry(incarnation=2, through=((1, 3),)))
+BACK_TO_3 = Descent(Ancestry(incarnation=2, through=((1, 3),)))
 
 
 def done(token: str, message: str, **more: Any) -> Entry:
@@ -30,7 +30,7 @@ def wanted(place: str, message: str = "other", **more: Any) -> Wanted:
     return Wanted(place=place, message_id=message.encode(), kind=Kind.STEP, name="act", **given)
 
 
-def undone(*entries: Entry, over: tuple[str, ...] = (), history: History = BACK_TO_3) -> UndoneEffects:
+def undone(*entries: Entry, over: tuple[str, ...] = (), history: Descent = BACK_TO_3) -> UndoneEffects:
     found = UndoneEffects()
     for message in over:
         found.turn_over(message.encode())
@@ -110,7 +110,7 @@ def test_a_turn_that_was_waiting_goes_on_with_what_it_did_when_new_code_gives_a_
 
 @pytest.mark.parametrize("key", [b"", b"k"])
 def test_the_same_holds_where_the_ledger_had_heard_of_the_turn_s_end_and_the_log_of_turns_had_not(key):
-    resumed = History(Ancestry(incarnation=1), participant="p1", session=2, base=3)
+    resumed = Descent(Ancestry(incarnation=1), participant="p1", session=2, base=3)
     left = undone(done("t1", "m1", key=key, closed_after=3, closed_in=1), history=resumed)
     assert left.find(wanted("new", "m1", key=b"" if key else b"k"), known=False).token == "t1"
 

@@ -3,12 +3,12 @@
 import pytest
 
 from protocol.errors import ObjectCorrupt
-from protocol.trees.nodes import EMPTY, Entry, blobs, find, walk, write_bytes, write_list
+from protocol.trees.nodes import EMPTY, TreeEntry, blobs, find, walk, write_bytes, write_list
 from tests.folders import Blobs, stored
 
 
 def tree_of(kept, files):
-    entries = [Entry(name, "file", len(data), write_bytes(kept.put, data)) for name, data in files]
+    entries = [TreeEntry(name, "file", len(data), write_bytes(kept.put, data)) for name, data in files]
     return write_list(kept.put, b"", "folder", entries).digest
 
 
@@ -50,4 +50,4 @@ def test_an_entry_that_does_not_fit_its_blob_is_refused():
     ]
     for entry in wrong:
         with pytest.raises(ObjectCorrupt):
-            stored(kept.get, write_list(kept.put, b"", "folder", [Entry(b"a", *entry)]).digest)
+            stored(kept.get, write_list(kept.put, b"", "folder", [TreeEntry(b"a", *entry)]).digest)

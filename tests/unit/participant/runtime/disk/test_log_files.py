@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from participant.logs.parts import PartName, Run
+from participant.logs.parts import PartName, Stretch
 from participant.logs.recovery import LogIdentity
 from participant.logs.segment import CorruptLog, segment_name
 from participant.runtime.disk.folder import Life, LocalFolder
@@ -277,7 +277,7 @@ def test_damage_in_one_part_leaves_the_others_and_ends_when_it_begins_anew(hit, 
     for session, numbers in ((1, (1,)), (2, (2, 3))):
         log, _ = opened(files, session=session)
         for number in numbers:
-            log.write({part: Run(number, 1, record(number, 10 + part)) for part in PartName}, sync=True)
+            log.write({part: Stretch(number, 1, record(number, 10 + part)) for part in PartName}, sync=True)
     name = segment_name(min(where, 2))
     files.flip_bit(name, files.read(name).index(record(where, 10 + hit)) + 6, 0)
     others = [part for part in PartName if part is not hit]
@@ -298,7 +298,7 @@ def test_a_power_loss_may_tear_a_batch_that_waited_for_the_sync_of_the_next():
         log, _ = opened(files)
         written(log, 1)
         for number in (2, 3):
-            log.write({TURNS: Run(number, 1, record(number, 300))}, sync=False)
+            log.write({TURNS: Stretch(number, 1, record(number, 300))}, sync=False)
         files.lose_power()
         outcomes.add(tuple(found_in(files)))
     assert outcomes >= {(1,), (1, 2)}
@@ -576,8 +576,8 @@ def long_log(folder):
     written(log, 1, size=70_000)
     sizes = set()
     for number in range(2, 80, 2):
-        assert log.write_at_once({TURNS: Run(number, 1, record(number, 700))})
-        log.write({TURNS: Run(number + 1, 1, record(number + 1, 700))}, sync=True)
+        assert log.write_at_once({TURNS: Stretch(number, 1, record(number, 700))})
+        log.write({TURNS: Stretch(number + 1, 1, record(number + 1, 700))}, sync=True)
         sizes.add((folder / segment_name(1)).stat().st_size)
     assert len(sizes) <= 3, "few syncs have to write the file's length"
     log.close()

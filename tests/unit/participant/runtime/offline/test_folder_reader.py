@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from participant.effects.entries import Entry, Kind, State
-from participant.logs.parts import PartName, Run
+from participant.logs.parts import PartName, Stretch
 from participant.logs.recovery import LogIdentity
 from participant.logs.segment import segment_name
 from participant.runtime.disk.folder import Life, LocalFolder
@@ -164,7 +164,7 @@ def test_a_log_that_is_written_and_cut_off_at_its_beginning_meanwhile_is_read_wh
         while not stop.is_set():
             first = log.extent(PartName.TURNS).next
             data = b"".join(turn_record("buyer/a", first + more) for more in range(3))
-            log.write({PartName.TURNS: Run(first, 3, data)}, sync=True)
+            log.write({PartName.TURNS: Stretch(first, 3, data)}, sync=True)
             if first % 30 == 1 and cuts.acquire(blocking=False):
                 log.drop(PartName.TURNS, first - 40)
 
@@ -197,8 +197,8 @@ def test_drops_that_change_no_name_are_not_taken_for_damage(tmp_path: Path, monk
     log.begin(Life(1, 1))
     for number in range(1, 7):  # the input keeps each segment a file of its own
         runs = {
-            PartName.TURNS: Run(number, 1, turn_record("buyer/a", number)),
-            PartName.INPUTS: Run(number, 1, b"\xa1x"),
+            PartName.TURNS: Stretch(number, 1, turn_record("buyer/a", number)),
+            PartName.INPUTS: Stretch(number, 1, b"\xa1x"),
         }
         log.write(runs, sync=True)
     names, drops, read = sorted((tmp_path / "p1" / "log").iterdir()), [4, 3, 2], LogFiles.read
