@@ -21,7 +21,7 @@ if TYPE_CHECKING:
         CallTimeout as CallTimeout,
         Rejected as Rejected,
     )
-    from participant.agents.class_schedules import every as every
+    from participant.agents.schedules import every as every
     from participant.agents.context import Context as Context
     from participant.agents.failures.policies import (
         Backoff as Backoff,

@@ -6,14 +6,9 @@ A request is an ordinary message with its version negated (`Envelope.is_call`). 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from protocol.epochs.journal import FinishedStep
 
 ANSWER_TYPE: Final = "cleancut.answer"
 PROBE_TYPE: Final = "cleancut.probe"
@@ -96,20 +91,3 @@ class CallNote(msgspec.Struct, frozen=True, omit_defaults=True):
 encode: Final = msgspec.msgpack.Encoder().encode
 decode_answer: Final = msgspec.msgpack.Decoder(Answer).decode
 decode_note: Final = msgspec.msgpack.Decoder(CallNote).decode
-
-
-def noted(entry: FinishedStep, **changes: object) -> FinishedStep:
-    """The entry of a call with some fields of its note changed."""
-    note = msgspec.structs.replace(decode_note(entry.result), **changes)
-    state = "failed" if note.error else "open" if note.answer is None else "done"
-    return msgspec.structs.replace(entry, state=state, result=encode(note))
-
-
-def renamed_calls(journal: Iterable[FinishedStep], renames: Mapping[str, str]) -> tuple[FinishedStep, ...]:
-    """A journal whose calls have the new names of their targets."""
-    return tuple(
-        noted(entry, target=name)
-        if entry.kind == CALL and (name := renames.get(decode_note(entry.result).target))
-        else entry
-        for entry in journal
-    )

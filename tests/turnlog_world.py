@@ -6,10 +6,9 @@ from typing import Any
 import msgspec
 
 from participant import Agent, Context, DeadLetter, Stop, handler, keyed, value
-from participant.agents.context import encode_envelope
 from participant.agents.failures.policies import DeadLettered
 from participant.agents.host import AgentHost
-from participant.agents.messages import MessageRegistry
+from participant.agents.messages import MessageRegistry, encode_envelope
 from participant.logs.turns.replay import Replay, Replayed
 from participant.logs.turns.writer import TurnLogWriter
 from participant.state.cells import KeyedState, WholeCell

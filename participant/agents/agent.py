@@ -39,7 +39,6 @@ from functools import lru_cache, wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar, get_args, get_origin, overload
 
 from participant.agents import defined_again
-from participant.agents.class_schedules import Every, schedules_of
 from participant.agents.context import Context
 from participant.agents.failures.policies import PATIENT, DeadLetter, Retry, Stop
 from participant.agents.message_types import shown_type
@@ -47,6 +46,7 @@ from participant.agents.messages import MessageRegistry, is_message_type
 from participant.agents.migrations import migrations_of
 from participant.agents.reading import reading
 from participant.agents.restoration import Restoration
+from participant.agents.schedules import Every, schedules_of
 from participant.state.encoding.exact import is_plain
 from participant.state.encoding.serializers import SERIALIZERS
 from participant.state.fields import TURN_CONTEXT, AgentState, Field, Keyed, Serializer, whole_cell

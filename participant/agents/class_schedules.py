@@ -1,4 +1,4 @@
-"""Schedules that an agent's class declares, and how the agent's timers follow them. Pure.
+"""How an agent's timers follow the schedules that its class declares. Pure.
 
 Rules:
     * Timers change only in a turn: that of ``on_start`` or ``on_restored``. So logs and epochs have the change like any other.
@@ -8,15 +8,13 @@ Rules:
 
 from __future__ import annotations
 
-from datetime import timedelta, tzinfo
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING
 
 import msgspec
 from blake3 import blake3
 
-from participant.agents.messages import MessageRegistry
-from participant.agents.schedules import next_time, read_schedule
-from participant.agents.timers import CANCEL_TIMER_TYPE, checked_key, ticks
+from participant.agents.schedules import CANCEL_TIMER_TYPE, Every, next_time
+from participant.agents.timers import ticks
 from protocol.envelope import BY_CLASS, Envelope, Schedule, Timer
 from protocol.ids import MESSAGE_ID_BYTES
 
@@ -25,55 +23,6 @@ if TYPE_CHECKING:
 
     from participant.agents.host import AgentHost
     from participant.agents.timers import Change
-
-_SOME_TIME: Final = 1_800_000_000 * 10**9
-
-
-class Every(NamedTuple):
-    """A schedule in the body of an agent's class."""
-
-    schedule: Schedule
-    content: tuple[str, int, bytes]
-    """Type, version and body of the message."""
-    key: str
-    mark: str
-    """`Timer.set_by` of its timer."""
-
-
-def every(
-    schedule: float | str | timedelta, message: object, *, zone: str | tzinfo = "UTC", key: str | None = None
-) -> Every | None:
-    """Declare a schedule for all agents of a class.
-
-    Write ``report = every("0 9 * * 1-5", Report())`` in its body. Unlike one of `Context.every`, it follows the code: when the line is added, changed or removed, each agent's timer is, too.
-    A subclass ends it with ``report = None``.
-
-    Args:
-        schedule: As for `Context.every`.
-        message: The same for all agents. It is encoded now.
-        zone: As for `Context.every`.
-        key: Default: the attribute's name. It takes the place of a schedule that `Context.every` has set with this key.
-
-    Raises:
-        ValueError: The schedule or the zone is none.
-        Unsavable: The message cannot be saved.
-    """
-    rule, content = read_schedule(schedule, zone), MessageRegistry().encode(message)
-    next_time(rule, _SOME_TIME, _SOME_TIME)  # a wrong line stops the import, and not each agent
-    return Every(rule, content, "" if key is None else checked_key(key), "")
-
-
-def schedules_of(cls: type) -> dict[str, Every]:
-    """Those of a class and its bases, by key. Raises `TypeError`."""
-    found: dict[str, Every] = {}
-    for name, each in {name: each for base in reversed(cls.__mro__) for name, each in vars(base).items()}.items():
-        if type(each) is Every:
-            key = each.key or name
-            if key in found:
-                raise TypeError(f"{cls.__qualname__}: two schedules have the key {key!r}; give {name} another one")
-            digest = blake3(msgspec.msgpack.encode((key, each.schedule, each.content))).hexdigest(length=8)
-            found[key] = each._replace(key=key, mark=BY_CLASS + digest)
-    return found
 
 
 def are_behind(marks: Iterable[str], declared: Mapping[str, Every]) -> bool:

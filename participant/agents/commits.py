@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from participant.agents.context import encode_envelope
+from participant.agents.messages import encode_envelope
 
 if TYPE_CHECKING:
     from participant.agents.host import AgentHost, Turn

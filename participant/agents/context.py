@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from functools import wraps
 from random import Random  # noqa: TID251 - seeded by the turn
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Protocol, TypeVar, cast, overload
 from uuid import UUID  # noqa: TID251 - made of the turn
 
 import msgspec
@@ -21,8 +21,16 @@ from participant.agents.blocking import BlockingContext
 from participant.agents.code_digest import start_digest
 from participant.agents.failures.policies import Retry
 from participant.agents.lanes import LANE, Lane, Lanes
-from participant.agents.messages import is_message_type
-from participant.agents.schedules import duration_ns, moment_ns, next_time, read_schedule
+from participant.agents.messages import encode_envelope, encode_payload, too_long
+from participant.agents.schedules import (
+    CANCEL_TIMER_TYPE,
+    Every,
+    checked_key,
+    duration_ns,
+    moment_ns,
+    next_time,
+    read_schedule,
+)
 from participant.agents.steps.rules import (
     BY_PLACE,
     DEFAULT_LIMIT,
@@ -41,23 +49,17 @@ from participant.agents.steps.rules import (
     step_call,
 )
 from participant.agents.steps.signatures import with_checked_arguments
-from participant.agents.timers import CANCEL_TIMER_TYPE, checked_key
-from participant.state.encoding.lenient import encode_plain
 from participant.state.encoding.message_id import PrintedId
-from participant.state.encoding.schema import Schema
 from participant.state.warn_once import warn_once
 from protocol.envelope import BY_HANDLER, BY_START, START_TYPE, Envelope, Timer
-from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, Overloaded, Unsavable
-from protocol.ids import MESSAGE_ID_BYTES, AgentId, MessageId, agent_id
+from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, Overloaded
+from protocol.ids import MESSAGE_ID_BYTES, AgentId, agent_id
 from protocol.limits import CALL_SECONDS, MESSAGE_BYTES_MAX
 from protocol.outputs.output import output_id
-from protocol.values.arrays import holds_array
 
 if TYPE_CHECKING:
     from collections.abc import Container
 
-    from participant.agents.agent import Agent
-    from participant.agents.files import AgentFiles
     from participant.agents.messages import MessageRegistry
     from participant.agents.steps.objects import Fixtures
     from participant.agents.steps.rules import Steps
@@ -80,60 +82,6 @@ _1970: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
-
-encode_envelope = msgspec.msgpack.Encoder().encode
-
-
-def child_id(parent: bytes, agent: bytes, ordinal: int) -> MessageId:
-    """The id of a turn's n-th message. It depends on these arguments alone, so the same work done again gives the same ids.
-
-    Args:
-        parent: Id of the message that the turn handles.
-        agent: Id of the sending agent, UTF-8.
-        ordinal: From 0, counted over the sends and timers of the turn.
-    """
-    return MessageId(blake3(parent + agent + ordinal.to_bytes(4, "big")).digest(MESSAGE_ID_BYTES))
-
-
-_PLAIN: Final = Schema(Any)
-
-
-_schemas: Final[dict[type, Schema]] = {}
-_SCHEMAS_MAX: Final = 256
-
-
-def encode_payload(payload: object, agent: str = "") -> bytes:
-    """An output's payload as msgpack.
-
-    Raises:
-        Unsavable: A part of it cannot be saved.
-    """
-    schema = _PLAIN
-    if is_message_type(type(payload)):
-        schema = _schemas.get(type(payload)) or _schema_of(type(payload), agent)
-    data = encode_plain(schema, payload, agent, "output")
-    if holds_array(data):
-        raise Unsavable(agent, "output", type(payload).__qualname__, "sinks take no arrays: write .tolist()")
-    return data
-
-
-def _schema_of(cls: type, agent: str) -> Schema:
-    try:
-        schema = Schema(cls)
-    except TypeError as error:
-        raise Unsavable(agent, "output", cls.__qualname__, str(error)) from None
-    if len(_schemas) >= _SCHEMAS_MAX:
-        _schemas.clear()
-    _schemas[cls] = schema
-    return schema
-
-
-def too_long(name: str, size: int) -> LimitExceeded:
-    """The error for a message that is too long for a channel. Its whole envelope counts, with the ids."""
-    return LimitExceeded(
-        f"message {name!r} of {size} bytes, its envelope included; at most {MESSAGE_BYTES_MAX} are sent. Larger things "
-        f"belong into a store, with a reference in the message"
-    )
 
 
 class CallSettings(NamedTuple):
@@ -237,10 +185,13 @@ class TurnRun(Protocol):
         ...
 
 
+class _Scheduled(Protocol):
+    __cleancut_schedules__: ClassVar[Mapping[str, Every]]
+
+
 class ContextHost(Protocol):
     """What a context needs of its host."""
 
-    agent: Agent
     id: AgentId
     id_bytes: bytes
     registry: MessageRegistry
@@ -251,12 +202,16 @@ class ContextHost(Protocol):
     caller: Caller | None
     steps: Steps | None
     """None: the participant has no effect ledger."""
-    files: AgentFiles | None
     fixtures: Fixtures | None
     sinks: Container[str]
     """Names of the sinks that the participant has."""
     emits_refused: str
     """Why nothing can be emitted now; "": it can."""
+
+    @property
+    def agent(self) -> _Scheduled:
+        """The agent whose turn it is."""
+        ...
 
     def forget_refused(self) -> str:
         """Why the running turn cannot end the agent; "": it can."""

@@ -35,7 +35,7 @@ from participant.agents.agent import Agent, Handler
 from participant.agents.calls.answers import answering
 from participant.agents.calls.replies import KeptReplies
 from participant.agents.code_digest import starts_schedules
-from participant.agents.context import Context, encode_envelope
+from participant.agents.context import Context
 from participant.agents.failures.dead_letters import Letters
 from participant.agents.failures.failed_steps import give_up
 from participant.agents.failures.policies import (
@@ -54,7 +54,7 @@ from participant.agents.failures.retries import Fired, Retries, as_timer
 from participant.agents.loading import load_fields
 from participant.agents.logged_state import committed_state
 from participant.agents.message_types import nearest
-from participant.agents.messages import RESERVED_PREFIX
+from participant.agents.messages import RESERVED_PREFIX, encode_envelope
 from participant.agents.migration_turn import (
     OldState,
     decode_old_state,
@@ -1006,6 +1006,11 @@ class AgentHost:
         if self.journals or self.questions:
             self.forget_journal(envelope.turn_id)
         return DeadLettered(agent=self.id, message=envelope, data=data, reason=reason, attempts=0, at=now, steps=steps)
+
+
+def files_of(context: Context) -> AgentFiles | None:
+    """The workspaces of the agent whose turn it is."""
+    return cast("AgentHost", context.host).files
 
 
 def _took_too_long(error: BaseException | None) -> bool:

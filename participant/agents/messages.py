@@ -1,4 +1,4 @@
-"""Which message types a participant knows, under which names and versions, and how messages are encoded.
+"""Which message types a participant knows, under which names and versions, and how messages and outputs are encoded.
 
 Rules:
     * A message is a dataclass, a msgspec Struct or a pydantic model. It travels with its registered name and version,
@@ -15,7 +15,8 @@ Rules:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, Protocol
 
 import msgspec
 from blake3 import blake3
@@ -35,21 +36,25 @@ from participant.agents.message_types import (
 )
 from participant.agents.type_arguments import with_arguments
 from participant.state.encoding.canonical import canonical
-from participant.state.encoding.schema import encode, released_encoding, type_name
+from participant.state.encoding.lenient import encode_plain
+from participant.state.encoding.schema import Schema, encode, released_encoding, type_name
 from participant.state.warn_once import warn_once
 from protocol.calls import UNDO_PREFIX
 from protocol.errors import ConfigError, LimitExceeded, UndecodableMessage, Unsavable
+from protocol.ids import MESSAGE_ID_BYTES, MessageId
 from protocol.limits import MESSAGE_BYTES_MAX
+from protocol.values.arrays import holds_array
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from participant.agents.agent import Agent
 
 _OPTIONAL: Final = "__cleancut_optional__"
 """Names a tuple in a message class that is left out while it is empty."""
 _ENCODERS_MAX: Final = 4_096
 """A handler may define a new class each time it runs. They are not all remembered."""
+
+encode_envelope = msgspec.msgpack.Encoder().encode
 
 
 @message("Say")
@@ -57,6 +62,10 @@ class _Text(msgspec.Struct):
     """A `str` travels as this, which its receiver reads as ``cleancut.Say``."""
 
     text: str
+
+
+class _Handling(Protocol):
+    __cleancut_handlers__: ClassVar[Mapping[type, Any]]
 
 
 class MessageRegistry:
@@ -84,7 +93,7 @@ class MessageRegistry:
             self.add(cls)
 
     @classmethod
-    def of_agents(cls, agents: Iterable[Agent | type[Agent]], messages: Iterable[type] = ()) -> MessageRegistry:
+    def of_agents(cls, agents: Iterable[_Handling | type[_Handling]], messages: Iterable[type] = ()) -> MessageRegistry:
         """A registry of the types that these agents handle, and of `messages`, which they only send."""
         registry = cls()
         for agent in agents:
@@ -358,3 +367,55 @@ def _without_empty(entry: MessageType, body: bytes) -> bytes:
 
 def _too_long(entry: MessageType, body: bytes) -> NoReturn:
     raise LimitExceeded(f"message {entry.name!r} of {len(body)} bytes; at most {MESSAGE_BYTES_MAX} are sent")
+
+
+def child_id(parent: bytes, agent: bytes, ordinal: int) -> MessageId:
+    """The id of a turn's n-th message. It depends on these arguments alone, so the same work done again gives the same ids.
+
+    Args:
+        parent: Id of the message that the turn handles.
+        agent: Id of the sending agent, UTF-8.
+        ordinal: From 0, counted over the sends and timers of the turn.
+    """
+    return MessageId(blake3(parent + agent + ordinal.to_bytes(4, "big")).digest(MESSAGE_ID_BYTES))
+
+
+_PLAIN: Final = Schema(Any)
+
+
+_schemas: Final[dict[type, Schema]] = {}
+_SCHEMAS_MAX: Final = 256
+
+
+def encode_payload(payload: object, agent: str = "") -> bytes:
+    """An output's payload as msgpack.
+
+    Raises:
+        Unsavable: A part of it cannot be saved.
+    """
+    schema = _PLAIN
+    if is_message_type(type(payload)):
+        schema = _schemas.get(type(payload)) or _schema_of(type(payload), agent)
+    data = encode_plain(schema, payload, agent, "output")
+    if holds_array(data):
+        raise Unsavable(agent, "output", type(payload).__qualname__, "sinks take no arrays: write .tolist()")
+    return data
+
+
+def _schema_of(cls: type, agent: str) -> Schema:
+    try:
+        schema = Schema(cls)
+    except TypeError as error:
+        raise Unsavable(agent, "output", cls.__qualname__, str(error)) from None
+    if len(_schemas) >= _SCHEMAS_MAX:
+        _schemas.clear()
+    _schemas[cls] = schema
+    return schema
+
+
+def too_long(name: str, size: int) -> LimitExceeded:
+    """The error for a message that is too long for a channel. Its whole envelope counts, with the ids."""
+    return LimitExceeded(
+        f"message {name!r} of {size} bytes, its envelope included; at most {MESSAGE_BYTES_MAX} are sent. Larger things "
+        f"belong into a store, with a reference in the message"
+    )

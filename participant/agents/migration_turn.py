@@ -12,9 +12,9 @@ import msgspec
 from blake3 import blake3
 
 from participant.agents.agent import Handler
-from participant.agents.context import encode_envelope
-from participant.agents.loading import load_fields, stand_in
-from participant.agents.migrations import MigrationFailed, SavedField, needs_turn, upgraded_in_turn
+from participant.agents.loading import load_fields, needs_turn, stand_in, upgraded_in_turn
+from participant.agents.messages import encode_envelope
+from participant.agents.migrations import MigrationFailed, SavedField
 from participant.state.cells import KeyedState, WholeCell
 from protocol.envelope import MIGRATION_TYPE, Envelope
 from protocol.ids import MESSAGE_ID_BYTES

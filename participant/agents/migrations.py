@@ -40,8 +40,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from participant.state.encoding.schema import encode
-from participant.state.encoding.serializers import pickle_bytes, unpickle
-from protocol.calls import UNDO_FIELD
+from participant.state.encoding.serializers import unpickle
 from protocol.epochs.contents import decode_keys, decode_segment, decode_value
 from protocol.errors import RecoveryError, describe
 from protocol.offline.reader import hashable
@@ -51,8 +50,6 @@ from protocol.values import arrays
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from participant.agents.agent import Agent
-    from participant.agents.context import Context
     from participant.state.encoding.serializers import PickleAllowed
 
     Step: TypeAlias = Callable[..., Any]
@@ -163,83 +160,18 @@ def migrate(agent: str, steps: Mapping[int, Step], state: dict[str, Any], *, sav
             raise MigrationFailed(
                 f"agent {agent}: the migration from version {version} to {version + 1} failed: {describe(error)}"
             ) from error
-        state = _checked(agent, version, given)
+        state = checked_state(agent, version, given)
     return state
 
 
-def _checked(agent: str, version: int, given: object) -> dict[str, Any]:
+def checked_state(agent: str, version: int, given: object) -> dict[str, Any]:
+    """What a migration has returned, if that is a state."""
     if not isinstance(given, dict) or not all(isinstance(name, str) for name in given):
         raise RecoveryError(
             f"agent {agent}: the migration from version {version} to {version + 1} gave {type(given).__name__}, not a dict of "
             f"fields"
         )
     return given
-
-
-def needs_turn(agent: Agent, saved: int) -> bool:
-    """Whether a migration between a saved version and that of the agent's class awaits.
-
-    Raises:
-        RecoveryError: A migration is missing.
-    """
-    steps, code = agent.__cleancut_migrations__, agent.state_version
-    check_version(agent.id, saved, code, steps)
-    return any(inspect.iscoroutinefunction(steps[version]) for version in range(saved, code))
-
-
-def upgraded(
-    agent: Agent, fields: Mapping[str, SavedField], saved: int, allowed: PickleAllowed | None
-) -> Mapping[str, SavedField]:
-    """Saved fields in the form that the agent's class has now. Returns `fields` itself if the version is the same.
-
-    Args:
-        agent: The agent that gets the fields. It is not changed here.
-        fields: As an epoch has them.
-        saved: Their state version.
-        allowed: The right to unpickle, where a field was saved with cloudpickle.
-
-    Raises:
-        RecoveryError: The class cannot take them. The error names the version, migration or field.
-    """
-    code = type(agent).state_version
-    if saved == code:
-        return fields
-    check_version(agent.id, saved, code, type(agent).__cleancut_migrations__)
-    state = _plain_state(agent, fields, allowed)
-    return _saved_fields(agent, migrate(agent.id, type(agent).__cleancut_migrations__, state, saved=saved, code=code))
-
-
-async def upgraded_in_turn(
-    agent: Agent, fields: Mapping[str, SavedField], saved: int, allowed: PickleAllowed | None, ctx: Context
-) -> Mapping[str, SavedField]:
-    """As `upgraded`, with migrations that await. What they raise is raised as it is, as from a handler."""
-    steps = agent.__cleancut_migrations__
-    check_version(agent.id, saved, agent.state_version, steps)
-    state = _plain_state(agent, fields, allowed)
-    for version in range(saved, agent.state_version):
-        step = steps[version]
-        given = step(state, ctx) if len(inspect.signature(step).parameters) > 1 else step(state)
-        state = _checked(agent.id, version, await given if inspect.iscoroutinefunction(step) else given)
-    return _saved_fields(agent, state)
-
-
-def _plain_state(agent: Agent, fields: Mapping[str, SavedField], allowed: PickleAllowed | None) -> dict[str, Any]:
-    own = (name for name, field in fields.items() if _is_set(field) and name != UNDO_FIELD)
-    return {name: plain_field(agent.id, name, fields[name], allowed) for name in own}
-
-
-def _saved_fields(agent: Agent, state: dict[str, Any]) -> dict[str, SavedField]:
-    cells = agent._cc_state.cells  # noqa: SLF001 - the agent's state is ours
-    unclaimed = sorted(name for name in state if name not in cells)
-    if unclaimed:
-        raise RecoveryError(
-            f"agent {agent.id}: after its migrations the state has {', '.join(unclaimed)}, and the class has no such field"
-        )
-    return {name: _saved_field(agent.id, cells[name], value) for name, value in state.items()}
-
-
-def _is_set(field: SavedField) -> bool:
-    return bool(field.segments) or field.shape == "keyed"
 
 
 def plain_field(agent: str, name: str, field: SavedField, allowed: PickleAllowed | None) -> Any:  # noqa: ANN401 - any value
@@ -273,7 +205,7 @@ def plain_field(agent: str, name: str, field: SavedField, allowed: PickleAllowed
     return values
 
 
-def _as_declared(cell: Any, data: bytes) -> bytes:  # noqa: ANN401 - a cell
+def as_declared(cell: Any, data: bytes) -> bytes:  # noqa: ANN401 - a cell
     """Remove what the declared type does not have, such as old keys in nested objects.
 
     Data that does not fit the type stays as it is: loading it then says why.
@@ -283,25 +215,3 @@ def _as_declared(cell: Any, data: bytes) -> bytes:  # noqa: ANN401 - a cell
         return encode(schema.decode(data))
     except Exception:  # noqa: BLE001 - a model's own validation may raise anything
         return data
-
-
-def _saved_field(agent: str, cell: Any, value: Any) -> SavedField:  # noqa: ANN401 - a cell, any value
-    pickled = cell.serializer == "cloudpickle"
-    if cell.shape == "keyed" and not isinstance(value, dict):
-        raise RecoveryError(
-            f"agent {agent}: keyed field {cell.name} is {type(value).__name__} after its migrations, not a dict"
-        )
-    try:
-        if cell.shape == "keyed":
-            value = [[key, pickle_bytes(item) if pickled else item] for key, item in value.items()]
-        if pickled and cell.shape != "keyed":
-            data = pickle_bytes(value)
-        else:
-            data = encode(value)
-            if not pickled:
-                data = _as_declared(cell, data)
-    except Exception as error:
-        raise RecoveryError(
-            f"agent {agent}: field {cell.name} cannot be saved after its migrations: {describe(error)}"
-        ) from error
-    return SavedField(cell.shape, cell.serializer, [data])

@@ -1,4 +1,4 @@
-"""Reads the times that handlers give: durations, moments, and the schedules of `Context.every`. Pure.
+"""Reads the times that a program gives: durations, moments, keys of timers, and the schedules of `every` and `Context.every`. Pure.
 
 All times of day are nanoseconds since 1970.
 """
@@ -8,14 +8,16 @@ from __future__ import annotations
 import re
 from datetime import UTC, datetime, timedelta, tzinfo
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, NamedTuple
 from zoneinfo import ZoneInfo
 
+import msgspec
+from blake3 import blake3
+
+from participant.agents.messages import MessageRegistry
+from protocol.envelope import BY_CLASS, Schedule
 from protocol.errors import ConfigError
 from protocol.settings import bare, read_duration_ms, warn_of_reading
-
-if TYPE_CHECKING:
-    from protocol.envelope import Schedule
 
 NS_PER_SECOND: Final = 1_000_000_000
 DELAY_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
@@ -41,6 +43,12 @@ _ODD_ZONES: Final = {
     r"EST|MST": "has no summer time",
     r"localtime": "is another one on each machine",
 }
+
+CANCEL_TIMER_TYPE: Final = "cleancut.cancel-timer"
+"""Type of the message in a change that only cancels. It never comes into a mailbox."""
+KEY_CHARS_MAX: Final = 1_000
+
+_SOME_TIME: Final = 1_800_000_000 * 10**9
 
 
 def duration_ns(what: str, duration: Any) -> int:  # noqa: ANN401 - as a handler gave it
@@ -170,3 +178,57 @@ def _zone(name: str) -> tzinfo:
 
 def _ns(moment: datetime) -> int:
     return (moment - _1970) // timedelta(microseconds=1) * 1000
+
+
+def checked_key(key: object) -> str:
+    """Raise `ValueError` unless this can be the key of a timer."""
+    if not isinstance(key, str) or not 0 < len(key) <= KEY_CHARS_MAX:
+        raise ValueError(f"the key of a timer is a text of 1 to {KEY_CHARS_MAX} characters, and not {key!r:.60}")
+    return key
+
+
+class Every(NamedTuple):
+    """A schedule in the body of an agent's class."""
+
+    schedule: Schedule
+    content: tuple[str, int, bytes]
+    """Type, version and body of the message."""
+    key: str
+    mark: str
+    """`Timer.set_by` of its timer."""
+
+
+def every(
+    schedule: float | str | timedelta, message: object, *, zone: str | tzinfo = "UTC", key: str | None = None
+) -> Every | None:
+    """Declare a schedule for all agents of a class.
+
+    Write ``report = every("0 9 * * 1-5", Report())`` in its body. Unlike one of `Context.every`, it follows the code: when the line is added, changed or removed, each agent's timer is, too.
+    A subclass ends it with ``report = None``.
+
+    Args:
+        schedule: As for `Context.every`.
+        message: The same for all agents. It is encoded now.
+        zone: As for `Context.every`.
+        key: Default: the attribute's name. It takes the place of a schedule that `Context.every` has set with this key.
+
+    Raises:
+        ValueError: The schedule or the zone is none.
+        Unsavable: The message cannot be saved.
+    """
+    rule, content = read_schedule(schedule, zone), MessageRegistry().encode(message)
+    next_time(rule, _SOME_TIME, _SOME_TIME)  # a wrong line stops the import, and not each agent
+    return Every(rule, content, "" if key is None else checked_key(key), "")
+
+
+def schedules_of(cls: type) -> dict[str, Every]:
+    """Those of a class and its bases, by key. Raises `TypeError`."""
+    found: dict[str, Every] = {}
+    for name, each in {name: each for base in reversed(cls.__mro__) for name, each in vars(base).items()}.items():
+        if type(each) is Every:
+            key = each.key or name
+            if key in found:
+                raise TypeError(f"{cls.__qualname__}: two schedules have the key {key!r}; give {name} another one")
+            digest = blake3(msgspec.msgpack.encode((key, each.schedule, each.content))).hexdigest(length=8)
+            found[key] = each._replace(key=key, mark=BY_CLASS + digest)
+    return found

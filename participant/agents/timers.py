@@ -14,10 +14,10 @@ Rules:
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from typing import TYPE_CHECKING, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, TypeAlias, cast
 
 from participant.agents.failures.retries import Fired
-from participant.agents.schedules import next_time, this_time
+from participant.agents.schedules import CANCEL_TIMER_TYPE, next_time, this_time
 from protocol.envelope import BY_CLASS, Envelope, Timer
 from protocol.headers import without_trace
 
@@ -32,10 +32,6 @@ Pending: TypeAlias = tuple[int, int, Envelope, bytes]
 Change: TypeAlias = tuple[int, Envelope, bytes]
 """Delay in nanoseconds, message, encoded message."""
 
-CANCEL_TIMER_TYPE: Final = "cleancut.cancel-timer"
-"""Type of the message in a change that only cancels. It never comes into a mailbox."""
-KEY_CHARS_MAX: Final = 1_000
-
 
 class Keys:
     """Finds an agent's timers by their keys, without a look at all timers or at the whole mailbox."""
@@ -46,13 +42,6 @@ class Keys:
         self.pending: dict[str, list[Pending]] = {}
         self.fired: dict[str, set[bytes]] = {}
         """Ids of the messages that may still wait."""
-
-
-def checked_key(key: object) -> str:
-    """Raise `ValueError` unless this can be the key of a timer."""
-    if not isinstance(key, str) or not 0 < len(key) <= KEY_CHARS_MAX:
-        raise ValueError(f"the key of a timer is a text of 1 to {KEY_CHARS_MAX} characters, and not {key!r:.60}")
-    return key
 
 
 def key_of(message: Envelope) -> str:

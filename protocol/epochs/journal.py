@@ -7,13 +7,16 @@ question waits on, with the time that was left.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 
-from protocol.calls import CALL
+from protocol.calls import CALL, decode_note, encode
 from protocol.epochs.course import Course
 from protocol.limits import EFFECT_RESULT_BYTES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
 
 Position: TypeAlias = tuple[str, str, int, bytes]
 """Identifies a step or question within its turn: kind, name, ordinal, key."""
@@ -92,4 +95,21 @@ def for_history(steps: Iterable[FinishedStep]) -> tuple[FinishedStep, ...]:
     return tuple(
         step if step.kind == CALL else msgspec.structs.replace(step, result=result_for_people(step.result))
         for step in steps
+    )
+
+
+def noted(entry: FinishedStep, **changes: object) -> FinishedStep:
+    """The entry of a call with some fields of its note changed."""
+    note = msgspec.structs.replace(decode_note(entry.result), **changes)
+    state = "failed" if note.error else "open" if note.answer is None else "done"
+    return msgspec.structs.replace(entry, state=state, result=encode(note))
+
+
+def renamed_calls(journal: Iterable[FinishedStep], renames: Mapping[str, str]) -> tuple[FinishedStep, ...]:
+    """A journal whose calls have the new names of their targets."""
+    return tuple(
+        noted(entry, target=name)
+        if entry.kind == CALL and (name := renames.get(decode_note(entry.result).target))
+        else entry
+        for entry in journal
     )

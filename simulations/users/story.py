@@ -18,7 +18,7 @@ from participant.agents.failures.policies import DeadLettered, Stopped
 from participant.agents.history import make_readable
 from participant.agents.host import Turn
 from participant.agents.message_types import RESERVED_PREFIX
-from participant.agents.timers import CANCEL_TIMER_TYPE
+from participant.agents.schedules import CANCEL_TIMER_TYPE
 from protocol.epochs.journal import CANCEL, TRAIL
 from protocol.history import records
 from protocol.offline.history import Lookup

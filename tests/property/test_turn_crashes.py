@@ -12,9 +12,8 @@ import msgspec
 import pytest
 
 from participant import Agent, Context, handler, value
-from participant.agents.context import encode_envelope
 from participant.agents.host import AgentHost
-from participant.agents.messages import MessageRegistry
+from participant.agents.messages import MessageRegistry, encode_envelope
 from participant.logs.turns.replay import Replay
 from participant.logs.turns.writer import TurnLogWriter
 from participant.machine.events import (

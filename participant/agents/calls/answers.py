@@ -15,8 +15,8 @@ from participant.agents import defined_again
 from participant.agents.agent import Agent, Handler
 from participant.agents.calls.answer_types import as_defined_now, encode_answer, returned_by, schema_of, type_named
 from participant.agents.calls.errors import Rejected
-from participant.agents.context import too_long
 from participant.agents.message_types import class_of, named, subclasses_of
+from participant.agents.messages import too_long
 from participant.agents.steps.errors import decode_error, encode_error
 from protocol.calls import ANSWER_TYPE, CANCELLED, SIGNAL, Answer, encode
 from protocol.envelope import OUTSIDE, Envelope

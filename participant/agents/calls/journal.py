@@ -13,7 +13,8 @@ from blake3 import blake3
 
 from participant.agents.calls.replies import KeptReplies
 from participant.agents.cancelling import take_order
-from protocol.calls import ANSWER_TYPE, CALL, CANCEL_TYPE, SIGNAL, decode_answer, decode_note, noted
+from protocol.calls import ANSWER_TYPE, CALL, CANCEL_TYPE, SIGNAL, decode_answer, decode_note
+from protocol.epochs.journal import noted
 from protocol.ids import MESSAGE_ID_BYTES
 
 if TYPE_CHECKING:

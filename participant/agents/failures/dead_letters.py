@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from blake3 import blake3
 
-from participant.agents.context import encode_envelope
+from participant.agents.messages import encode_envelope
 from participant.agents.timers import note_fired
 from protocol.calls import CALL
 from protocol.epochs.manifest import StopCause

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from participant.agents.agent import Handler
 from participant.agents.calls.errors import CallFailed
 from participant.agents.cancelling import MARK
-from participant.agents.timers import CANCEL_TIMER_TYPE
+from participant.agents.schedules import CANCEL_TIMER_TYPE
 from participant.agents.undo.looks import summary, without_declared
 from participant.agents.undo.past import messages_in
 from participant.agents.undo.values import OtherState

@@ -40,11 +40,11 @@ from participant.snapshots.takeover import (
     renamed_delivery,
 )
 from participant.state.encoding.serializers import allow_own_pickle, allow_pickle, refuse_foreign_pickles
-from protocol.calls import renamed_calls
 from protocol.control.messages import Restore
 from protocol.epochs.contents import decode_envelope, decode_tokens
 from protocol.epochs.digests import manifest_key
 from protocol.epochs.documents import decode_manifest, loaded_refs
+from protocol.epochs.journal import renamed_calls
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import is_tombstone
 from protocol.epochs.stored import StoredEpoch, read_snapshot, with_members

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Final
 
 from participant.agents.fitness import Tried
 from participant.agents.host import AgentHost, decode_envelope
-from participant.agents.loading import load_fields, stand_in
+from participant.agents.loading import load_fields, needs_turn, stand_in
 from participant.agents.migration_turn import decode_old_state
-from participant.agents.migrations import MigrationFailed, needs_turn
+from participant.agents.migrations import MigrationFailed
 from participant.agents.unmade import NO_STATE
 from participant.runtime.base.threads import in_thread
 from participant.snapshots.loading import read_agent

@@ -23,11 +23,11 @@ from participant.logs.turns import records as logged
 from participant.runtime.disk.folder import elsewhere_of
 from participant.runtime.offline import folder_reader
 from participant.runtime.offline.stored_dead_letters import base_of
-from protocol.calls import ANSWER_TYPE, CALL, CANCELLED, decode_answer, noted
+from protocol.calls import ANSWER_TYPE, CALL, CANCELLED, decode_answer
 from protocol.envelope import Envelope
 from protocol.epochs import contents, layers
 from protocol.epochs.course import IN_DOUBT, Course
-from protocol.epochs.journal import CANCEL, TRAIL
+from protocol.epochs.journal import CANCEL, TRAIL, noted
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import record_in
 from protocol.epochs.stored import StoredEpoch, read_objects, read_outline, with_members

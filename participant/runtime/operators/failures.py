@@ -12,9 +12,9 @@ import shlex
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.code_digest import code_digest
-from participant.agents.context import encode_envelope
 from participant.agents.failures import dead_letters
 from participant.agents.failures.policies import DeadLettered, Stopped
+from participant.agents.messages import encode_envelope
 from participant.events import AgentResumed, DeadLettersDropped, DeadLettersRetried
 from participant.logs.turns.records import DecidedRecord, ResumedRecord, UndeliveredRecord
 from participant.machine.events import EpochWanted, MessageIngested

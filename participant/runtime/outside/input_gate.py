@@ -19,7 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from participant.agents.cancelling import Named, WhenBusy, in_the_way, work_of
-from participant.agents.context import encode_envelope, too_long
+from participant.agents.messages import encode_envelope, too_long
 from participant.logs.inputs import Passed, check_token, process_message_ids, token_hash, token_message_id
 from participant.machine.events import MessageIngested
 from participant.runtime.disk.folder import Life

@@ -19,8 +19,8 @@ import logging
 from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from participant.agents.context import encode_envelope, too_long
 from participant.agents.host import decode_envelope
+from participant.agents.messages import encode_envelope, too_long
 from participant.logs.input_summary import SUMMARY_NAME, decode_summary, encode_summary
 from participant.logs.inputs import (
     MARKS_KEPT,

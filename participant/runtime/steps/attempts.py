@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.calls.errors import Rejected
 from participant.agents.failures.failed_steps import DONE_BUT
+from participant.agents.host import files_of
 from participant.agents.in_threads import call_hooked, renew_for_async
 from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.running import watched
@@ -125,8 +126,8 @@ class StepCaller:
         entry = ledger.new_entry(step.agent, context, call, token)
         entry.reason = do.doubt if do.for_a_person else ""
         self._claiming[entry.claim_id] = None
-        if context.host.files is not None:
-            context.host.files.desk.claims(call)
+        if (files := files_of(context)) is not None:
+            files.desk.claims(call)
         lease = None if call.idempotent else self._lease
         try:
             if lease is not None and not lease.use() and await ledger.ask(lambda: ledger.backend.entry(token)) is None:
@@ -202,7 +203,7 @@ class StepCaller:
         def make(function: Callable[..., Any]) -> Awaitable[Any]:
             return self._limited(call, function, call.arguments, *rest)
 
-        files = context.host.files
+        files = files_of(context)
         return make(function) if files is None else files.desk.call(context, call, token, function, make)
 
     async def call_again(self, context: Context, call: StepCall, token: str) -> None:
@@ -242,7 +243,7 @@ class StepCaller:
                 with self._hooked(context, call, token, attempt, source.usage), around as inner, source:
                     function, keywords = self._own(call.function, call, context, token), self._keywords(call, token)
                     try:
-                        if context.host.files is None:
+                        if files_of(context) is None:
                             value = await self._limited(call, function, call.arguments, keywords, check, inner)
                         else:
                             value = await self._with_files(context, call, token, function, keywords, check, inner)

@@ -16,6 +16,7 @@ import logging
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from participant.agents.failures.failed_steps import round_of
+from participant.agents.host import files_of
 from participant.agents.steps.rules import DoubtfulStep, encode_given
 from participant.agents.trail import decode_page, rests
 from participant.effects.entries import LEFT_OVER, Kind, State, effect_token, round_token, step_around
@@ -150,7 +151,7 @@ class StepRunner(Part):
 
     def step(self, context: Context, calls: TurnSteps, call: Call) -> Awaitable[Any]:
         """Do a step or ask a question, or return its recorded end."""
-        run, files = run_of(context), context.host.files
+        run, files = run_of(context), files_of(context)
         if files is not None:
             files.desk.respell(call)
         begun = run.begin(call)

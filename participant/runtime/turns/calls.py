@@ -26,9 +26,10 @@ from participant.agents.calls.circles import Probe, Prober, Wait, decode_probe, 
 from participant.agents.calls.errors import CallCancelled, CallDeadlock, CallFailed, CallTimeout
 from participant.agents.calls.journal import Places, Request
 from participant.agents.cancelling import new_mark
-from participant.agents.context import Context, too_long
+from participant.agents.context import Context
 from participant.agents.host import AgentHost
 from participant.agents.inner import top_of
+from participant.agents.messages import too_long
 from participant.agents.steps.errors import decode_error
 from participant.effects.entries import intent_digest
 from participant.runtime.base.clock import Cancellable
@@ -48,11 +49,10 @@ from protocol.calls import (
     decode_answer,
     decode_note,
     encode,
-    noted,
 )
 from protocol.control.alerts import DEADLOCK, Alert, one_line
 from protocol.envelope import OUTSIDE, Envelope
-from protocol.epochs.journal import TRAIL, FinishedStep
+from protocol.epochs.journal import TRAIL, FinishedStep, noted
 from protocol.errors import LimitExceeded, LocalProtocolError
 from protocol.limits import (
     CALL_SECONDS,

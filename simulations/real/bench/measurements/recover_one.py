@@ -20,10 +20,9 @@ import msgspec
 from blake3 import blake3
 
 from participant import Agent, Context, handler, keyed
-from participant.agents.context import encode_envelope
 from participant.agents.failures.policies import DeadLettered
 from participant.agents.host import AgentHost
-from participant.agents.messages import MessageRegistry
+from participant.agents.messages import MessageRegistry, encode_envelope
 from participant.logs.recovery import LogIdentity
 from participant.logs.turns.records import decode_records
 from participant.runtime.disk.folder import Life

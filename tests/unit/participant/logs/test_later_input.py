@@ -3,7 +3,7 @@
 import pytest
 
 from participant.agents.cancelling import why_left_out
-from participant.agents.context import encode_envelope
+from participant.agents.messages import encode_envelope
 from participant.logs.inputs import InputRecord, JoinRecord, MarkRecord, TokensRecord
 from participant.logs.later_input import Sieve, cuts_in, later_inputs
 from protocol.calls import SIGNAL
