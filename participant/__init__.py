@@ -109,7 +109,7 @@ else:
                 "CallTimeout",
                 "Rejected",
             ),
-            "participant.agents.class_schedules": ("every",),
+            "participant.agents.schedules": ("every",),
             "participant.agents.context": ("Context",),
             "participant.agents.failures.policies": (
                 "Backoff",

@@ -11,9 +11,10 @@ from participant.agents.host import AgentHost
 from participant.agents.messages import MessageRegistry, encode_envelope
 from participant.logs.turns.replay import Replay, Replayed
 from participant.logs.turns.writer import TurnLogWriter
-from participant.state.cells import KeyedState, WholeCell
+from participant.state.cells import WholeCell
 from participant.state.encoding.serializers import _SEAL, PickleAllowed
 from participant.state.history import CutClock
+from participant.state.keyed_state import KeyedState
 from protocol.envelope import Envelope
 from protocol.ids import AgentId, Epoch
 from protocol.system.uptime import Clocks

@@ -31,6 +31,7 @@ from participant.agents.schedules import (
     next_time,
     read_schedule,
 )
+from participant.agents.steps.options import ask_call, step_call
 from participant.agents.steps.rules import (
     BY_PLACE,
     DEFAULT_LIMIT,
@@ -43,10 +44,8 @@ from participant.agents.steps.rules import (
     OnDiverged,
     TurnSteps,
     WithSteps,
-    ask_call,
     nanoseconds,
     refuse_in_step,
-    step_call,
 )
 from participant.agents.steps.signatures import with_checked_arguments
 from participant.state.encoding.message_id import PrintedId

@@ -14,10 +14,11 @@ import msgspec
 
 from participant.agents.migration_turn import OldState
 from participant.agents.migrations import SavedField
-from participant.state.cells import KeyedState, PlainCell
+from participant.state.cells import PlainCell
 from participant.state.changes import DICT_EDITS, LIST_EDITS, NOTHING, SPLIT_EDITS, UNSET
 from participant.state.encoding.schema import ENCODER
 from participant.state.forms import apply_edits
+from participant.state.keyed_state import KeyedState
 from participant.state.long import split
 from participant.state.long.blocks import NO_BLOCKS, Blocks, container_header, joined_blocks
 from protocol.calls import UNDO_FIELD

@@ -15,7 +15,8 @@ from participant.agents.agent import Handler
 from participant.agents.loading import load_fields, needs_turn, stand_in, upgraded_in_turn
 from participant.agents.messages import encode_envelope
 from participant.agents.migrations import MigrationFailed, SavedField
-from participant.state.cells import KeyedState, WholeCell
+from participant.state.cells import WholeCell
+from participant.state.keyed_state import KeyedState
 from protocol.envelope import MIGRATION_TYPE, Envelope
 from protocol.ids import MESSAGE_ID_BYTES
 

@@ -56,8 +56,9 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 
     from participant.agents.context import TurnRun
-    from participant.agents.host import AgentHost, TurnResult
-    from participant.agents.host import Turn as RunningTurn
+    from participant.agents.host import AgentHost
+    from participant.agents.turn import Turn as RunningTurn
+    from participant.agents.turn import TurnResult
     from participant.machine.events import Delivery, EnterTopology
     from participant.runtime.base.clock import Cancellable
     from participant.runtime.shared.core import Core

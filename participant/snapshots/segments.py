@@ -27,9 +27,10 @@ from itertools import accumulate, chain
 from operator import add
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from participant.state.cells import KeyedState, ObjectCell, PlainCell, WholeCell
+from participant.state.cells import ObjectCell, PlainCell, WholeCell
 from participant.state.encoding.schema import ENCODER
 from participant.state.history import MISSING
+from participant.state.keyed_state import KeyedState
 from participant.state.long import split
 from participant.state.long.blocks import Blocks, container_header, joined_blocks
 from participant.state.long.split import Split, as_blocks, container_of

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 from protocol.lazy import lazy_exports
 
 if TYPE_CHECKING:
-    from participant.state.cells import KeyedState as KeyedState
+    from participant.state.keyed_state import KeyedState as KeyedState
 else:
     __getattr__, __dir__, __all__ = lazy_exports(
         __name__,
         {
-            "participant.state.cells": ("KeyedState",),
+            "participant.state.keyed_state": ("KeyedState",),
         },
     )

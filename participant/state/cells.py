@@ -2,42 +2,29 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
-from collections.abc import Callable, Iterator, MutableMapping
-from itertools import islice, repeat
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
 from participant.state.changes import NOTHING, Change
-from participant.state.encoding.exact import step_into
 from participant.state.encoding.schema import ENCODER, INT_MAX, INT_MIN
 from participant.state.encoding.serializers import PickleAllowed, Serializer
-from participant.state.forms import Form, container_header
-from participant.state.history import DELETED, MISSING, RELEASED, Cell
+from participant.state.forms import Form
+from participant.state.history import MISSING, RELEASED, Cell
 from participant.state.in_step import STEP_WATCH
-from participant.state.key_order import KeyOrder, prefix_type
-from participant.state.long.watch import NEAR_MAX
 from protocol.errors import RecoveryError, Unsavable, describe
 from protocol.limits import VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
-    from participant.state.fields import AgentState, Field, Keyed, Value
+    from participant.state.fields import AgentState, Field, Value
     from participant.state.owner import StateOwner
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 log = logging.getLogger("cleancut.participant")
 
-LIVE_KEPT: Final = 64
-"""Decoded copies that one keyed field keeps between turns: a hot key is not decoded each turn, and memory stays flat."""
-LIVE_KEPT_IN_TURN: Final = 1_024
-"""The same while something reads through all keys."""
 
-
-_IS_JUST: Final[dict[type | None, Callable[[Any], bool]]] = {
+IS_JUST: Final[dict[type | None, Callable[[Any], bool]]] = {
     int: lambda value: type(value) is int and INT_MIN <= value <= INT_MAX,
     str: lambda value: type(value) is str and value.isascii() and len(value) <= VALUE_BYTES_MAX,
     bytes: lambda value: type(value) is bytes and len(value) <= VALUE_BYTES_MAX,
@@ -59,7 +46,7 @@ class PlainCell(Cell):
     def __init__(self, spec: Value[Any], state: AgentState) -> None:
         super().__init__(spec, state)
         self.schema = spec.schema
-        self._is_just = _IS_JUST[spec.schema.plain]
+        self._is_just = IS_JUST[spec.schema.plain]
         self.current = self.committed = spec.default
 
     def set(self, value: Any) -> None:  # noqa: ANN401 - of the declared type
@@ -251,379 +238,6 @@ class ObjectCell(Cell):
         self.stored = MISSING if default is MISSING else self.form.save(default, self.state.agent_id, self.name)
 
 
-class KeyedState(Cell, MutableMapping[K, V]):
-    """What a `keyed` field gives: a mapping that is saved key by key.
-
-    Iteration is in order of insertion; after a restore it is in another order, so nothing may depend on it.
-    """
-
-    __slots__ = (
-        "data",
-        "encodings",
-        "form",
-        "key_schema",
-        "live",
-        "mutable",
-        "order",
-        "prepared",
-        "replayed",
-        "writes",
-    )
-
-    shape = "keyed"
-
-    def __init__(self, spec: Keyed[K, V], state: AgentState, form: Form | None) -> None:
-        super().__init__(spec, state)
-        self.key_schema = spec.key_schema
-        self.form = form
-        """None: plain values."""
-        self.mutable = form is not None and form.mutable
-        self.data: dict[Any, Any] = {}
-        """Committed forms."""
-        self.writes: dict[Any, Any] = {}
-        """What the turn set, and the working copies of mutable values that it read."""
-        self.encodings: dict[Any, Any] = {}
-        """Committed forms of what the turn set."""
-        self.prepared: dict[Any, Any] = {}
-        """Committed forms of all `writes`, while the turn commits."""
-        self.live: dict[Any, Any] = {}
-        """Decoded copies of committed values."""
-        self.replayed: set[Any] = set()
-        """Keys that a replay has set, until it is checked."""
-        self.order: KeyOrder | None = None
-
-    @property
-    def serializer(self) -> Serializer:
-        """Format of the values."""
-        return "msgpack" if self.form is None else self.form.serializer
-
-    def __getitem__(self, key: K) -> V:
-        writes = self.writes
-        value: V
-        if (
-            writes
-            and (value := writes.get(key, MISSING)) is not MISSING
-            # A working copy is for its turn alone, not for a task of an earlier one.
-            and (not self.mutable or self.state.in_turn())
-        ):
-            if value is DELETED:
-                raise KeyError(key)
-            if self.mutable and (watch := STEP_WATCH.get()) is not None:
-                watch.read(self, value)
-            return value
-        stored: V = self.data[key]
-        if self.form is None:
-            return stored
-        if self.mutable and not self.state.in_turn():
-            return cast("V", self.state.copied(self, self.form.load(stored)))
-        value = self.live.get(key, MISSING)
-        # As in `ObjectCell.current`.
-        if value is MISSING or (self.mutable and not self.form.is_form_of(stored, value)):
-            if len(self.live) >= LIVE_KEPT_IN_TURN:
-                self.live.clear()
-            value = self.live[key] = self.form.load(stored)
-        if self.mutable:
-            # A blocking handler may have written it meanwhile, as in `ObjectCell._renew`.
-            value = writes.setdefault(key if type(key) is self.key_schema.plain else self._own(key), value)
-            if not self.touched:
-                self.touch()
-            if (watch := STEP_WATCH.get()) is not None:
-                watch.read(self, value)
-        return value
-
-    def working_copies(self) -> list[Any]:
-        newest = list(islice(reversed(self.writes.values()), NEAR_MAX if self.mutable else 0))
-        return [value for value in newest if value is not DELETED]
-
-    def committed_form(self, key: object) -> object:
-        return self.data.get(key)
-
-    def _let_go_of_kept(self) -> None:
-        self.turns += 1
-        writes, live, kept = self.writes, self.live, self.state.kept
-        for key in islice(writes, NEAR_MAX):
-            if writes[key] is not DELETED and kept.note(
-                self, key, [writes[key]], own=1 + (live.get(key) is writes[key])
-            ):
-                live.pop(key, None)
-
-    def _own(self, key: object) -> Any:  # noqa: ANN401 - a key
-        """The key as it is saved: one of another type that is equal to it has another encoding (True for 1)."""
-        with contextlib.suppress(Exception):  # a key's own code may raise anything
-            copy = self.key_schema.decode(self.key_schema.write(key))
-            if copy == key and hash(copy) == hash(key):
-                return copy
-        return next((own for own in (*self.data, *self.writes) if own == key), key)
-
-    def __setitem__(self, key: K, value: V) -> None:
-        state = self.state
-        state.check_write(self)
-        schema = self.key_schema
-        checked = key
-        if not _IS_JUST[schema.plain](key):
-            if schema.plain:
-                checked = schema.check_plain(key, state.agent_id, f"key {step_into(self.name, key)}")
-            else:
-                schema.encode(key, state.agent_id, f"key {step_into(self.name, key)}")
-                checked = key if schema.is_sure(key) else self._own(key)
-        if self.form is None:
-            plain = self.spec.schema
-            if not _IS_JUST[plain.plain](value):
-                value = plain.check_plain(value, state.agent_id, step_into(self.name, key))
-        elif not (self.mutable and self.writes.get(checked, MISSING) is value):
-            self.encodings[checked] = self.form.save(value, state.agent_id, step_into(self.name, key))
-        self.writes[checked] = value
-        if not self.touched:
-            self.touched = True
-            state.touched.append(self)
-
-    def __delitem__(self, key: K) -> None:
-        state = self.state
-        state.check_write(self)
-        if key not in self:
-            raise KeyError(key)
-        own = key if type(key) is self.key_schema.plain else self._own(key)
-        self.writes[own] = DELETED
-        self.encodings.pop(own, None)
-        if not self.touched:
-            self.touch()
-
-    def __contains__(self, key: object) -> bool:
-        if self.writes and (value := self.writes.get(key, MISSING)) is not MISSING:
-            return value is not DELETED
-        return key in self.data
-
-    def __iter__(self) -> Iterator[K]:
-        if not self.writes:
-            return iter(self.data)
-        writes, data = self.writes.copy(), self.data  # a blocking handler may add to it while the program looks
-        kept = [key for key in data if writes.get(key) is not DELETED]
-        kept.extend(key for key, value in writes.items() if value is not DELETED and key not in data)
-        return iter(kept)
-
-    def scan(self, prefix: str | bytes | tuple[Any, ...]) -> Iterator[tuple[K, V]]:
-        """The items whose keys begin with the prefix, in the order of their keys. You may change the field meanwhile.
-
-        Raises:
-            TypeError: The keys are not text, bytes or tuples; the prefix has another type; or the keys cannot be sorted.
-        """
-        self.check_prefix(prefix)
-        return ((key, self[key]) for key in self.key_order().with_prefix(prefix, self.writes) if key in self)
-
-    def check_prefix(self, prefix: object) -> None:
-        """For the participant: raise `TypeError` unless keys can begin with this."""
-        if not isinstance(prefix, prefix_type(self.key_schema.info)):
-            raise TypeError(
-                f"{self.name}.scan({prefix!r}): keys and prefix must both be str, bytes or tuple, and the keys are "
-                f"{self.key_schema.shown}"
-            )
-
-    def key_order(self) -> KeyOrder:
-        """For the participant: the order of the committed keys."""
-        order = self.order = KeyOrder(self.data) if self.order is None else self.order.renewed(self.data)
-        return order
-
-    def __len__(self) -> int:
-        size = len(self.data)
-        for key, value in self.writes.copy().items():
-            if value is DELETED:
-                size -= key in self.data
-            elif key not in self.data:
-                size += 1
-        return size
-
-    def __repr__(self) -> str:
-        return f"<keyed {self.name} of {self.state.agent_id}: {len(self)} keys>"
-
-    def prepare(self) -> None:
-        if self.form is None:
-            return
-        agent = self.state.agent_id
-        prepared: dict[Any, Any] = {}
-        for key, value in self.writes.items():
-            if value is DELETED:
-                prepared[key] = DELETED
-                continue
-            base = self.encodings.get(key, MISSING)
-            if base is MISSING:
-                base = self.data[key]
-            prepared[key] = self.form.again(value, base, agent, step_into(self.name, key)) if self.mutable else base
-        self.prepared = prepared
-
-    def change(self) -> Change | None:
-        data = self.data
-        source = self.writes if self.form is None else self.prepared
-        pairs: list[bytes] = []
-        gone: list[bytes] = []
-        for key, written in self.writes.items():
-            old = data.get(key, MISSING)
-            if written is DELETED:
-                if old is not MISSING:
-                    gone.append(self.key_schema.write(key))
-                continue
-            new = source[key]
-            if new is old or (new == old and type(new) is type(old)):
-                continue
-            encoded = ENCODER.encode(new) if self.form is None else bytes(self.form.logged(new, ()))
-            pairs += (b"\x92", self.key_schema.write(key), encoded)
-        if not pairs and not gone:
-            return None
-        payload = b"".join((container_header(len(pairs) // 3, is_map=False), *pairs))
-        removed = msgspec.Raw(b"".join((container_header(len(gone), is_map=False), *gone))) if gone else NOTHING
-        return (self.name, msgspec.Raw(payload), removed)
-
-    def replay(self, payload: msgspec.Raw, removed: msgspec.Raw, allowed: PickleAllowed | None) -> None:
-        spec = cast("Keyed[K, V]", self.spec)
-        self.order = None
-        data = self.data
-        form = self.form
-        if form is None:
-            pairs = spec.decode_plain(payload)
-            data.update(pairs)
-        else:
-            agent = self.state.agent_id
-            pairs = [
-                (key, form.replayed(item, (), allowed, agent, step_into(self.name, key)))
-                for key, item in spec.decode_raw(payload)
-            ]
-            data.update(pairs)
-            self.live.clear()
-            self.replayed.update(key for key, _ in pairs)
-        gone = spec.decode_keys(removed) if removed != NOTHING else ()
-        for key in gone:
-            data.pop(key, None)
-        if self.clock.generation:
-            for key in (*(key for key, _ in pairs), *gone):
-                self.note(key, RELEASED)
-
-    def check_replayed(self) -> None:
-        replayed, self.replayed = self.replayed, set()
-        for key in replayed & self.data.keys():
-            assert self.form is not None, "plain values are not noted"
-            self.form.check(self.data[key])
-
-    def apply(self) -> None:
-        data, new_forms = self.data, self.writes
-        if self.order is not None:
-            self.order.changed.update(key for key, new in self.writes.items() if new is DELETED or key not in data)
-            if self.order.outdated:
-                self.order = None
-        if self.form is not None:
-            self._drop_outdated_copies()
-            new_forms = self.prepared
-        # As `Cell.note`, for many keys at once.
-        clock = self.clock
-        changes = self.changes if self.generation == clock.generation else self.interval()
-        keeps = clock.newest_open > self.read_through
-        if keeps:
-            self.holds_old = True
-        for key, new in new_forms.items():
-            old = data.get(key, MISSING)
-            if new is DELETED:
-                if old is MISSING:
-                    continue
-                del data[key]
-            elif new is old or (new == old and type(new) is type(old)):
-                continue
-            else:
-                data[key] = new
-            if clock.generation and key not in changes:
-                changes[key] = old if keeps else RELEASED
-        new_forms.clear()
-        self.touched = False
-
-    def _drop_outdated_copies(self) -> None:
-        """What the turn put into a value may be known elsewhere, so the next turn decodes its own."""
-        if self.mutable:
-            self._let_go_of_kept()
-        live = self.live
-        for key, new in self.prepared.items():
-            old = self.data.get(key, MISSING)
-            if key in self.encodings or not (new is old or (new == old and type(new) is type(old))):
-                live.pop(key, None)
-        if len(live) > LIVE_KEPT:
-            live.clear()
-        self.writes.clear()
-        self.encodings.clear()
-
-    def drop(self) -> None:
-        for key in list(self.writes):  # a blocking handler may still be adding to it
-            self.live.pop(key, None)
-        self.writes.clear()
-        self.encodings.clear()
-        self.prepared = {}
-        self.touched = False
-
-    def stored_at(self, generation: int, key: object) -> Any:  # noqa: ANN401 - a committed form
-        """The committed form of `key` at a cut; MISSING if it was not there."""
-        past = self.past(generation, key)
-        return self.data.get(key, MISSING) if past is RELEASED else past
-
-    def stored_many(self, generation: int, keys: list[Any]) -> list[Any]:
-        """`stored_at` for each of these keys."""
-        data = self.data
-        if self.generation < generation:
-            # Nothing of this field has changed since the cut: no look into the past is needed.
-            return list(map(data.get, keys, repeat(MISSING)))
-        if any(interval[0] >= generation for interval in self.history):
-            return [self.stored_at(generation, key) for key in keys]
-        found = list(map(data.get, keys, repeat(MISSING)))
-        before = list(map(self.changes.get, keys, repeat(RELEASED)))
-        return [now if old is RELEASED else old for now, old in zip(found, before, strict=True)]
-
-    def keys_at(self, generation: int) -> list[Any]:
-        """All keys at a cut, and maybe some that came later: their value at the cut is MISSING.
-
-        One copy in C, since nothing else may run meanwhile; to tell the later ones apart is left to the slices.
-        """
-        data = self.data
-        keys = list(data)
-        keys.extend(key for key in self.changed(generation, self.clock.generation + 1) if key not in data)
-        return keys
-
-    def load(self, segments: list[bytes], removed: bytes, allowed: PickleAllowed | None) -> None:
-        """Take saved bytes as the committed state; see `load_cell`."""
-        spec = cast("Keyed[K, V]", self.spec)
-        self._empty()
-        data = self.data
-        for segment in segments:
-            if self.form is None:
-                data.update(spec.decode_plain(segment))
-            elif self.form.serializer == "msgpack" and _decodes(spec, segment):
-                data.update({key: bytes(item) for key, item in spec.decode_raw(segment)})
-            else:
-                self._load_each(segment, allowed)
-        for key in spec.decode_keys(removed) if removed else ():
-            data.pop(key, None)
-        if self.clock.generation:  # else nobody can ask: see `note`
-            changes = self.interval()
-            for key in data:
-                changes.setdefault(key, RELEASED)
-
-    def _load_each(self, segment: bytes, allowed: PickleAllowed | None) -> None:
-        """Entry by entry: pickles, and segments that do not fit, whose error names the entry."""
-        spec = cast("Keyed[K, V]", self.spec)
-        assert self.form is not None, "plain values are decoded as they are"
-        for key, item in spec.decode_raw(segment):
-            raw = bytes(item)
-            if self.form.serializer == "cloudpickle":
-                raw = msgspec.msgpack.decode(item, type=bytes)
-            self.data[key] = self.form.restore(raw, allowed, self.state.agent_id, step_into(self.name, key))
-
-    # The names `keys`, `items`, `values`, `get`, `pop`, ... come from MutableMapping.
-    def clear(self) -> None:
-        """Remove every key, as part of the turn."""
-        for key in list(self):
-            del self[key]
-
-    def _empty(self) -> None:
-        for key in self.data:
-            self.note(key, RELEASED)
-        self.data = {}
-        self.order = None
-        self.live, self.turns = {}, 0
-
-
 class WholeCell(Cell):
     """The state of an agent with `capture` and `restore` of its own.
 
@@ -772,15 +386,6 @@ def _is_left(before: Any, given: Any, after: Any) -> bool:  # noqa: ANN401 - any
         return bool(after == before) and not after == given  # noqa: SIM201 - arrays have an `==` of their own
     except Exception:  # noqa: BLE001 - so have other classes of users
         return False
-
-
-def _decodes(spec: Keyed[Any, Any], segment: bytes) -> bool:
-    """Whether all values of a segment fit the declared type: what `WholeForm.restore` asks for each, at once."""
-    try:
-        spec.pairs.load(segment)
-    except Exception:  # noqa: BLE001 - a pydantic model's own validation may raise anything; it is told entry by entry
-        return False
-    return True
 
 
 def _only(segments: list[bytes]) -> bytes:

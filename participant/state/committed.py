@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterator, MutableMapping
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from participant.state.cells import KeyedState, ObjectCell, PlainCell
+from participant.state.cells import ObjectCell, PlainCell
 from participant.state.history import MISSING
 from participant.state.key_order import KeyOrder
+from participant.state.keyed_state import KeyedState
 from participant.state.long.split import Split, joined
 from protocol.errors import LocalProtocolError, Unsavable
 

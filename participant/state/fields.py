@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, cast, 
 
 import msgspec
 
-from participant.state.cells import KeyedState, ObjectCell, PlainCell, WholeCell
+from participant.state.cells import ObjectCell, PlainCell, WholeCell
 from participant.state.encoding.lenient import CapturedForm
 from participant.state.encoding.schema import Kind, Schema
 from participant.state.encoding.serializers import Serializer, unpickle_own
@@ -35,6 +35,7 @@ from participant.state.forms import BlocksForm, Form, PickleForm, RedactedForm, 
 from participant.state.history import MISSING, Cell, CutClock
 from participant.state.in_step import STEP_WATCH
 from participant.state.kept import Kept
+from participant.state.keyed_state import KeyedState
 from participant.state.long.values import LongCell
 from protocol.errors import LocalProtocolError, Unsavable
 

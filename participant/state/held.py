@@ -21,8 +21,9 @@ import sys
 from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
-from participant.state.cells import KeyedState, ObjectCell, PlainCell, WholeCell
+from participant.state.cells import ObjectCell, PlainCell, WholeCell
 from participant.state.history import DELETED, MISSING
+from participant.state.keyed_state import KeyedState
 from participant.state.long.values import LongCell
 from participant.state.warn_once import warn_once
 from protocol.limits import HELD_VALUES_MAX

@@ -8,19 +8,16 @@ from protocol.lazy import lazy_exports
 
 if TYPE_CHECKING:
     # isort: off
-    from participant.testing.cluster import (
-        SECRET as SECRET,
-        Cluster as Cluster,
-        EpochView as EpochView,
-        ManualClock as ManualClock,
-    )
+    from participant.testing.cluster import SECRET as SECRET, Cluster as Cluster, EpochView as EpochView
+    from participant.testing.clock import ManualClock as ManualClock
     from participant.testing.moment import Moment as Moment
     from participant.testing.stand_ins import RUN as RUN
 else:
     __getattr__, __dir__, __all__ = lazy_exports(
         __name__,
         {
-            "participant.testing.cluster": ("SECRET", "Cluster", "EpochView", "ManualClock"),
+            "participant.testing.cluster": ("SECRET", "Cluster", "EpochView"),
+            "participant.testing.clock": ("ManualClock",),
             "participant.testing.moment": ("Moment",),
             "participant.testing.stand_ins": ("RUN",),
         },

@@ -25,9 +25,8 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
-from heapq import heappop, heappush
 from os import PathLike
-from time import monotonic_ns, time_ns
+from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, cast
 
 from participant.agents.agent import Agent
@@ -35,7 +34,7 @@ from participant.agents.calls.errors import CallTimeout
 from participant.agents.cancelling import WhenBusy
 from participant.agents.failures.policies import DeadLettered
 from participant.agents.messages import MessageRegistry
-from participant.agents.schedules import duration_ns
+from participant.agents.schedules import NS_PER_SECOND, duration_ns
 from participant.effects.backend import MemoryEffects
 from participant.events import ParticipantEvent
 from participant.hooks import Hook
@@ -53,12 +52,13 @@ from participant.runtime.transports.memory import Faults, MemoryHub, MemoryTrans
 from participant.runtime.user_code.hooks import listed_hooks
 from participant.sinks.base import Sink
 from participant.sinks.memory import MemorySink
+from participant.testing.clock import ManualClock
 from participant.testing.coordinator import coordinator_in_memory
 from participant.testing.moment import Moment
 from participant.testing.stand_ins import StandIns
 from protocol.epochs.stored import read_outline
 from protocol.errors import ConfigError, LimitExceeded, Refused, UnknownAgent
-from protocol.ids import Instant, cluster_name
+from protocol.ids import cluster_name
 from protocol.keys import ClusterKeys
 from protocol.limits import IDLE_AFTER_SECONDS
 from protocol.offline.work import work_in
@@ -85,75 +85,6 @@ _SLOW_NS: Final = 10_000_000_000
 _PATIENCE_NS: Final = 2_000_000_000
 """Real time for which a call leaves the clock slow, so that another task of the test can answer a question or cancel."""
 _TRAVEL_STEPS_MAX: Final = 100_000
-_NS_PER_SECOND: Final = 1_000_000_000
-
-
-class ManualClock:
-    """A `participant.runtime.base.clock.Clock` that moves only when told to."""
-
-    def __init__(self, began: datetime | None = None) -> None:
-        self._now = _NS_PER_SECOND
-        self._began = (time_ns() if began is None else round(began.timestamp() * 1e6) * 1000) - self._now
-        self._ordinal = 0
-        self._waiting: list[tuple[int, int, _Call]] = []
-        self._stamp = 0
-
-    def now(self) -> Instant:
-        """Nanoseconds."""
-        return Instant(self._now)
-
-    def wall(self) -> int:
-        """The time of day for ``ctx.now()`` and ``ctx.sleep()``. It begins at `began` or the real one, and moves with this clock."""
-        return self._began + self._now
-
-    def stamp(self) -> int:
-        """The time of day, and at least a nanosecond after the last stamp."""
-        self._stamp = max(self._stamp + 1, self.wall())
-        return self._stamp
-
-    stopwatch = staticmethod(monotonic_ns)
-    probe_pause_ns_max = 86_400 * _NS_PER_SECOND
-    """A call that waits looks for a deadlock ever more rarely. Otherwise each hour of its wait would take real seconds."""
-
-    def call_at(self, at: int, callback: Callable[[], None]) -> _Call:
-        """Call when the clock reaches this instant. If it has already, call in the next turn of the event loop."""
-        call = _Call(callback)
-        if at <= self._now:
-            asyncio.get_running_loop().call_soon(call.run)
-        else:
-            self._ordinal += 1
-            heappush(self._waiting, (at, self._ordinal, call))
-        return call
-
-    @property
-    def next_at(self) -> int | None:
-        """Instant of the next call that waits; None: there is none."""
-        while self._waiting and self._waiting[0][2].cancelled:
-            heappop(self._waiting)
-        return self._waiting[0][0] if self._waiting else None
-
-    def move_to(self, at: int) -> None:
-        """Move the clock to this instant. Calls that become due on the way are made in order."""
-        while (due := self.next_at) is not None and due <= at:
-            _, _, call = heappop(self._waiting)
-            self._now = max(self._now, due)
-            call.run()
-        self._now = max(self._now, at)
-
-
-class _Call:
-    __slots__ = ("_callback", "cancelled")
-
-    def __init__(self, callback: Callable[[], None]) -> None:
-        self._callback = callback
-        self.cancelled = False
-
-    def cancel(self) -> None:
-        self.cancelled = True
-
-    def run(self) -> None:
-        if not self.cancelled:
-            self._callback()
 
 
 _T = TypeVar("_T")
@@ -440,16 +371,16 @@ class Cluster(GoingBack):
         quiet, patient_until = 0, monotonic_ns() + _PATIENCE_NS
         try:
             while not (await asyncio.wait({outcome}, timeout=_STEP_SECONDS))[0]:
-                if timeout is not None and self.clock.now() - began >= timeout * _NS_PER_SECOND:
+                if timeout is not None and self.clock.now() - began >= timeout * NS_PER_SECOND:
                     failing = (each for participant in self.participants.values() for each in participant.retrying)
                     why = "".join(f"; {each.agent} has failed with {each.reason}" for each in failing)
                     raise CallTimeout(f"{agent} has not answered within {timeout:g} s{why}")
                 # While handlers await something real, the clock must not run ahead of them.
                 busy = any(participant.busy for participant in self.participants.values())
-                to = self.clock.now() + (round(_STEP_SECONDS * _NS_PER_SECOND) if busy else _STEP_NS)
+                to = self.clock.now() + (round(_STEP_SECONDS * NS_PER_SECOND) if busy else _STEP_NS)
                 quiet = quiet + 1 if not busy and self._only_time_helps(agent) else 0
                 if quiet >= _QUIET_ROUNDS and monotonic_ns() > patient_until:
-                    end = None if timeout is None else began + round(timeout * _NS_PER_SECOND)
+                    end = None if timeout is None else began + round(timeout * NS_PER_SECOND)
                     quiet, to = 0, max(to, min((at for at in (self.clock.next_at, end) if at is not None), default=0))
                 self.clock.move_to(to)
             return outcome.result()
@@ -479,7 +410,7 @@ class Cluster(GoingBack):
         if self._stand_ins is not None:
             self._stand_ins.demand_all()
         for each in (each for participant in self.participants.values() for each in participant.retrying):
-            wait = (each.at - self.clock.now()) / _NS_PER_SECOND
+            wait = (each.at - self.clock.now()) / NS_PER_SECOND
             log.warning(
                 "idle, but for %s: its turn over %s only waits for its retry, which comes with advance(%.3g): %s",
                 each.agent,
@@ -522,7 +453,7 @@ class Cluster(GoingBack):
         Timers that become due on the way fire at their own time.
         """
         end = self.clock.now() + (
-            round(seconds * _NS_PER_SECOND) if isinstance(seconds, int | float) else duration_ns("advance", seconds)
+            round(seconds * NS_PER_SECOND) if isinstance(seconds, int | float) else duration_ns("advance", seconds)
         )
         while True:
             await self._idle()
@@ -631,7 +562,7 @@ class Cluster(GoingBack):
         await self.coordinator.roll_back(
             0 if epoch is None else epoch.number,
             placement=placed,
-            elapsed_ns=round(elapsed * _NS_PER_SECOND),
+            elapsed_ns=round(elapsed * NS_PER_SECOND),
             renames=tuple(sorted((renames or {}).items())),
         )
         await self.coordinator.wait_members(*self.participants)

@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from coordinator.ledger import LedgerState
     from participant.agents.agent import Agent
     from participant.agents.failures.policies import DeadLettered
-    from participant.agents.host import Turn
+    from participant.agents.turn import Turn
     from protocol.control.messages import ToParticipant
     from simulations.cluster.api.world import ApiWorld
     from simulations.cluster.lines import Client

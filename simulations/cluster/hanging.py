@@ -22,7 +22,8 @@ from simulations.world.violations import LivenessViolation
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from participant.agents.host import AgentHost, Turn
+    from participant.agents.host import AgentHost
+    from participant.agents.turn import Turn
     from participant.runtime.turns.scheduler import TurnScheduler
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.event_loop import SimulatedLoop

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from participant.agents import host
+from participant.agents import turn as turns
 from participant.agents.agent import Agent
 from participant.agents.failures import dead_letters as letters
 from participant.agents.failures import failed_steps
@@ -89,7 +89,7 @@ def decision_durable_at_once(patcher: Patcher) -> None:
 
 def failed_step_stays(patcher: Patcher) -> None:
     """A retry gets the recorded failure of its step."""
-    patcher.method(host, "give_up", lambda _: lambda journal, error: None)
+    patcher.method(turns, "give_up", lambda _: lambda journal, error: None)
 
 
 def finished_steps_anew(patcher: Patcher) -> None:
@@ -99,4 +99,4 @@ def finished_steps_anew(patcher: Patcher) -> None:
         for step in [step for step in journal.values() if step.kind == "step"]:
             failed_steps.next_round(journal, step)
 
-    patcher.method(host, "give_up", lambda _: give_up)
+    patcher.method(turns, "give_up", lambda _: give_up)

@@ -63,12 +63,12 @@ def suspended_forgotten(patcher: Patcher) -> None:
 
 def held_sent_twice(patcher: Patcher) -> None:
     """A rollback, or a host that resumes other agents, sends on the messages of agents that stay suspended."""
-    from participant.runtime.epochs import loader
+    from participant.runtime.epochs import sources
 
     def make(released: Any) -> Any:  # noqa: ANN401 - the patched function
         return lambda snapshot, reader, before, _after: released(snapshot, reader, before, None)
 
-    patcher.method(loader, "_released", make)
+    patcher.method(sources, "_released", make)
 
 
 def arrival_unlogged(patcher: Patcher) -> None:

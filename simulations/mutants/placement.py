@@ -48,9 +48,9 @@ def left_on_the_way(patcher: Patcher) -> None:
 
 def names_on_the_way(patcher: Patcher) -> None:
     """Messages in flight keep the old names of renamed agents."""
-    import participant.runtime.epochs.loader as loader
+    from participant.runtime.epochs import sources
 
-    patcher.method(loader, "renamed_delivery", lambda _: lambda delivery, _renames: delivery)
+    patcher.method(sources, "renamed_delivery", lambda _: lambda delivery, _renames: delivery)
 
 
 def names_of_one_rollback(patcher: Patcher) -> None:
@@ -101,9 +101,9 @@ def begun_as_before(patcher: Patcher) -> None:
 
 def behind_its_sender(patcher: Patcher) -> None:
     """The heir of a host passes on messages that wait for an agent, even if their sender has moved to another one."""
-    import participant.runtime.epochs.loader as loader
+    from participant.runtime.epochs import sources
 
-    patcher.method(loader, "goes_on_here", lambda _: lambda held, _me, _senders, *, heir: list(held) if heir else [])
+    patcher.method(sources, "goes_on_here", lambda _: lambda held, _me, _senders, *, heir: list(held) if heir else [])
 
 
 def policy_ignored(patcher: Patcher) -> None:

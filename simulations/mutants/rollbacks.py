@@ -43,7 +43,8 @@ def timers_lost(patcher: Patcher) -> None:
 
 def state_kept(patcher: Patcher) -> None:
     """An agent keeps its state instead of the epoch's."""
-    from participant.state.cells import KeyedState, ObjectCell, PlainCell
+    from participant.state.cells import ObjectCell, PlainCell
+    from participant.state.keyed_state import KeyedState
 
     def make(load: Any) -> Any:  # noqa: ANN401 - the patched method
         del load

@@ -8,10 +8,10 @@ import contextvars
 from typing import TYPE_CHECKING, Any
 
 from participant.agents.context import Context
-from participant.agents.host import Turn
 from participant.agents.lanes import Lane
 from participant.agents.steps.matching import Matcher
 from participant.agents.trail import Trail
+from participant.agents.turn import Turn
 from participant.effects.entries import State
 from participant.runtime.replay.order import Order
 from participant.runtime.replay.run import Run

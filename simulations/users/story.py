@@ -16,9 +16,9 @@ from coordinator.cli.commands.task import tree_lines
 from coordinator.cli.output import plural, safe
 from participant.agents.failures.policies import DeadLettered, Stopped
 from participant.agents.history import make_readable
-from participant.agents.host import Turn
 from participant.agents.message_types import RESERVED_PREFIX
 from participant.agents.schedules import CANCEL_TIMER_TYPE
+from participant.agents.turn import Turn
 from protocol.epochs.journal import CANCEL, TRAIL
 from protocol.history import records
 from protocol.offline.history import Lookup
@@ -31,7 +31,7 @@ from simulations.users.leaps import ANSWER, TIMEOUT, of_kind, timer_of
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from participant.agents.host import TurnResult
+    from participant.agents.turn import TurnResult
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.mutants.planted import Patcher
 

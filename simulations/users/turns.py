@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from blake3 import blake3
 
-from participant.agents.host import AgentHost, Turn
+from participant.agents.host import AgentHost
 from participant.agents.messages import encode_envelope
+from participant.agents.turn import Turn
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import describe
 from protocol.ids import MESSAGE_ID_BYTES, MessageId

@@ -10,7 +10,7 @@ import msgspec
 
 from participant.agents.agent import handler_never_awaits
 from participant.runtime.turns.scheduler import TurnScheduler
-from participant.state.cells import KeyedState
+from participant.state.keyed_state import KeyedState
 from participant.state.workspace import WorkspaceField
 
 if TYPE_CHECKING:

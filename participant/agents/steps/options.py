@@ -1,5 +1,6 @@
-"""Decides who gets a keyword that is both an option of `Context.step` and a parameter of the step's function. Pure.
+"""Checks the arguments of `Context.step` and `Context.ask`, and makes a `StepCall` or an `AskCall` of them. Pure.
 
+A keyword may be both an option of the step and a parameter of its function.
 ``key``, ``timeout``, ``repeatable`` and ``codec`` go to a function that can take them. The others go to the step, unless
 the function cannot be called without them. Where the author may have meant the other one, the log says so, once.
 """
@@ -7,12 +8,47 @@ the function cannot be called without them. Where the author may have meant the 
 from __future__ import annotations
 
 import functools
+import inspect
 import logging
+import typing
+from collections.abc import Callable
 from inspect import Parameter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from types import MappingProxyType, MethodType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from participant.agents.failures.policies import Retry
+from participant.agents.steps.arguments import compared, encoded_intent, encoded_key, tells
+from participant.agents.steps.codec import Codec
+from participant.agents.steps.owners import owner_of
+from participant.agents.steps.results import schema_of_result, unsavable_class
+from participant.agents.steps.rules import (
+    BY_PLACE,
+    DEFAULT_LIMIT,
+    EVERYTHING,
+    NOT_GIVEN,
+    PLAIN,
+    REFUSE,
+    STEP_NAME_CHARS_MAX,
+    TIMEOUT_SECONDS_MAX,
+    AskCall,
+    OnDiverged,
+    StepCall,
+    TurnSteps,
+    WithSteps,
+    is_async,
+    nanoseconds,
+    refuse_in_step,
+)
+from participant.effects.entries import Kind, intent_digest, shown_arguments
+from participant.state.encoding.lenient import encode_equal
+from participant.state.encoding.schema import Schema, type_name
+from protocol.errors import LimitExceeded
+from protocol.limits import QUESTION_BYTES_MAX, STEP_SECONDS
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping
+
+    from participant.agents.steps.objects import Fixtures
 
 log = logging.getLogger("cleancut.participant.steps")
 
@@ -61,3 +97,265 @@ def goes_to_function(function: str, option: str, taken: Taken) -> bool:
 @functools.lru_cache(maxsize=1024)
 def _say(function: str, option: str, what: str) -> None:
     log.warning("step %s: %s=... %s", function, option, what)
+
+
+# --- making calls -----------------------------------------------------------------------------------------------------
+
+
+def step_call(
+    agent: str,
+    calls: TurnSteps,
+    function: Callable[..., Any],
+    arguments: tuple[Any, ...],
+    keywords: dict[str, Any],
+    *,
+    name: str | None,
+    retry: Retry | None,
+    resolve: Callable[[str], Any] | WithSteps | None,
+    idempotent: bool,
+    intent: object,
+    diverged: OnDiverged,
+    key: object = BY_PLACE,
+    timeout: object = DEFAULT_LIMIT,
+    repeatable: object = NOT_GIVEN,
+    codec: object = NOT_GIVEN,
+    fixtures: Fixtures | None = None,
+) -> StepCall:
+    """Check a step before anything of it takes effect, and give it its place.
+
+    Raises:
+        LocalProtocolError: It is made inside a step that must not be repeated.
+        TypeError: `function` is no function, or its declared result cannot be saved.
+        ValueError: A setting that makes no sense, or a retry that could do a thing twice.
+        Unsavable: The intent or the key cannot be encoded.
+        LimitExceeded: Too many in one turn.
+    """
+    refuse_in_step(agent, "a step")
+    if not callable(function):
+        raise TypeError(f"step({function!r}): give a function and its arguments, not what it returned")
+    signature = _signature(function)
+    default_seconds: float | None = STEP_SECONDS if timeout is DEFAULT_LIMIT else None
+    if signature.takes:
+        given = dict(
+            zip(
+                OPTIONS,
+                (key, timeout, repeatable, codec, name, retry, resolve, idempotent, intent, diverged),
+                strict=True,
+            )
+        )
+        theirs = {
+            option: given[option]
+            for option, taken in signature.takes.items()
+            if given[option] is not _DEFAULTS[option]
+            and len(arguments) <= taken.after
+            and not isinstance(given[option], Codec)
+            and goes_to_function(signature.name, option, taken)
+        }
+        if "timeout" in theirs and isinstance(timeout, int | float) and 0 < timeout < TIMEOUT_SECONDS_MAX:
+            # The function's own limit comes first. The default ends a call that does not keep it.
+            default_seconds = STEP_SECONDS + timeout
+        keywords = {**keywords, **theirs}
+        mine: list[Any] = [_DEFAULTS[option] if option in theirs else given[option] for option in OPTIONS]
+        key, timeout, repeatable, codec, name, retry, resolve, idempotent, intent, diverged = mine
+    shown_name = signature.name if name is None else name
+    if not shown_name or len(shown_name) > STEP_NAME_CHARS_MAX or not shown_name.isprintable():
+        raise ValueError(f"step: {ascii(shown_name)[:80]} is no name for a step; give one with name=...")
+    with_steps = None
+    if isinstance(resolve, WithSteps):
+        with_steps, resolve = resolve, resolve.resolve
+    repeats = repeatable is not NOT_GIVEN and bool(repeatable)
+    if diverged not in {"refuse", "replay", "ask"} and not (repeats and diverged == "again"):
+        raise ValueError(
+            f"step {shown_name}: diverged is {diverged!r}; it must be refuse, replay or ask, or again if it is repeatable"
+        )
+    idempotent = idempotent or repeats
+    if repeats and diverged is REFUSE and intent is EVERYTHING:
+        diverged = "replay"  # a model's answer stands, since what followed rests on it
+    if not isinstance(codec, Codec):
+        if codec is not NOT_GIVEN and codec is not None:
+            raise TypeError(f"step {shown_name}: its codec is a {type_name(codec)}; write codec=Codec(encode, decode)")
+        codec = None
+    result = signature.result if codec is None else _signature(codec.encode).result
+    if isinstance(result, str):
+        raise TypeError(
+            f"step {shown_name}: what it returns cannot be recorded: {result}; or give codec=Codec(encode, decode)"
+        )
+    if retry is not None and retry.attempts > 1 and resolve is None and not idempotent:
+        raise ValueError(
+            f"step {shown_name}: a call that raised may have been done. To have it tried again, say idempotent=True (the other "
+            "side does a token's thing only once), repeatable=True (a second call does no harm), or give resolve=... to ask whether it was"
+        )
+    limit = None if timeout is DEFAULT_LIMIT or timeout is None else nanoseconds(timeout, f"step {shown_name}")
+    known_by = b"" if key is BY_PLACE else encoded_key(agent, f"step {shown_name}", key)
+    counts: Any = (arguments, keywords) if intent is EVERYTHING else intent
+    declared = encoded_intent(agent, shown_name, counts)
+    digests = compared(function, arguments, keywords, declared=intent is not EVERYTHING, fixtures=fixtures)
+    wants_token = signature.wants_token and "token" not in keywords
+    shown = None if name is None else getattr(getattr(function, "__self__", function), "__cleancut_shown__", None)
+    if type(shown) is not str:
+        shown = shown_arguments((*arguments, *keywords.values()) if intent is EVERYTHING else intent)
+    return StepCall(
+        name=shown_name,
+        ordinal=calls.place(Kind.STEP, shown_name, known_by),
+        key=known_by,
+        function=function,
+        arguments=arguments,
+        keywords=keywords,
+        wants_token=wants_token,
+        is_async=signature.is_async,
+        result=result,
+        codec=codec,
+        retry=retry or _ONCE,
+        resolve=resolve,
+        with_steps=with_steps,
+        idempotent=idempotent,
+        timeout_ns=limit,
+        default_seconds=default_seconds,
+        intent=intent_digest(declared),
+        declared=declared,
+        compared=digests.arguments,
+        holds=digests.arguments + digests.defaults,
+        objects=digests.objects,
+        owner=signature.owner if name is None else "",
+        named="" if name is None else _function_behind(function, signature),
+        repeatable=repeats,
+        harmless=repeats or (idempotent and not wants_token),
+        tells=bool(arguments or keywords) if intent is EVERYTHING else tells(declared),
+        shown=shown,
+        diverged="replay" if diverged == "again" else diverged,
+        again=diverged == "again",
+    )
+
+
+def ask_call(
+    agent: str,
+    calls: TurnSteps,
+    question: object,
+    *,
+    answer: Any,  # noqa: ANN401 - a type form
+    timeout: float | None,
+    intent: object,
+    diverged: OnDiverged,
+    key: object = BY_PLACE,
+    name: str = "",
+) -> AskCall:
+    """Check a question, and give it its place.
+
+    Raises:
+        LocalProtocolError: It is asked inside a step that must not be repeated.
+        TypeError: Answers of this type cannot be saved.
+        ValueError: A setting that makes no sense.
+        Unsavable: The question or the key cannot be encoded.
+        LimitExceeded: Too long, or too many in one turn.
+    """
+    refuse_in_step(agent, "a question")
+    limit = None if timeout is None else nanoseconds(timeout, "ask")
+    if diverged not in {"refuse", "replay", "ask"}:
+        raise ValueError(f"ask: diverged is {diverged!r}; it must be refuse, replay or ask")
+    schema = Schema(answer)
+    data = encode_equal(PLAIN, question, agent, "question")
+    if len(data) > QUESTION_BYTES_MAX:
+        raise LimitExceeded(f"agent {agent}: a question of {len(data)} bytes; at most {QUESTION_BYTES_MAX}")
+    known_by = b"" if key is BY_PLACE else encoded_key(agent, "question", key)
+    declared = data if intent is EVERYTHING else encoded_intent(agent, "question", intent)
+    return AskCall(
+        name=name,
+        ordinal=calls.place(Kind.QUESTION, name, known_by),
+        key=known_by,
+        question=data,
+        shown=shown_arguments(question),
+        result=schema,
+        timeout_ns=limit,
+        intent=intent_digest(declared),
+        declared=declared,
+        compared=b"" if intent is EVERYTHING else intent_digest(data),
+        holds=b"" if intent is EVERYTHING else intent_digest(data),
+        tells=True,
+        diverged=diverged,
+    )
+
+
+_DEFAULTS: Final[dict[str, object]] = dict(
+    zip(
+        OPTIONS,
+        (BY_PLACE, DEFAULT_LIMIT, NOT_GIVEN, NOT_GIVEN, None, None, None, False, EVERYTHING, REFUSE),
+        strict=True,
+    )
+)
+_ONCE: Final = Retry(attempts=1)
+
+
+def _name_of(function: Callable[..., Any]) -> str:
+    while isinstance(function, functools.partial):
+        function = function.func
+    name = getattr(function, "__qualname__", type(function).__qualname__)
+    # The place of the definition does not count: a function may move into another function, or out of a class.
+    return str(name).rpartition(".")[2]
+
+
+class _Signature(NamedTuple):
+    """What a step's function takes and returns."""
+
+    name: str
+    wants_token: bool
+    is_async: bool
+    result: Schema | str
+    """Text: why the declared result cannot be recorded."""
+    owner: str
+    takes: dict[str, Taken]
+    """Options of a step that it could take itself."""
+
+
+def _function_behind(function: Callable[..., Any], signature: _Signature) -> str:
+    """The value of `Traits.named`. The object of a method may say that it only passes the call on to another function."""
+    behind = getattr(type(holder := getattr(function, "__self__", None)), "__cleancut_function__", None)
+    if behind is not None and (real := behind(holder)) is not None:
+        signature = _signature(real)
+    return f"{signature.name} {signature.owner}"
+
+
+def _signature(function: Callable[..., Any]) -> _Signature:
+    try:
+        if type(function) is MethodType and not isinstance(function.__self__, type):
+            # By its class: the cache must not keep the object alive, which may hold a whole conversation.
+            known = _signature_of_method((function.__func__, type(function.__self__)))
+            if not known:
+                known.append(_signature_cached.__wrapped__(function))
+            return known[0]
+        return _signature_cached(function)
+    except TypeError as error:
+        if "unhashable" not in str(error):
+            raise
+        return _signature_cached.__wrapped__(function)
+
+
+@functools.lru_cache(maxsize=256)
+def _signature_of_method(_function_and_class: object) -> list[_Signature]:
+    return []
+
+
+@functools.lru_cache(maxsize=256)
+def _signature_cached(function: Callable[..., Any]) -> _Signature:
+    try:
+        parameters = inspect.signature(function).parameters
+    except (TypeError, ValueError):
+        parameters = MappingProxyType({})
+    by_name = {Parameter.KEYWORD_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
+    wants_token = "token" in parameters and parameters["token"].kind in by_name
+    inner: Any = function
+    bound: set[str] = set()
+    while isinstance(inner, functools.partial):
+        bound.update(inner.keywords)
+        inner = inner.func
+    if not inspect.isroutine(inner):
+        inner = type(inner).__call__
+    try:
+        declared = typing.get_type_hints(inner).get("return", Any)
+    except Exception:  # noqa: BLE001 - annotations are the user's code, and may name what is not there at run time
+        declared = unsavable_class(inner)
+    try:
+        result: Schema | str = schema_of_result(declared)
+    except TypeError as error:
+        result = str(error)
+    takes = taken_by(parameters, bound)
+    return _Signature(_name_of(function), wants_token, is_async(function), result, owner_of(function), takes)

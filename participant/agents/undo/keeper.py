@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
     from participant.agents.context import Context
-    from participant.agents.host import AgentHost, Turn, TurnResult
+    from participant.agents.host import AgentHost
+    from participant.agents.turn import Turn, TurnResult
     from protocol.epochs.journal import FinishedStep, Position
     from protocol.history.records import Step
 

@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 
-from participant.state.cells import KeyedState, PlainCell, WholeCell
+from participant.state.cells import PlainCell, WholeCell
 from participant.state.changes import NOTHING, UNSET
 from participant.state.encoding.schema import ENCODER
 from participant.state.history import DELETED, MISSING
+from participant.state.keyed_state import KeyedState
 from participant.state.long import split
 from participant.state.long.blocks import Blocks, joined_blocks
 from participant.state.long.edits import Edit, edited, edits_between

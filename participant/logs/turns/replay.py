@@ -22,12 +22,12 @@ import msgspec
 from participant.agents import timers as timing
 from participant.agents.calls import journal as call_journal
 from participant.agents.cancelling import MARK, mark_of, put_mark
-from participant.agents.commits import count_commit
 from participant.agents.failures import dead_letters
 from participant.agents.forgetting import forgotten_host, left_to_next, pass_journals
 from participant.agents.host import decode_envelope
 from participant.agents.messages import RESERVED_PREFIX, encode_envelope
 from participant.agents.shard_notes import RENEWED
+from participant.agents.turn import count_commit
 from participant.agents.unmade import NO_STATE
 from participant.logs.inputs import NO_DIGEST, came_with_token, digests_with, message_digest
 from participant.logs.turns.records import (

@@ -24,8 +24,9 @@ from participant.agents.logged_state import OldFields
 from participant.agents.migration_turn import decode_old_state
 from participant.agents.unmade import Unmade
 from participant.logs.turns.records import CommitRecord
-from participant.state.cells import KeyedState, WholeCell
+from participant.state.cells import WholeCell
 from participant.state.changes import NOTHING, UNSET
+from participant.state.keyed_state import KeyedState
 from protocol.calls import UNDO_FIELD
 from protocol.envelope import MIGRATION_TYPE
 from protocol.errors import RecoveryError, describe

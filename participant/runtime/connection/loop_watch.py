@@ -20,7 +20,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from participant.agents.agent import Agent
-from participant.agents.host import Turn
+from participant.agents.turn import Turn
 from participant.runtime.connection.monitor import MONITOR
 from participant.runtime.connection.watchdog import BUSY_SECONDS_MAX, NAMED_SECONDS, SILENT_SECONDS, Report
 from protocol.control.alerts import one_line

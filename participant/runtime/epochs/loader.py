@@ -20,43 +20,30 @@ from participant.agents.restoration import Restoration
 from participant.agents.shard_notes import RENEWED, ShardNotes
 from participant.agents.unmade import NO_STATE
 from participant.effects.reach import NONE, unnamed
-from participant.logs.inputs import NO_DIGEST, HadInputs, came_with_token, digests_as_sent, message_digest
+from participant.logs.inputs import digests_as_sent
 from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.python_gc import collector_off
 from participant.runtime.base.scratch import ScratchFile
 from participant.runtime.base.threads import in_thread
+from participant.runtime.epochs.sources import SourceReader, Sources, joined, read_tokens
 from participant.snapshots.file_writer import NewScratch
 from participant.snapshots.filed import Filed
 from participant.snapshots.loading import read_agent, split_envelopes
 from participant.snapshots.sleepers import is_forgotten, load_stored, samples, waking, was_quiet, with_ledgers
-from participant.snapshots.takeover import (
-    Placed,
-    Plan,
-    StateHash,
-    goes_on_here,
-    in_flight,
-    plan,
-    renamed_bytes,
-    renamed_delivery,
-)
-from participant.state.encoding.serializers import allow_own_pickle, allow_pickle, refuse_foreign_pickles
+from participant.snapshots.takeover import StateHash, renamed_bytes
+from participant.state.encoding.serializers import allow_own_pickle
 from protocol.control.messages import Restore
-from protocol.epochs.contents import decode_envelope, decode_tokens
-from protocol.epochs.digests import manifest_key
-from protocol.epochs.documents import decode_manifest, loaded_refs
+from protocol.epochs.contents import decode_envelope
+from protocol.epochs.documents import loaded_refs
 from protocol.epochs.journal import renamed_calls
 from protocol.epochs.packs import ChunkReader
-from protocol.epochs.sleeper_files import is_tombstone
-from protocol.epochs.stored import StoredEpoch, read_snapshot, with_members
-from protocol.epochs.suspension import kept_with
 from protocol.errors import ObjectCorrupt, ObjectMissing, RecoveryError, StoreError
-from protocol.ids import ClusterName, Epoch
-from protocol.limits import CONTENT_BYTES_MAX, KIB, MANIFEST_BYTES_MAX, RESTORE_RETRY_NS, SLEEPERS_CHECK_NS
+from protocol.ids import ClusterName
+from protocol.limits import KIB, RESTORE_RETRY_NS, SLEEPERS_CHECK_NS
 from protocol.restore.ancestry import identity_of
 from protocol.restore.damage import epoch_without, find_damage
 from protocol.restore.renames import renamed_envelope
 from protocol.shards import NO_SHARDS, Shards
-from protocol.system.failpoints import fp_store
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
@@ -69,12 +56,10 @@ if TYPE_CHECKING:
     from participant.state.encoding.serializers import PickleAllowed
     from protocol.control.messages import Resume
     from protocol.epochs.journal import OpenQuestion
-    from protocol.epochs.manifest import AgentSnapshot, ChunkRef, LocalSnapshot, Manifest, ManifestMember
-    from protocol.epochs.suspension import SuspendedPart
+    from protocol.epochs.manifest import AgentSnapshot, ChunkRef, LocalSnapshot
     from protocol.ids import ParticipantId
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
-    from protocol.shards import Stay
 
 log = logging.getLogger("cleancut.participant")
 
@@ -122,29 +107,6 @@ class Own(NamedTuple):
     filed: Filed
 
 
-class _Sources(NamedTuple):
-    """The objects that a restore needs, read and checked."""
-
-    plan: Plan
-    manifest: Manifest | None
-    snapshots: dict[str, LocalSnapshot]
-    filed: dict[str, Filed]
-    """The agents of the plan's shards that are not among the `agents` of these."""
-    flying: dict[str, list[Delivery]]
-    unrouted: list[Delivery]
-    allowed: PickleAllowed | None
-    tokens: list[TokenPair]
-    renames: Mapping[str, str]
-    older: Mapping[str, int]
-    """Snapshots of suspended agents -> ns by which they are older than the epoch."""
-    session: int = 0
-    """See `Restoration.session`."""
-    need_ledger: tuple[str, ...] | None = None
-    """See `SuspendedPart.need_ledger`. After a rollback all do, since they may have run on with that ledger."""
-    stays: tuple[Stay, ...] = ()
-    """See `Restore.stays`; without the hosts whose effect ledgers the epoch names."""
-
-
 class EpochLoader:
     """Loads one restore order after the other."""
 
@@ -190,7 +152,15 @@ class EpochLoader:
             begin: Starts work that goes on in the background; None: everything is done one after the other.
         """
         self._store = store
-        self._keys = keys
+        self._sources = SourceReader(
+            store=store,
+            keys=keys,
+            participant=participant,
+            allow_cloudpickle=allow_cloudpickle,
+            sleeps=sleeps,
+            new_scratch=new_scratch,
+            digests=digests,
+        )
         self._cluster = cluster
         self._participant = participant
         self._allow_cloudpickle = allow_cloudpickle
@@ -199,9 +169,7 @@ class EpochLoader:
         self._fresh = fresh
         self._make = make
         self._sleeps = sleeps
-        self._new_scratch = new_scratch
         self._covers = covers
-        self._digests = digests
         self._run = run
         self._sleep = sleep
         self._begin = begin
@@ -221,20 +189,20 @@ class EpochLoader:
             StoreError: The store does not answer.
         """
         with collector_off():
-            return await self._load(order, await self._retried(lambda: self._read_sources(order)))
+            return await self._load(order, await self._retried(lambda: self._sources.of_restore(order)))
 
     async def load_suspended(self, order: Resume) -> Loaded:
         """Load suspended agents. Raises as `load`."""
         if not order.part.snapshot:
             return self._undeclared(order)
         with collector_off():
-            return await self._load(_as_restore(order), await self._retried(lambda: self._read_suspended(order)))
+            return await self._load(_as_restore(order), await self._retried(lambda: self._sources.of_suspended(order)))
 
     def load_suspended_now(self, order: Resume, ledger: str) -> Loaded:
         """As `load_suspended`, for the thread that replays a log of turns. The agents then ran with this effect ledger. Blocks."""
         if not order.part.snapshot:
             return self._undeclared(order)
-        sources, reader, restore = self._read_suspended(order), ChunkReader(self._store), _as_restore(order)
+        sources, reader, restore = self._sources.of_suspended(order), ChunkReader(self._store), _as_restore(order)
         hosts = {agent: self._host_of(agent) for agent in order.agents}
         asleep, filed = self._sleepers(sources, restore)
         if ledger and not self._covers(ledger):
@@ -251,7 +219,7 @@ class EpochLoader:
         self._note(notes, ledger or NONE, order.shards)
         return Loaded(list(hosts.values()), "", tuple(sources.unrouted), None, sources.tokens, notes, asleep, filed)
 
-    async def _load(self, order: Restore, sources: _Sources) -> Loaded:
+    async def _load(self, order: Restore, sources: Sources) -> Loaded:
         state = StateHash()
         self.state_bytes = sum(each.state_bytes for each in sources.snapshots.values())
         renames = sources.renames
@@ -307,7 +275,7 @@ class EpochLoader:
             filed,
         )
 
-    def _sleepers(self, sources: _Sources, order: Restore) -> tuple[dict[str, AgentSnapshot], Filed]:
+    def _sleepers(self, sources: Sources, order: Restore) -> tuple[dict[str, AgentSnapshot], Filed]:
         """See `Loaded.asleep` and `Loaded.filed`. They get the effect ledgers that `_load_one` would give them."""
         found: dict[str, AgentSnapshot] = {}
         filed = Filed()
@@ -390,7 +358,7 @@ class EpochLoader:
 
     def waker(self) -> Callable[[AgentHost], None]:
         """See `ReplayedShards.load`."""
-        read = partial(_join, ChunkReader(self._store))
+        read = partial(joined, ChunkReader(self._store))
         allowed = allow_own_pickle() if self._allow_cloudpickle else None
         return lambda host: load_stored(
             host, read_agent(cast("AgentSnapshot", host.stored), read), allowed, migrate=False
@@ -411,7 +379,7 @@ class EpochLoader:
         host = self._make(snapshot.id, new=snapshot.state_version == NO_STATE)
         return forgotten_host(host.id, host.registry, host.state.clock) if is_forgotten(snapshot) else host
 
-    def _notes(self, sources: _Sources) -> ShardNotes:
+    def _notes(self, sources: Sources) -> ShardNotes:
         """The notes of the shards that are loaded. They get the effect ledgers that an agent in their place would get."""
         notes = ShardNotes()
         for source, shards in sources.plan.shards.items():
@@ -451,7 +419,7 @@ class EpochLoader:
         """
         cut = self._clock.now() - elapsed_ns
         with collector_off():
-            own = await self._retried(lambda: self._read_own(self._read_snapshot(named)))
+            own = await self._retried(lambda: self._read_own(self._sources.snapshot(named)))
         if clock is not None:
             own = own._replace(snapshot=msgspec.structs.replace(own.snapshot, clock=clock))
         allowed = allow_own_pickle() if self._allow_cloudpickle else None
@@ -494,12 +462,12 @@ class EpochLoader:
         return own
 
     def _read_own(self, snapshot: LocalSnapshot) -> Own:
-        snapshot, filed = self._open(snapshot, snapshot.shards or NO_SHARDS)
+        snapshot, filed = self._sources.with_sleepers(snapshot, snapshot.shards or NO_SHARDS)
         reader = ChunkReader(self._store)
         name = f"unrouted messages of {self._participant}"
         reader.expect((*snapshot.unrouted, *(snapshot.input_tokens or ())))
-        held = split_envelopes(_join(reader, snapshot.unrouted), name)
-        tokens = _read_tokens(snapshot, reader)
+        held = split_envelopes(joined(reader, snapshot.unrouted), name)
+        tokens = read_tokens(snapshot, reader)
         return Own(
             snapshot, tuple((decode_envelope(data, name), data) for data in held), tokens, [], ShardNotes(), {}, filed
         )
@@ -510,7 +478,7 @@ class EpochLoader:
         source: str,
         snapshot: AgentSnapshot,
         saved: SavedAgent,
-        sources: _Sources,
+        sources: Sources,
         order: Restore,
     ) -> None:
         flying = sources.flying.get(snapshot.id, [])
@@ -581,143 +549,6 @@ class EpochLoader:
 
     # --- in threads ---------------------------------------------------------------------------------------------------
 
-    def _open(self, part: LocalSnapshot, shards: Shards, needed: Iterable[str] = ()) -> tuple[LocalSnapshot, Filed]:
-        """Copy the sleeper files for these shards. The agents that are `needed` move from there into the snapshot's `agents`."""
-        if not part.sleepers:
-            return part, Filed()
-        filed = Filed.copy_of(part.sleepers, shards, self._store, self._new_scratch)
-        for agent in part.agents:
-            filed.lift(agent.id)
-        more = [*filter(None, map(filed.lift, needed))] if self._sleeps else [*filed.records()]
-        agents = (*(agent for agent in part.agents if not is_tombstone(agent)), *more)
-        return msgspec.structs.replace(part, agents=agents), filed if self._sleeps else Filed()
-
-    def _read_sources(self, order: Restore) -> _Sources:
-        stored, manifest, allowed = None, None, None
-        if order.epoch:
-            key = manifest_key(Epoch(order.epoch))
-            fp_store("restore.before_read", key)
-            data = self._store.get(key, size_max=MANIFEST_BYTES_MAX)
-            stored = StoredEpoch(self._store, decode_manifest(data, expected=order.manifest, name=key), sleepers=False)
-            manifest = _placement_for(self._participant, stored, order)
-            if self._allow_cloudpickle:
-                allowed = allow_pickle(data, self._keys, allow_cloudpickle=True)
-        renames = dict(order.renames)
-        wanted = plan(self._participant, order.members, manifest, renames)
-        rows = {} if manifest is None else {member.participant: member for member in manifest.members}
-        snapshots = {} if stored is None else stored.snapshots(wanted.sources())
-        stay = {part.snapshot: part for part in order.suspended}
-        older = {
-            name: order.ages.get(row.left.epoch, max(0, manifest.started_at - row.left.started_at))
-            for name, row in rows.items()
-            if row.left and manifest is not None
-        }
-        placed = {agent: str(member.id) for member in order.members for agent in member.agents}
-        own = next((member.shards for member in order.members if member.id == self._participant), NO_SHARDS)
-        beginning: list[Delivery] = []
-        flying: dict[str, list[Delivery]] = {}
-        unrouted: list[Delivery] = []
-        tokens: list[TokenPair] = []
-        reader = ChunkReader(self._store).expect(_shared_refs(snapshots.values()))
-        filed: dict[str, Filed] = {}
-        for source, found in snapshots.items():
-            here = Placed(frozenset(wanted.agents.get(source, ())), wanted.shards.get(source, NO_SHARDS))
-            # A sleeping turn may have called an agent that is renamed.
-            turns = (each.agent for each in stored.sleeping(source)) if stored is not None and renames else ()
-            snapshot, filed[source] = self._open(found, here.shards, chain(own.named, _targets(found, reader), turns))
-            if renames:
-                awake = tuple(msgspec.structs.replace(each, waits=None) for each in snapshot.agents)
-                snapshot = msgspec.structs.replace(snapshot, agents=awake)
-            snapshots[source] = snapshot
-            read = _read_tokens(snapshot, reader)
-            tokens += read
-            had = HadInputs(read, self._digests)
-            heir = source in wanted.inherits
-            theirs = Placed(frozenset(agent.id for agent in snapshot.agents), snapshot.shards or NO_SHARDS)
-            self._refuse_foreign_pickles(source, snapshot, filed[source], here)
-            forgotten = {agent.id for agent in snapshot.agents if is_forgotten(agent)}
-            for agent in own.named:
-                if agent in here.shards and agent in theirs.agents:
-                    raise RecoveryError(f"epoch {order.epoch} holds {agent} as an agent on demand: do not declare it")
-            released = _released(snapshot, reader, rows[source], stay.get(rows[source].snapshot))
-            senders: dict[str, str] = {
-                agent: placed.get(renames.get(agent, agent)) or _host_by_shard(order, agent)
-                for agent in {message.source for message, _ in released}
-                if agent in theirs
-            }
-            unrouted += goes_on_here(released, self._participant, senders, heir=heir)
-            # What was in flight beside released shards belongs to the agents that stayed, and has arrived since.
-            for channel in () if rows[source].left else snapshot.incoming:
-                name = f"channel {channel.source}->{source}"
-                items = _join(reader, channel.chunks)
-                mine, others = in_flight(channel, items, name, here=here, theirs=theirs)
-                for delivery in mine:
-                    message = delivery[0]
-                    if message.target not in theirs.agents or message.target in forgotten:
-                        beginning.append(delivery)  # the router begins its agent
-                        continue
-                    if came_with_token(message.source, message.id):
-                        # Its former host would have dropped it, too: the input had come there by another way before the
-                        # cut.
-                        if not had.add(message):
-                            continue
-                        tokens.append((message.id, message_digest(message, self._digests)))
-                    flying.setdefault(message.target, []).append(delivery)
-                if heir:
-                    unrouted += others
-        unrouted[:0] = beginning
-        if renames:
-            # A repeated input may name the agent by its new name, and still be the same. So the old digests are left out.
-            tokens = [(message, NO_DIGEST) for message, _ in tokens]
-            flying = {agent: [renamed_delivery(each, renames) for each in held] for agent, held in flying.items()}
-            unrouted = [renamed_delivery(each, renames) for each in unrouted]
-        stays = tuple(
-            msgspec.structs.replace(each, shards=(each.shards & own) - wanted.shards.get(each.host, NO_SHARDS))
-            for each in order.stays
-        )
-        return _Sources(
-            wanted, manifest, snapshots, filed, flying, unrouted, allowed, tokens, renames, older, stays=stays
-        )
-
-    def _read_suspended(self, order: Resume) -> _Sources:
-        part, allowed = order.part, None
-        if self._allow_cloudpickle:
-            key = manifest_key(Epoch(part.epoch))
-            data = self._store.get(key, size_max=MANIFEST_BYTES_MAX)
-            allowed = allow_pickle(data, self._keys, allow_cloudpickle=True)
-            members = with_members(self._store, decode_manifest(data, name=key)).members
-            if all(member.snapshot != part.snapshot for member in members):
-                raise ObjectCorrupt("get", key, f"it does not name the last local snapshot of {part.participant}")
-        snapshot, filed = self._open(self._read_snapshot(part.snapshot), order.shards, part.need_ledger or ())
-        reader = ChunkReader(self._store)
-        reader.expect((*snapshot.unrouted, *(snapshot.input_tokens or ())))
-        rest, here = part.without(order.agents, order.shards), Placed(frozenset(order.agents), order.shards)
-        self._refuse_foreign_pickles(part.participant, snapshot, filed, here)
-        return _Sources(
-            plan=Plan(
-                {part.participant: order.agents}, (), (), {part.participant: order.shards} if order.shards else {}
-            ),
-            manifest=None,
-            snapshots={part.participant: snapshot},
-            filed={part.participant: filed},
-            flying={},
-            unrouted=_released(snapshot, reader, part.row(), rest),
-            allowed=allowed,
-            tokens=_read_tokens(snapshot, reader),
-            renames={},
-            older={},
-            need_ledger=part.need_ledger,
-            session=order.session,
-        )
-
-    def _refuse_foreign_pickles(self, writer: str, snapshot: LocalSnapshot, filed: Filed, here: Placed) -> None:
-        """Also for those that sleep on: the next snapshot of this participant would pass them off as its own."""
-        taken = (each for each in snapshot.agents if each.id in here)
-        refuse_foreign_pickles(self._keys, writer, chain(taken, filed.records()))
-
-    def _read_snapshot(self, named: str) -> LocalSnapshot:
-        return read_snapshot(self._store, named, sleepers=False)
-
     async def _retried(self, work: Callable[[], T]) -> T:
         """Run work in a thread. While the store does not answer, try again."""
         backoff = Backoff(first=0.05, most=1.0)
@@ -731,28 +562,6 @@ class EpochLoader:
                 if self._clock.now() >= give_up:
                     raise
                 await self._sleep(backoff.next())
-
-
-def _targets(part: LocalSnapshot, reader: ChunkReader) -> Iterator[str]:
-    """The agents on demand to which messages were in flight."""
-    everybody = Placed(frozenset(), part.shards or NO_SHARDS)
-    for channel in part.incoming:
-        name = f"channel {channel.source}->{part.participant}"
-        deliveries, _ = in_flight(channel, _join(reader, channel.chunks), name, here=everybody, theirs=everybody)
-        yield from (message.target for message, _ in deliveries)
-
-
-def _placement_for(me: str, stored: StoredEpoch, order: Restore) -> Manifest:
-    """The manifest with the agents of those rows that concern this participant. Mostly that is its own row alone."""
-    renames, members = dict(order.renames), {member.id: member for member in order.members}
-    sought = set(members[me].agents if me in members else ())
-    likely = {str(name): member.agents for name, member in members.items()}
-    concerned = [name for name, row in stored.rows.items() if name == me or name not in members or row.shards]
-    for row in stored.placements(concerned, likely):
-        sought.difference_update(renames.get(agent, agent) for agent in row.agents)
-    if sought:
-        stored.placements(stored.rows, likely)
-    return msgspec.structs.replace(stored.outline, members=tuple(stored.rows.values()))
 
 
 def _as_restore(order: Resume) -> Restore:
@@ -769,21 +578,6 @@ def _as_restore(order: Resume) -> Restore:
         members=(),
         ancestry=order.ancestry,
     )
-
-
-def _host_by_shard(order: Restore, agent: str) -> str:
-    return next((member.id for member in order.members if agent in member.shards), "")
-
-
-def _released(
-    snapshot: LocalSnapshot, reader: ChunkReader, before: ManifestMember, after: SuspendedPart | None
-) -> list[Delivery]:
-    """The unrouted messages that are sent on when a snapshot counted for the agents `before`, and `after` stay suspended."""
-    name = f"unrouted messages of {snapshot.participant}"
-    held = ((decode_envelope(data, name), data) for data in split_envelopes(_join(reader, snapshot.unrouted), name))
-    waited = kept_with(snapshot, before.agents, before.shards or NO_SHARDS)
-    waits = kept_with(snapshot, None) if after is None else kept_with(snapshot, after.agents, after.shards)
-    return [delivery for delivery in held if waited(delivery[0]) and not waits(delivery[0])]
 
 
 def _aged(question: OpenQuestion, elapsed_ns: int) -> OpenQuestion:
@@ -806,7 +600,7 @@ def _retrieve(ahead: asyncio.Future[Any]) -> None:
         ahead.exception()
 
 
-def _with_shards(sources: _Sources, asleep: Mapping[str, AgentSnapshot]) -> dict[str, tuple[str, ...]]:
+def _with_shards(sources: Sources, asleep: Mapping[str, AgentSnapshot]) -> dict[str, tuple[str, ...]]:
     """`Plan.agents`, with the agents of the plan's shards that are awake."""
     found = dict(sources.plan.agents)
     for source, shards in sources.plan.shards.items():
@@ -817,7 +611,7 @@ def _with_shards(sources: _Sources, asleep: Mapping[str, AgentSnapshot]) -> dict
     return found
 
 
-def _batches(sources: _Sources, asleep: Mapping[str, AgentSnapshot]) -> Iterator[Batch]:
+def _batches(sources: Sources, asleep: Mapping[str, AgentSnapshot]) -> Iterator[Batch]:
     batch: Batch = []
     size = 0
     for source, agents in _with_shards(sources, asleep).items():
@@ -846,23 +640,4 @@ def _read_batch(batches: Sequence[Batch], number: int, reader: ChunkReader) -> l
         return (ref for each in range(start, end) for _, snapshot in batches[each] for ref in loaded_refs(snapshot))
 
     reader.expect(refs(number, number + 1), refs(number + 1, len(batches)))
-    return [read_agent(snapshot, partial(_join, reader)) for _, snapshot in batches[number]]
-
-
-def _shared_refs(snapshots: Iterable[LocalSnapshot]) -> Iterator[ChunkRef]:
-    """The chunks that belong to no agent."""
-    for each in snapshots:
-        yield from each.input_tokens or ()
-        yield from each.unrouted
-        yield from (ref for channel in each.incoming for ref in channel.chunks)
-
-
-def _read_tokens(snapshot: LocalSnapshot, reader: ChunkReader) -> list[TokenPair]:
-    found: list[TokenPair] = []
-    for ref in snapshot.input_tokens or ():
-        found += decode_tokens(_join(reader, (ref,)), f"input tokens of {snapshot.participant}")
-    return found
-
-
-def _join(reader: ChunkReader, refs: Iterable[ChunkRef]) -> bytes:
-    return reader.join(refs, size_max=CONTENT_BYTES_MAX)
+    return [read_agent(snapshot, partial(joined, reader)) for _, snapshot in batches[number]]

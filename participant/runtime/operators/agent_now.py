@@ -8,8 +8,9 @@ from heapq import nsmallest
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
-from participant.state.cells import KeyedState, PlainCell
+from participant.state.cells import PlainCell
 from participant.state.history import MISSING
+from participant.state.keyed_state import KeyedState
 from participant.state.long.split import joined
 from protocol.calls import UNDO_FIELD
 from protocol.epochs.contents import decode_value

@@ -18,16 +18,8 @@ from participant.agents.inner import top_of
 from participant.agents.steps.arguments import spelled_with_repr
 from participant.agents.steps.courses import at_end
 from participant.agents.steps.errors import decode_error
-from participant.agents.steps.rules import (
-    AskCall,
-    Call,
-    StepCall,
-    StepUndecided,
-    TurnSteps,
-    ask_call,
-    outcome_of,
-    step_call,
-)
+from participant.agents.steps.options import ask_call, step_call
+from participant.agents.steps.rules import AskCall, Call, StepCall, StepUndecided, TurnSteps, outcome_of
 from participant.agents.steps.table import (
     COPYING,
     Ask,

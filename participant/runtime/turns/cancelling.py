@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, cast
 
 from participant.agents.calls.answers import rejection, rejection_in, signal
 from participant.agents.cancelling import has_tidied_up, is_due, later_turns, mark_of, why_left_out
-from participant.agents.host import TurnResult
+from participant.agents.turn import TurnResult
 from participant.logs.turns.writer import Committed
 from participant.runtime.replay.run import run_of
 from protocol.calls import ANSWER_TYPE, CANCELLED, REJECTED, Answer
@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
     from participant.agents.calls.errors import Rejected
     from participant.agents.context import Context
-    from participant.agents.host import AgentHost, Turn
+    from participant.agents.host import AgentHost
+    from participant.agents.turn import Turn
     from participant.machine.events import Delivery
     from participant.runtime.steps.runner import StepRunner
     from participant.runtime.turns.blocking import BlockingTurns

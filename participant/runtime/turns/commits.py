@@ -1,4 +1,4 @@
-"""Chooses the moment of a `Context.commit`. `participant.agents.commits` has what happens then.
+"""Chooses the moment of a `Context.commit`. `participant.agents.turn` has what happens then.
 
 Rules:
     * A commit waits until the turn's other steps, questions, calls and sleeps have ended, and its tasks have come to rest.

@@ -28,11 +28,10 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from msgspec.structs import replace
 
 from participant.agents.cancelling import MARK, mark_of, put_mark, tidied_mark, why_left_out
-from participant.agents.commits import begin_next
 from participant.agents.failures.deaths import verdict
 from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
 from participant.agents.failures.retries import Retries
-from participant.agents.host import Turn
+from participant.agents.turn import Turn, begin_next
 from participant.effects.parked import Parked
 from participant.logs.turns.writer import Committed
 from participant.runtime.base.part import Part
@@ -57,7 +56,8 @@ from protocol.shards import NO_SHARDS, Shards
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Sequence
 
-    from participant.agents.host import AgentHost, TurnResult
+    from participant.agents.host import AgentHost
+    from participant.agents.turn import TurnResult
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Cancellable, Clock
     from participant.runtime.base.tasks import TaskSet

@@ -30,8 +30,9 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterator
     from contextlib import AbstractContextManager
 
-    from participant.agents.host import AgentHost, Turn
+    from participant.agents.host import AgentHost
     from participant.agents.steps.rules import Call
+    from participant.agents.turn import Turn
     from protocol.envelope import Envelope
     from protocol.headers import Headers
 

@@ -29,7 +29,7 @@ from simulations.world.event_queue import SECOND
 from simulations.world.violations import LivenessViolation, Violation
 
 if TYPE_CHECKING:
-    from participant.agents.host import Turn
+    from participant.agents.turn import Turn
     from participant.runtime.disk.turn_base import Recovered
     from participant.runtime.driver import Driver
     from protocol.ports import ObjectStore

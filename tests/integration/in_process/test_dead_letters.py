@@ -8,7 +8,6 @@ import pytest
 
 from participant import Agent, Context, DeadLetter, DeadLettersDropped, StepFailed, Stop, handler, value
 from participant.agents.failures import dead_letters as letters
-from participant.agents.steps import rules as steps
 from participant.testing import Cluster
 from protocol.errors import Refused
 
@@ -279,7 +278,7 @@ async def test_another_input_with_a_used_token_is_a_dead_letter_of_its_own(tmp_p
 
 
 async def test_steps_that_hang_end_by_the_default_limit_and_leave_threads_for_the_disk(tmp_path, monkeypatch):
-    monkeypatch.setattr(steps, "STEP_SECONDS", 0.01)
+    monkeypatch.setattr("participant.agents.steps.options.STEP_SECONDS", 0.01)
     async with asyncio.timeout(60), Cluster(Till("a"), local=str(tmp_path)) as cluster:
         await pay(cluster, *range(40), how="hang")
         assert [letter.reason.count("took longer than 0.01 s") for letter in cluster.dead_letters] == [1] * 40

@@ -7,7 +7,6 @@ import pytest
 
 from cleancut import Backoff, Happened, InDoubt, LocalProtocolError, NotDone, Retry, State, StepFailed, current
 from cleancut.testing import Cluster
-from participant.agents.steps import rules
 from participant.runtime.steps import time_limit
 from tests.long_turns import WAYS, Block, Desk, Go, Note, Worker, World, answer_all, interrupt, pay
 from tests.waiting import until
@@ -221,7 +220,7 @@ async def test_an_inner_step_with_a_key_is_the_same_step_outside(tmp_path):
 
 
 async def test_the_default_time_limit_does_not_end_a_step_that_waits_for_a_person(tmp_path, monkeypatch):
-    monkeypatch.setattr(rules, "STEP_SECONDS", 0.05)
+    monkeypatch.setattr("participant.agents.steps.options.STEP_SECONDS", 0.05)
 
     async def tool():
         await current().sleep(0)

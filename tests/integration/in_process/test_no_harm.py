@@ -282,7 +282,7 @@ async def test_the_limit_of_a_step_counts_from_when_it_has_a_thread(limit, hangs
     agent.may_end = threading.Event()
     monkeypatch.setattr(time_limit, "_threads", pool)
     monkeypatch.setattr(time_limit, "_SAY_SECONDS", 0)
-    monkeypatch.setattr("participant.agents.steps.rules.STEP_SECONDS", 1)
+    monkeypatch.setattr("participant.agents.steps.options.STEP_SECONDS", 1)
     pool.submit(taken.wait)
     async with Participant(agent, folder=tmp_path / "team") as team:
         call = asyncio.create_task(team.call("billing/main", Awaits(limit)))

@@ -710,7 +710,7 @@ async def test_after_other_messages_a_turn_may_take_another_way_unless_its_funct
             await cluster.send("clerk/main", Go(text))
             await cluster.idle()
         other_pasts = itertools.count(1)
-        monkeypatch.setattr("participant.agents.host.past_after", lambda *_: next(other_pasts))
+        monkeypatch.setattr("participant.agents.turn.past_after", lambda *_: next(other_pasts))
         World.body = lambda _agent, ctx, go: ctx.step(pay_by_card, go.text) if go.text else asyncio.sleep(0)
         await cluster.restore(before)
         await cluster.idle()

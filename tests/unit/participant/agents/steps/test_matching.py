@@ -3,7 +3,8 @@
 import functools
 
 from participant.agents.steps.matching import Matcher, is_twin
-from participant.agents.steps.rules import EVERYTHING, TurnSteps, step_call
+from participant.agents.steps.options import step_call
+from participant.agents.steps.rules import EVERYTHING, TurnSteps
 from participant.agents.trail import Made, Traits
 
 

@@ -8,6 +8,7 @@ import pydantic
 import pytest
 
 from participant.agents.failures.policies import Retry
+from participant.agents.steps.options import ask_call, step_call
 from participant.agents.steps.rules import (
     EVERYTHING,
     IN_STEP,
@@ -17,13 +18,11 @@ from participant.agents.steps.rules import (
     StepFailed,
     StepUndecided,
     TurnSteps,
-    ask_call,
     encode_given,
     encode_result,
     finished_of,
     is_async,
     outcome_of,
-    step_call,
 )
 from participant.effects.entries import Entry, Kind, State
 from participant.state.encoding.schema import Schema

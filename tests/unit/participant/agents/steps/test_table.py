@@ -5,16 +5,8 @@ import pytest
 
 from participant.agents.failures.failed_steps import next_round
 from participant.agents.steps import table
-from participant.agents.steps.rules import (
-    EVERYTHING,
-    REFUSE,
-    StepDiverged,
-    StepUndecided,
-    TurnSteps,
-    ask_call,
-    finished_of,
-    step_call,
-)
+from participant.agents.steps.options import ask_call, step_call
+from participant.agents.steps.rules import EVERYTHING, REFUSE, StepDiverged, StepUndecided, TurnSteps, finished_of
 from participant.agents.steps.table import (
     COPYING,
     LEFT_OVER,

@@ -1,0 +1,80 @@
+"""The clock of a cluster in memory. It stands still until the test moves it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from datetime import datetime
+from heapq import heappop, heappush
+from time import monotonic_ns, time_ns
+
+from participant.agents.schedules import NS_PER_SECOND
+from protocol.ids import Instant
+
+
+class ManualClock:
+    """A `participant.runtime.base.clock.Clock` that moves only when told to."""
+
+    def __init__(self, began: datetime | None = None) -> None:
+        self._now = NS_PER_SECOND
+        self._began = (time_ns() if began is None else round(began.timestamp() * 1e6) * 1000) - self._now
+        self._ordinal = 0
+        self._waiting: list[tuple[int, int, _Call]] = []
+        self._stamp = 0
+
+    def now(self) -> Instant:
+        """Nanoseconds."""
+        return Instant(self._now)
+
+    def wall(self) -> int:
+        """The time of day for ``ctx.now()`` and ``ctx.sleep()``. It begins at `began` or the real one, and moves with this clock."""
+        return self._began + self._now
+
+    def stamp(self) -> int:
+        """The time of day, and at least a nanosecond after the last stamp."""
+        self._stamp = max(self._stamp + 1, self.wall())
+        return self._stamp
+
+    stopwatch = staticmethod(monotonic_ns)
+    probe_pause_ns_max = 86_400 * NS_PER_SECOND
+    """A call that waits looks for a deadlock ever more rarely. Otherwise each hour of its wait would take real seconds."""
+
+    def call_at(self, at: int, callback: Callable[[], None]) -> _Call:
+        """Call when the clock reaches this instant. If it has already, call in the next turn of the event loop."""
+        call = _Call(callback)
+        if at <= self._now:
+            asyncio.get_running_loop().call_soon(call.run)
+        else:
+            self._ordinal += 1
+            heappush(self._waiting, (at, self._ordinal, call))
+        return call
+
+    @property
+    def next_at(self) -> int | None:
+        """Instant of the next call that waits; None: there is none."""
+        while self._waiting and self._waiting[0][2].cancelled:
+            heappop(self._waiting)
+        return self._waiting[0][0] if self._waiting else None
+
+    def move_to(self, at: int) -> None:
+        """Move the clock to this instant. Calls that become due on the way are made in order."""
+        while (due := self.next_at) is not None and due <= at:
+            _, _, call = heappop(self._waiting)
+            self._now = max(self._now, due)
+            call.run()
+        self._now = max(self._now, at)
+
+
+class _Call:
+    __slots__ = ("_callback", "cancelled")
+
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self._callback = callback
+        self.cancelled = False
+
+    def cancel(self) -> None:
+        self.cancelled = True
+
+    def run(self) -> None:
+        if not self.cancelled:
+            self._callback()
