@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from participant.agents.steps.errors import stored_module
 from participant.agents.steps.objects import Fixtures, digest_of
 from participant.effects.entries import UNKNOWN_ARGUMENTS, intent_digest
 from participant.state.encoding.message_id import PrintedId
@@ -212,7 +213,8 @@ def _piece(value: object) -> tuple[bool, bytes]:
     try:
         return True, _encode(value)
     except _ENCODE_ERRORS:
-        return False, type_name(value).encode()
+        cls = type(value)
+        return False, f"{stored_module(cls)}.{cls.__qualname__}".removeprefix("builtins.").encode()
 
 
 def _bound(function: Any, code: list[object]) -> Iterator[tuple[Any, bool]]:  # noqa: ANN401 - any callable

@@ -26,6 +26,14 @@ if TYPE_CHECKING:
 _Room: TypeAlias = "Iterator[int]"
 """Counts the parts that were looked at, since errors may refer to each other."""
 
+_RELEASED_IN: Final = {
+    "participant.clients.blocking_client": "participant.runtime.blocking_client",
+    "participant.clients.client": "participant.runtime.client",
+    "participant.runtime.calling.stream": "participant.runtime.outside.listener",
+    "participant.state.keyed_state": "participant.state.cells",
+    "participant.testing.clock": "participant.testing.cluster",
+}
+
 _TEXT_CHARS_MAX: Final = 16_384
 _VALUE_BYTES_MAX: Final = 65_536
 _DEPTH_MAX: Final = 8
@@ -66,9 +74,19 @@ def decode_error(data: bytes) -> Exception:
     return _made(_decode(data))
 
 
+def stored_module(thing: object) -> str:
+    """The module of a class or function, as recorded steps name it.
+
+    A public class of ours keeps the one in which it was released. Otherwise a step such as ``lambda: client.call(order)``
+    would count as another one after an upgrade.
+    """
+    module = getattr(thing, "__module__", "")
+    return _RELEASED_IN.get(module, module) if isinstance(module, str) else str(module)
+
+
 def class_name(cls: type) -> str:
     """The name by which `classes_named` finds a class. It is the same for ``python shop.py`` and ``import shop``."""
-    module = cls.__module__
+    module = stored_module(cls)
     if module == "__main__":
         main = sys.modules[module]
         spec, file = getattr(main, "__spec__", None), getattr(main, "__file__", None)

@@ -34,6 +34,7 @@ from uuid import UUID  # noqa: TID251 - only its class
 
 import msgspec
 
+from participant.agents.steps.errors import stored_module
 from participant.effects.entries import EXACT_OBJECTS, UNKNOWN_ARGUMENTS, intent_digest
 from participant.state.encoding.models import is_pydantic
 
@@ -262,7 +263,7 @@ class _FixtureReader:
 
 
 def _name_of(value: Any) -> str:
-    return f"{getattr(value, '__module__', '')}:{getattr(value, '__qualname__', getattr(value, '__name__', ''))}"
+    return f"{stored_module(value)}:{getattr(value, '__qualname__', getattr(value, '__name__', ''))}"
 
 
 def _is_under_its_name(value: Any) -> bool:
