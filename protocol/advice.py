@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 from typing import TYPE_CHECKING, Final
@@ -17,7 +18,20 @@ PLACED: Final = (
 """The commands that take ``--dir`` and its like."""
 _WORD: Final = r"""(?:'[^']*'|"[^"]*"|[^`'" ])+"""
 _COMMAND: Final = rf"`(cleancut (?:{'|'.join(PLACED)})(?: (?!-- ){_WORD})*+)((?: {_WORD})*)`"
-_COMPLETE: Final = frozenset(("--dir", "--coordinators", "--local", "--store", "--help"))
+_COMPLETE: Final = frozenset(("--dir", "--database", "--coordinators", "--local", "--store", "--help"))
+
+
+def shell_words(words: Sequence[str]) -> str:
+    """The words for a shell. A database's URL with a password becomes a variable that has it, or else loses the password."""
+    from protocol.postgres_url import names_table, without_secrets
+
+    def quoted(word: str) -> str:
+        if not names_table(bare := word.strip().strip("'\"")) or without_secrets(bare) == bare:
+            return shlex.quote(word)
+        name = min((name for name, value in os.environ.items() if value == word and name.isidentifier()), default="")
+        return f'"${name}"' if name else shlex.quote(without_secrets(bare))
+
+    return " ".join(map(quoted, words))
 
 
 def with_place(text: str, options: Sequence[str]) -> str:
@@ -26,6 +40,6 @@ def with_place(text: str, options: Sequence[str]) -> str:
     def placed(command: re.Match[str]) -> str:
         if not _COMPLETE.isdisjoint(command[1].split()):
             return command[0]
-        return f"`{command[1]} {shlex.join(options)}{command[2]}`"
+        return f"`{command[1]} {shell_words(options)}{command[2]}`"
 
     return re.sub(_COMMAND, placed, text) if options and "`cleancut " in text else text

@@ -6,6 +6,8 @@ import re
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
+from protocol.errors import ConfigError
+
 _SCHEME: Final = re.compile(r"(?:jdbc:)?postgres(?:ql)?(?:\+\w+)?://", re.IGNORECASE)
 _KEYWORDS: Final = re.compile(r"[a-z_]+\s*=(?!\s*['\"]?[\w+:]+://)")
 """``DATABASE_URL=postgresql://...``, a whole line of an env file, is none."""
@@ -34,6 +36,13 @@ def names_postgres(text: str) -> bool:
 def names_table(store: str) -> bool:
     """As `names_postgres`, where a folder such as ``env=prod/store`` may be meant, too."""
     return bool(_SCHEME.match(store) or (_KEYWORDS.match(store) and _NO_FOLDER.search(store)))
+
+
+def read_database(setting: str, text: str) -> str:
+    """The text, if it `names_postgres`. The `ConfigError` does not show it, since it may be a password."""
+    if not names_postgres(text):
+        raise ConfigError(setting, "is no postgresql://user:password@host:port/database")
+    return text
 
 
 def read_pasted(text: str) -> Pasted:

@@ -44,6 +44,9 @@ SILENCE_SECONDS_MAX: Final = 30.0
 """A stream has a sign of life every ten seconds. After three missing ones its coordinator is gone."""
 LINE_BYTES_MAX: Final = 1 << 20
 ERROR_BYTES_MAX: Final = 64 << 10
+_OUT_OF_REACH: Final = (
+    "run the command in the workers' network, or forward the port of one and add --coordinators https://127.0.0.1:PORT"
+)
 _NOT_NOW: Final = frozenset({502, 503, 504})
 _NOTHING_HAPPENED: Final = frozenset({"no-leader", "not-leader", "not-ready"})
 """Answers that say that a write was not done."""
@@ -91,6 +94,7 @@ class Client:
         token: Bearer token for a request, given whether it writes; None: send none.
         timeout: Seconds that a whole call may take, over all coordinators.
         tls: What HTTPS certificates are checked with; None: what this machine trusts.
+        find: Says where the workers of a database are now, after a round without an answer.
     """
 
     def __init__(
@@ -100,8 +104,10 @@ class Client:
         *,
         timeout: float,
         tls: Callable[[], ssl.SSLContext | None] = lambda: None,
+        find: Callable[[], tuple[Place, ...]] | None = None,
     ) -> None:
-        assert places
+        assert places or find
+        self._find = find
         self._tls = tls
         self._places = list(places)
         self._token = token
@@ -156,7 +162,8 @@ class Client:
                 raise
         document = self.call("GET", *segments, query=query, timeout=work)
         place = self._places[0]
-        why = "no quorum of coordinators answers" if place.connect is None else "the program is slow to answer"
+        nobody = "no quorum of coordinators answers" if self._find is None else "no worker can say what is true now"
+        why = nobody if place.connect is None else "the program is slow to answer"
         note(f"cleancut: {why}: this is what {place} saw last, and may be old")
         return document
 
@@ -213,8 +220,12 @@ class Client:
                 if not _may_ask_again(status, failure, repeatable=repeatable):
                     raise failure
                 not_now = failure
+            if self._find is not None:
+                self._places = [*self._find()]
+                if not {*self._places} <= {*places} and time.monotonic() < patience:
+                    continue
             if not_now is None:
-                raise _nobody(problems)
+                raise self._nobody(problems)
             if time.monotonic() + ROUND_PAUSE_SECONDS >= patience:
                 raise not_now
             # A pause, because nobody tells a client that an election is over.
@@ -252,7 +263,14 @@ class Client:
                     continue
                 yield place, _lines(response)
             return
-        raise not_now or _nobody(problems)
+        raise not_now or self._nobody(problems)
+
+    def _nobody(self, problems: list[NoAnswer]) -> Failure:
+        if self._find is None:
+            return _nobody(problems)
+        if not self._places:
+            return Failure(Exit.UNREACHABLE, "the last worker has ended", "run the command again")
+        return Failure(Exit.UNREACHABLE, f"no worker answers ({'; '.join(map(safe, problems))})", _OUT_OF_REACH)
 
     def ask_one(self, place: Place, path: str) -> tuple[int, bytes]:
         """GET a path of one coordinator that needs no token, whatever it answers.
@@ -426,7 +444,7 @@ def _nobody(problems: list[NoAnswer]) -> Failure:
         Exit.UNREACHABLE,
         f"no coordinator answers ({tried})",
         folder_nearby()
-        or "name a program's folder with --dir, or running coordinators with --coordinators host:port,...",
+        or "name a program's folder with --dir, a database with --database, or running coordinators with --coordinators host:port,...",
     )
 
 

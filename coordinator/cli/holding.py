@@ -40,7 +40,7 @@ def _pin(session: Session, store: ObjectStore, epoch: int, name: str) -> bool:
         or session.env.get("CLEANCUT_COORDINATORS")
         or session.description.get("coordinators")
     )
-    if not (named if session.one_folder is None else session.one_folder.runs):
+    if not (named if session.home is None else session.home.runs):
         return False
     try:
         if field(session.client.get("policy"), "keep_all") is not False:

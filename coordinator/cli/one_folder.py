@@ -10,6 +10,7 @@ import functools
 import logging
 import socket
 import time
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -18,13 +19,15 @@ from coordinator.cli.client import Place
 from coordinator.cli.output import note
 from coordinator.runtime.embedded import api_socket
 from protocol.errors import ConfigError
-from protocol.system.folder import FolderLock
+from protocol.system.folder import LOCAL_NAME, FolderLock, local_root
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Coroutine, Mapping
     from pathlib import Path
 
     from coordinator.ledger import Ledger
+    from coordinator.runtime.database.stopped import StoppedService
+    from coordinator.runtime.embedded.service import FolderService
     from protocol.restore.last_program import LastProgram
 
 
@@ -33,6 +36,7 @@ class OneFolder:
 
     def __init__(self, path: Path, description: Mapping[str, Any]) -> None:
         self.path = path
+        self._cluster = description.get("cluster", "")
         self._grown = "grown_into" in description
         self._cleaning = False
         if self._grown:
@@ -48,14 +52,26 @@ class OneFolder:
         return True
 
     @functools.cached_property
-    def place(self) -> Place:
+    def places(self) -> tuple[Place, ...]:
         """Where the API answers."""
         connect = (
             functools.partial(api_socket.connect, self.path)
             if self.runs
             else serve_here(self.path, cleaning=self._cleaning)
         )
-        return Place(host=str(self.path), port=0, connect=connect)
+        return (Place(host=str(self.path), port=0, connect=connect),)
+
+    @property
+    def logs(self) -> Path:
+        """What has the folders of its participants."""
+        return local_root(self.path / LOCAL_NAME, self._cluster)
+
+    def ledger(self) -> Ledger:
+        """As its journal has it now."""
+        from coordinator.runtime.embedded.journal import LedgerJournal
+
+        with closing(LedgerJournal(self.path, self._cluster, writable=False)) as journal:
+            return journal.ledger
 
     def lead(self) -> None:
         """If the program does not run, take its lock and its place, for retention. Call this before the first request."""
@@ -87,20 +103,32 @@ class OneFolder:
 
 
 def serve_here(folder: Path, *, cleaning: bool = False, ledger: Ledger | None = None) -> Callable[[], socket.socket]:
-    """Serve a folder's API in this process until the command ends, and return what connects to it. See `FolderService`."""
-    from coordinator.runtime.embedded.loop_thread import LoopThread
+    """`serve` a folder. See `FolderService`."""
     from coordinator.runtime.embedded.service import FolderService
+
+    service = FolderService(folder.absolute(), writable=cleaning, cleaning=cleaning, ledger=ledger)
+
+    async def begin() -> None:
+        if cleaning:
+            service.coordinator.lead()
+
+    return serve(service, begin)
+
+
+def serve(
+    service: FolderService | StoppedService, begin: Callable[[], Coroutine[Any, Any, None]]
+) -> Callable[[], socket.socket]:
+    """Serve an API in this process until the command ends, and return what connects to it."""
+    from coordinator.runtime.embedded.loop_thread import LoopThread
     from coordinator.runtime.http import order_log
 
     # The command tells of a refusal itself. Without any handler, Python would print the log of it, too.
     order_log.log.addHandler(logging.NullHandler())
-    service = FolderService(folder.absolute(), writable=cleaning, cleaning=cleaning, ledger=ledger)
     thread = LoopThread()
     context = click.get_current_context()
     context.call_on_close(thread.close)
     context.call_on_close(lambda: thread.submit(service.close()).result())
-    if cleaning:
-        thread.loop.call_soon_threadsafe(service.coordinator.lead)
+    thread.submit(begin()).result()
     api = thread.submit(service.api()).result()
 
     def connect() -> socket.socket:

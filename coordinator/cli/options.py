@@ -21,6 +21,8 @@ def _to_path(_context: click.Context, _option: click.Parameter, text: str | None
     """In place of ``path_type=Path``: to import pathlib would be a tenth of ``--help``."""
     from pathlib import Path
 
+    if text is not None and text.startswith(("postgres:/", "postgresql:/")):
+        raise click.BadParameter("this is the URL of a database: give it to --database")
     return None if text is None else Path(text)
 
 
@@ -39,6 +41,7 @@ def cluster_options(function: Callable[P, R]) -> Callable[P, R]:
             callback=_to_path,
             help="Folder of a program, of `keys init` or of a demo [CLEANCUT_DIR].",
         ),
+        click.option("--database", metavar="URL", help="The workers' PostgreSQL [CLEANCUT_DATABASE]."),
         click.option(
             "--secret-file",
             type=click.Path(),

@@ -21,7 +21,7 @@ from coordinator.cli.exits import Exit, Failure, as_failure
 from coordinator.cli.flag_values import reading_as_settings
 from coordinator.cli.options import cluster_options
 from coordinator.cli.plugins import SUMMARIES, load_plugin, plugin_commands
-from coordinator.cli.typed import ARGUMENTS, PLACE
+from coordinator.cli.typed import ARGUMENTS, PLACE, without_passwords
 from protocol.errors import SnapshotError
 from protocol.version import __version__
 
@@ -146,6 +146,7 @@ def root(
     *,
     coordinators: str | None,
     folder: Path | None,
+    database: str | None,
     secret_file: Path | None,
     token_file: Path | None,
     ca: Path | None,
@@ -158,6 +159,7 @@ def root(
     context.obj = Given(
         coordinators=coordinators,
         folder=folder,
+        database=database,
         secret_file=secret_file,
         token_file=token_file,
         ca=ca,
@@ -263,6 +265,7 @@ def _trace() -> None:
 def _tell(failure: Failure, *, as_json: bool) -> int:
     from coordinator.cli.output import note, print_json
 
+    failure.message = without_passwords(failure.message)
     if as_json and not failure.shown:
         print_json(failure.document())
     # Usually one line. `demo` adds the end of a log.
@@ -291,6 +294,8 @@ def _tell_usage(error: click.UsageError, *, as_json: bool) -> int:
     extra = message.removeprefix("Got unexpected extra argument (").removesuffix(")")
     if os.path.isfile(f"{extra}/cleancut.json"):
         message += "; put --dir before a program's folder"
+    elif extra.startswith(("postgres://", "postgresql://")):
+        message += "; put --database before the URL"
     return _tell(Failure(Exit.USAGE, message, f"see `{path} --help`"), as_json=as_json)
 
 

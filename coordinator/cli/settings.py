@@ -1,6 +1,6 @@
 """Where the cluster is, and with which token to ask it: from options, the environment, and a folder, in that order.
 
-A flag beats the environment, and within each, ``--coordinators`` beats ``--dir``. Every command that looks at a cluster
+A flag beats the environment, and within each, ``--coordinators`` beats ``--dir`` and ``--database``. Every command that looks at a cluster
 takes the same options (`looks_at_cluster`); they may also stand before the command (``cleancut --dir D status``).
 """
 
@@ -18,18 +18,20 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from coordinator.cli.by_time import look_up
+from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.kinds import EpochKind
 from coordinator.cli.options import PLACE_DEFAULT, TIMEOUT_DEFAULT, cluster_options
 from coordinator.cli.typed import PLACE
 from protocol.errors import ConfigError
 from protocol.settings import bare, decode_text, read_api_address, read_list, read_location, read_path
-from protocol.system.folder import DESCRIPTION_NAME, LOCAL_NAME, local_root, read_description
+from protocol.system.folder import DESCRIPTION_NAME, has_data, read_description
 
 if TYPE_CHECKING:
     import ssl
     from collections.abc import Callable, Mapping
 
     from coordinator.cli.client import Client, Place
+    from coordinator.cli.one_database import OneDatabase
     from coordinator.cli.one_folder import OneFolder
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
@@ -37,6 +39,15 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 TOKEN_BYTES_MAX: Final = 4096
+NOT_FOR_A_DATABASE: Final = {
+    "backup": "pg_dump makes its backup; if its store is a bucket, copy that, too",
+    "coordinators add": "each worker is a coordinator: start one more",
+    "coordinators remove": "each worker is a coordinator: end one",
+    "keys participant": "whoever can read the database has the secret; keys of their own need coordinators with Raft",
+    "keys separate": "whoever can read the database has the secret; keys of their own need coordinators with Raft",
+    "log move": "its logs are there already; name the folder of another cluster with --dir",
+}
+"""Command -> why not. All others need no word of their own for ``--database``."""
 _OF_CLUSTERS: Final = frozenset(
     (
         "term",
@@ -60,6 +71,7 @@ class Given:
 
     coordinators: str | None = None
     folder: Path | None = None
+    database: str | None = field(default=None, repr=False)
     secret_file: Path | None = None
     token_file: Path | None = None
     ca: Path | None = None
@@ -69,7 +81,7 @@ class Given:
     def place(self) -> tuple[str, ...]:
         """The options that lead another command to the same cluster."""
         named = {"--coordinators": self.coordinators, "--dir": self.folder, "--secret-file": self.secret_file}
-        named |= {"--token-file": self.token_file, "--ca": self.ca}
+        named |= {"--database": self.database, "--token-file": self.token_file, "--ca": self.ca}
         return tuple(str(each) for pair in named.items() if pair[1] for each in pair)
 
     def under(self, other: Given) -> Given:
@@ -77,6 +89,7 @@ class Given:
         return Given(
             coordinators=self.coordinators or other.coordinators,
             folder=self.folder or other.folder,
+            database=other.database if self.database is None else self.database,
             secret_file=self.secret_file or other.secret_file,
             token_file=self.token_file or other.token_file,
             ca=self.ca or other.ca,
@@ -105,9 +118,39 @@ class Session:
         """Seconds that one call may take."""
         return TIMEOUT_DEFAULT if self.given.timeout is None else self.given.timeout
 
+    @property
+    def _flagged(self) -> bool:
+        """Whether a flag says where the data is. What the environment says may then be of another cluster."""
+        return self.given.folder is not None or self.given.database is not None
+
+    @functools.cached_property
+    def database_url(self) -> str:
+        """The workers' database; "": something else is named."""
+        url = self.given.database
+        if url is None:
+            url = "" if self._flagged else self.env.get("CLEANCUT_DATABASE", "")
+            if not url or (self.env.get("CLEANCUT_DIR") and has_data(self._path("CLEANCUT_DIR"))):
+                return ""
+        elif self.given.folder is not None:
+            raise ConfigError("--database", "takes the place of --dir: give one of them")
+        from protocol.postgres_url import read_database
+
+        return read_database("--database" if self._flagged else "CLEANCUT_DATABASE", bare(url))
+
+    @functools.cached_property
+    def database(self) -> OneDatabase | None:
+        """The way to `database_url`."""
+        if not self.database_url:
+            return None
+        from coordinator.cli.one_database import OneDatabase
+
+        return OneDatabase(self.database_url, "--database" if self._flagged else "CLEANCUT_DATABASE", self.timeout)
+
     @functools.cached_property
     def description(self) -> dict[str, Any]:
-        """The folder's ``cleancut.json``, empty where no folder was named. Paths in it are made absolute."""
+        """The folder's ``cleancut.json`` with absolute paths, or the same of a database. Empty: neither was named."""
+        if self.database is not None:
+            return {"cluster": self.database.cluster.name, "store": self.database.cluster.store or self.database.url}
         if self.given.folder is not None:
             return read_description("--dir", self.given.folder)
         named = self.env.get("CLEANCUT_DIR")
@@ -116,14 +159,23 @@ class Session:
     @property
     def folder(self) -> Path | None:
         """The folder that has `description`."""
+        if self.database_url:
+            return None
         return self.given.folder or (self._path("CLEANCUT_DIR") if self.env.get("CLEANCUT_DIR") else None)
+
+    @property
+    def _names_coordinators(self) -> bool:
+        return bool(self.given.coordinators or (not self._flagged and self.env.get("CLEANCUT_COORDINATORS")))
+
+    @property
+    def home(self) -> OneFolder | OneDatabase | None:
+        """What has all the data, and so can be read while nothing runs; None: coordinators are asked."""
+        return None if self._names_coordinators else self.database or self.one_folder
 
     @functools.cached_property
     def one_folder(self) -> OneFolder | None:
         """The folder of a program that has its coordinator in its own process; None: something else is named."""
-        if self.given.coordinators or (self.given.folder is None and self.env.get("CLEANCUT_COORDINATORS")):
-            return None
-        if not self.description.get("embedded"):
+        if self._names_coordinators or self.database_url or not self.description.get("embedded"):
             return None
         from coordinator.cli.one_folder import OneFolder
 
@@ -135,21 +187,18 @@ class Session:
         return frozenset() if self.one_folder is None else _OF_CLUSTERS
 
     @property
-    def stopped_local(self) -> Path | None:
-        """The local files of such a program, if it does not run. Commands read them in place of asking."""
-        folder = self.one_folder
-        return (
-            None if folder is None or folder.runs else local_root(folder.path / LOCAL_NAME, self.description["cluster"])
-        )
+    def stopped_local(self) -> Any:  # noqa: ANN401 - a folder, or rows
+        """The logs of the `home`, if nothing runs there, or else None. Commands read them in place of asking."""
+        return None if self.home is None or self.home.runs else self.home.logs
 
     @functools.cached_property
     def places(self) -> tuple[Place, ...]:
         """The coordinators, in the order in which they are asked."""
-        if self.one_folder is not None:
-            return (self.one_folder.place,)
+        if self.home is not None:
+            return self.home.places
         if self.given.coordinators:
             return parse_places("--coordinators", self.given.coordinators)
-        if self.given.folder is None and self.env.get("CLEANCUT_COORDINATORS"):
+        if not self._flagged and self.env.get("CLEANCUT_COORDINATORS"):
             return parse_places("CLEANCUT_COORDINATORS", self.env["CLEANCUT_COORDINATORS"])
         listed = self.description.get("coordinators")
         if listed is None:
@@ -161,7 +210,9 @@ class Session:
         """Asks the coordinators."""
         from coordinator.cli.client import Client
 
-        return Client(self.places, self.token, timeout=self.timeout, tls=lambda: self.tls)
+        database = self.database
+        find = database.workers if database is not None and database is self.home and database.runs else None
+        return Client(self.places, self.token, timeout=self.timeout, tls=lambda: self.tls, find=find)
 
     @functools.cached_property
     def tls(self) -> ssl.SSLContext | None:
@@ -170,6 +221,8 @@ class Session:
 
         if self.given.ca is not None:
             return trust("--ca", self.given.ca)
+        if self.database is not None:
+            return self.database.cluster.trust()
         if self.given.folder is None and self.env.get("CLEANCUT_CA"):
             return trust("CLEANCUT_CA", self._path("CLEANCUT_CA"))
         named = self.description.get("ca")
@@ -180,6 +233,8 @@ class Session:
         """File with the cluster's secret; None: nobody named one."""
         if self.given.secret_file is not None:
             return self.given.secret_file
+        if self.database_url:
+            return None
         if self.given.folder is None and self.env.get("CLEANCUT_SECRET_FILE"):
             return self._path("CLEANCUT_SECRET_FILE")
         named = self.description.get("secret_file")
@@ -189,7 +244,7 @@ class Session:
     def keys(self) -> ClusterKeys | None:
         """Keys from the secret; None without one."""
         if self.secret_file is None:
-            return None
+            return None if self.database is None else self.database.cluster.keys
         from protocol.keys import ClusterKeys, read_secret
 
         return ClusterKeys.from_secret(read_secret(self.secret_file))
@@ -200,7 +255,7 @@ class Session:
         The environment may name a folder with the secret of its own store. With that secret every signature in another store would look
         forged.
         """
-        said = self.given.secret_file or self.given.folder or self.env.get("CLEANCUT_SECRET_FILE")
+        said = self.given.secret_file or self._flagged or self.env.get("CLEANCUT_SECRET_FILE")
         if store is None or said or Path(str(self.description.get("store"))).resolve() == Path(store).resolve():
             return self.keys
         return None
@@ -208,7 +263,7 @@ class Session:
     @functools.cached_property
     def _token_from_file(self) -> str | None:
         named = self.given.token_file
-        if named is None and self.given.secret_file is None and self.given.folder is None:
+        if named is None and self.given.secret_file is None and not self._flagged:
             named = self._path("CLEANCUT_TOKEN_FILE") if self.env.get("CLEANCUT_TOKEN_FILE") else None
         return None if named is None else read_token(named)
 
@@ -305,6 +360,7 @@ def looks_at_cluster(function: Callable[..., R]) -> Callable[..., R]:
         *args: Any,  # noqa: ANN401 - whatever options the command declares
         coordinators: str | None,
         folder: Path | None,
+        database: str | None,
         secret_file: Path | None,
         token_file: Path | None,
         ca: Path | None,
@@ -315,6 +371,7 @@ def looks_at_cluster(function: Callable[..., R]) -> Callable[..., R]:
         given = Given(
             coordinators=coordinators,
             folder=folder,
+            database=database,
             secret_file=secret_file,
             token_file=token_file,
             ca=ca,
@@ -324,6 +381,9 @@ def looks_at_cluster(function: Callable[..., R]) -> Callable[..., R]:
         before = context.find_object(Given)
         session = Session(given=given if before is None else given.under(before))
         PLACE.set(session.given.place())
+        command = context.command_path.partition(" ")[2]
+        if command in NOT_FOR_A_DATABASE and not kwargs.get("cluster") and session.database_url:
+            raise Failure(Exit.USAGE, f"`{command}` is not for a cluster in a database", NOT_FOR_A_DATABASE[command])
         for name in (each.name or "" for each in context.command.params if isinstance(each.type, EpochKind)):
             if isinstance(kwargs[name], datetime):
                 kwargs[name] = look_up(session, kwargs[name], kwargs)

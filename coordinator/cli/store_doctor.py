@@ -10,7 +10,7 @@ from protocol.ids import cluster_name
 from protocol.storage import connect
 from protocol.storage.credentials import find_credentials
 from protocol.storage.probe import probe, probe_folder
-from protocol.storage.urls import BUCKET_EXTRAS, folder_of, scheme_of
+from protocol.storage.urls import BUCKET_EXTRAS, folder_of, scheme_of, shown
 from protocol.system.mounts import mount_of
 
 
@@ -29,7 +29,7 @@ def probed(url: str, cluster: str | None) -> tuple[bool, str, str]:
         probe(connect(url, cluster_name(cluster or "doctor"), writable=True))
     except SnapshotError as error:
         return False, str(error), "docs/reference/storage.md says what a store needs"
-    return True, f"{url} has conditional writes", ""
+    return True, f"{shown(url)} has conditional writes", ""
 
 
 def _folder(path: str) -> tuple[bool, str, str]:

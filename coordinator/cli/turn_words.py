@@ -18,7 +18,7 @@ VALUE_CHARACTERS_MAX: Final = 120
 
 def stopped_lookup(session: Session, name: str, *, task: bool = False) -> Lookup | None:
     """What finds an agent or a token in the store, if that is known and no coordinator of its cluster is there."""
-    if session.one_folder is not None or session.given.coordinators:
+    if session.home is not None or session.given.coordinators:
         return None
     if not (session.description.get("store") or session.env.get("CLEANCUT_STORE")):
         return None

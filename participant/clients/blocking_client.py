@@ -149,12 +149,15 @@ class BlockingClient:
         self,
         *,
         folder: str | os.PathLike[str] | None = None,
+        database: str | None = None,
         coordinators: str | Sequence[str] = (),
         token: str = "",
         ca_file: str | os.PathLike[str] | None = None,
         direct: bool = True,
     ) -> None:
-        self._client = Client(folder=folder, coordinators=coordinators, token=token, ca_file=ca_file, direct=direct)
+        self._client = Client(
+            folder=folder, database=database, coordinators=coordinators, token=token, ca_file=ca_file, direct=direct
+        )
         self._threads: dict[int, _LoopThread] = {}
         """By process."""
         weakref.finalize(self, _close, self._threads)

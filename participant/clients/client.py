@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, Final, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, overload
 from urllib.parse import quote
 
 import msgspec
@@ -42,8 +42,12 @@ from protocol.keys import ClusterKeys, read_secret, trust
 from protocol.lazy import import_quickly
 from protocol.limits import CONSULT_ROWS_MAX
 from protocol.offline.work import Work
+from protocol.postgres_url import read_database
 from protocol.settings import bare, read_api_address, read_bool, read_list
-from protocol.system.folder import SECRET_NAME
+from protocol.system.folder import SECRET_NAME, has_data
+
+if TYPE_CHECKING:
+    from participant.clients.database_entrance import DatabaseEntrance
 
 T = TypeVar("T")
 
@@ -71,6 +75,8 @@ class Client(GoingBack):
 
     Args:
         folder: The folder of a program that runs alone, or of ``cleancut keys init``. It has all other settings.
+        database: The workers' URL of PostgreSQL, which has all other settings. Without `coordinators` the default is the
+            variable ``CLEANCUT_DATABASE``, which also replaces a `folder` without data. "" ignores the variable.
         coordinators: ``host:port`` or ``https://host:port`` of each coordinator's API, or the `api` of a program.
         token: From ``cleancut keys token operator``. A participant's token is enough for all but questions.
         ca_file: Authority that has signed the coordinators' ``https://`` certificates.
@@ -84,6 +90,7 @@ class Client(GoingBack):
         self,
         *,
         folder: str | os.PathLike[str] | None = None,
+        database: str | None = None,
         coordinators: str | Sequence[str] = (),
         token: str = "",
         ca_file: str | os.PathLike[str] | None = None,
@@ -93,16 +100,23 @@ class Client(GoingBack):
         self._urls = _urls(coordinators)
         self._token = bare(token)
         self._tls = None if ca_file is None else trust("ca_file", ca_file)
-        if folder is None and not self._urls:
-            raise ConfigError("folder", "missing: give folder='./shop', or coordinators and token")
-        if (folder is None or token) and not (self._token and self._token.isascii() and self._token.isprintable()):
+        self._database = _database_of(database, self._folder, self._urls)
+        knows_secret = folder is not None or self._database is not None
+        if not knows_secret and not self._urls:
+            raise ConfigError(
+                "folder", "missing: give folder='./shop', database='postgresql://...', or coordinators and token"
+            )
+        if (not knows_secret or token) and not (self._token and self._token.isascii() and self._token.isprintable()):
             raise ConfigError("token", "give the line that `cleancut keys token operator --dir FOLDER` prints")
         self._registry = MessageRegistry()
         self._unclaimed: dict[str, float] = {}
         """Question that no turn waits for -> when that was first seen."""
         self._link = ApiLink(self._find, patient=True, direct=read_bool("direct", direct))
 
-    def _find(self) -> Entrance:
+    async def _find(self) -> Entrance:
+        if self._database is not None:
+            found = await self._database.find()
+            return Entrance(self._urls or found.urls, self._token or found.token, self._tls or found.tls)
         folder = self._folder
         if folder is None:
             return Entrance(self._urls, self._token, self._tls)
@@ -401,6 +415,19 @@ class Client(GoingBack):
         except TimeoutError:
             why = self._link.trouble or "`cleancut status` says what holds it up"
             raise Refused(UNKNOWN_OUTCOME, f"{what} has no answer after {seconds:g} s: {why}") from None
+
+
+def _database_of(given: str | None, folder: NamedFolder | None, urls: tuple[str, ...]) -> DatabaseEntrance | None:
+    setting = "database" if given is not None else "CLEANCUT_DATABASE"
+    if not (url := bare(str(given) if given is not None else "" if urls else os.environ.get(setting, ""))):
+        return None
+    if folder is not None and given:
+        raise ConfigError(setting, "takes the place of folder=: give one of them")
+    if folder is not None and has_data(folder.path):
+        return None
+    from participant.clients.database_entrance import DatabaseEntrance
+
+    return DatabaseEntrance(read_database(setting, url), setting)
 
 
 def _urls(coordinators: str | Sequence[str]) -> tuple[str, ...]:

@@ -382,6 +382,8 @@ class Participant(GoingBack):
         if folder is not None:
             await folder.open(self.config, self._program, self._given_up)
         resources, alone = await self._open(), folder is not None and folder.alone
+        if database is not None:
+            await database.describe(self._program, resources.folder)
         if not self._names_durability and self._is_real and database is None:
             told = await clusters_durability(self.config, resources, self._given_up)
             self.config = self.config if told == self.config.durability else replace(self.config, durability=told)

@@ -14,7 +14,8 @@ from protocol.system.reading import read_large
 if TYPE_CHECKING:
     from pathlib import Path
 
-_NAME: Final = "program.json"
+PROGRAM_NAME: Final = "program.json"
+"""A worker of a database keeps it beside its log."""
 
 
 class LastProgram(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,7 +33,7 @@ class LastProgram(msgspec.Struct, frozen=True, kw_only=True):
 def read_last_program(folder: Path) -> LastProgram | None:
     """None: there is no description that can be read. The next start writes one."""
     try:
-        return msgspec.json.decode(read_large(folder / COORDINATOR_NAME / _NAME), type=LastProgram)
+        return msgspec.json.decode(read_large(folder / COORDINATOR_NAME / PROGRAM_NAME), type=LastProgram)
     except (OSError, msgspec.MsgspecError, UnicodeError, RecursionError):
         return None
 
@@ -40,4 +41,4 @@ def read_last_program(folder: Path) -> LastProgram | None:
 def write_last_program(folder: Path, program: LastProgram) -> None:
     """Keep the description, if it has changed. Raises `OSError`."""
     if program != read_last_program(folder):
-        write_durably(folder / COORDINATOR_NAME / _NAME, msgspec.json.encode(program))
+        write_durably(folder / COORDINATOR_NAME / PROGRAM_NAME, msgspec.json.encode(program))

@@ -39,6 +39,13 @@ ORIGINAL_NAME: Final = "original"
 DEFAULT_ID: Final = "main"
 
 
+def has_data(folder: Path) -> bool:
+    """Whether a program or cluster lives in this folder. If none does, ``CLEANCUT_DATABASE`` takes its place."""
+    return (folder / DESCRIPTION_NAME).exists() and not read_description("folder", folder, also_moved=True).get(
+        "moved_to"
+    )
+
+
 def read_description(setting: str, folder: Path, *, also_moved: bool = False) -> dict[str, Any]:
     """The description in a folder.
 

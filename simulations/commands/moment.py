@@ -14,7 +14,7 @@ from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.kinds import EPOCH, EpochKind
 from coordinator.cli.output import note, plural, print_json, say
 from coordinator.cli.settings import looks_at_cluster
-from coordinator.cli.stored_epoch import number_in, reads_a_store
+from coordinator.cli.stored_epoch import number_in, open_epoch, reads_a_store
 from coordinator.cli.user_code import load
 from protocol.errors import ConfigError
 from simulations.commands.exits import EPILOG, EXITS
@@ -170,6 +170,9 @@ def _moment(
     if session.keys_of_store(store) is None:
         note("signature not checked: no secret was given (--secret-file)")
         return Moment(source, epoch, effects=effects)
+    if session.database is not None and not store:
+        open_epoch(session, source, epoch, None)  # checks the signature, since the secret is in no file
+        return Moment(source, epoch, effects=effects or session.database.url)
     return Moment(
         source, epoch, secret_file=session.secret_file, folder=None if store else session.folder, effects=effects
     )

@@ -74,6 +74,8 @@ def check(
     from protocol.restore.last_program import read_last_program
 
     folder = None if store else session.folder
+    database = "" if store or isinstance(number, Path) else session.database_url
+    effects = effects or database or None
     # What the code prints must not get into the JSON.
     with redirect_stdout(sys.stderr):
         given, seconds = [_load(place) for place in app], session.given.timeout or _TURN_SECONDS
@@ -97,7 +99,7 @@ def check(
             report, since = trial.of_epoch(opened, epoch, local), ""
             if running := [row.participant for row in manifest.members if not row.left]:
                 since = f"what has happened since {moment(manifest.started_at // 1_000_000)} is not in {source}"
-                if number is None and folder and (why := _logs_behind(session, running)):
+                if number is None and (folder or database) and (why := _logs_behind(session, running)):
                     report.add("untried", "", f"what was logged after {source}: {why}; `latest` tries the epoch alone")
     found = {level: [each for each in report.findings if each.level == level] for level in _LEVELS}
     if session.as_json:
@@ -122,6 +124,8 @@ def _logs_behind(session: Session, running: list[str]) -> str:
     """Why new code may have to replay a log, which only a start in its place can do; "": each member can still leave in order."""
     if session.one_folder is not None:
         return "a part of the program's folder lies elsewhere"
+    if session.stopped_local is not None:
+        return f"{running[0]} has not left in order"
     try:
         listed = items(session.client.read("participants"), "participants")
     except (Failure, SnapshotError) as error:

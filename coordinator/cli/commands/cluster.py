@@ -39,6 +39,8 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
     alone = session.one_folder is not None
     open_now = epochs.get("open") or []
     no_leader = "an election is going on, or no quorum of coordinators runs"
+    if session.database is not None:
+        no_leader = "an election is going on" if session.stopped_local is None else "no worker runs"
     alerts, recovery = alerts_line(field(document, "alerts")), _recovery_line(field(document, "recovery"))
     problems, counts = items(document, "problems"), field(document, "participants")
     if not field(document, "leader") and recovery == "running":
@@ -87,7 +89,7 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
         say(f"WARNING: {plural(int(epochs.get('failures_in_a_row') or 0), 'epoch')} in a row aborted")
     print_alerts(field(document, "alerts"), session.needless)
     coordinators = items(document, "coordinators")
-    if coordinators and not alone:
+    if coordinators and session.home is None:
         say()
         print_table(
             ("COORDINATOR", "ADDRESS", "UP", "LEADER", "APPLIED"),

@@ -21,6 +21,7 @@ from coordinator.cli.output import field, items, plural, print_json, print_table
 from coordinator.cli.settings import looks_at_cluster
 from coordinator.cli.typed import runnable
 from protocol.errors import SnapshotError
+from protocol.postgres_url import names_table
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -102,6 +103,10 @@ def _checks(session: Session) -> Iterator[Check]:
         return
     from coordinator.cli.client import NoAnswer, folder_nearby
 
+    if session.database is not None and session.home is not None:
+        # Its list may have workers that have just ended. The cluster itself says who is missed.
+        yield from _by_the_cluster(session)
+        return
     for place in places:
         try:
             status, answer = session.client.ask_one(place, "/healthz")
@@ -141,7 +146,9 @@ def _settings(session: Session) -> Iterator[Check]:
     except SnapshotError as error:
         yield Check(name="secret", ok=False, detail=str(error), hint=as_failure(error).hint)
         return
-    if keys is None:
+    if session.database is not None:
+        yield Check(name="secret", ok=True, detail=f"in {session.database}; whoever can read it there is an operator")
+    elif keys is None:
         yield Check(name="secret", ok=True, detail="none named; signatures and tokens need --secret-file or --dir")
     else:
         from protocol.keys import SAME_FILE
@@ -166,7 +173,7 @@ def _store_here(session: Session) -> Iterator[Check]:
         return
     if not where:
         return
-    if "://" in where.removeprefix("file://"):
+    if "://" in where.removeprefix("file://") or names_table(where):
         yield _store_probe(session, where)
         return
     folder = Path(where.removeprefix("file://").removeprefix("file:"))

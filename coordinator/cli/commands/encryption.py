@@ -89,6 +89,9 @@ def demand_stopped(session: Session, purpose: str) -> None:
         if lock.acquire():
             click.get_current_context().call_on_close(lock.release)
             return
+    elif session.database is not None:
+        if not session.database.runs:
+            return
     elif not (session.given.coordinators or session.description or session.env.get("CLEANCUT_COORDINATORS")):
         note("no coordinator is named, so none was asked whether the cluster runs")
         return

@@ -7,10 +7,12 @@ events, so nobody could say what was missed in between.
 from __future__ import annotations
 
 import json
+import time
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from coordinator.cli.client import ROUND_PAUSE_SECONDS
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.output import field, moment, note, say
 from coordinator.cli.settings import looks_at_cluster
@@ -34,21 +36,33 @@ def events(session: Session, *, since: int | None, count: int | None) -> None:
     With --json one document per line, as it comes.
     """
     shown = 0
-    with session.client.stream("events", query={"since": since}) as (place, lines):
-        note(f"events of {place}")
-        for event in parsed(lines):
-            kind = field(event, "kind")
-            if session.as_json:
-                click.echo(json.dumps(event, ensure_ascii=True))
-            elif kind == "gap":
-                say(f"({field(event, 'missed')} events were missed)")
-            elif kind != "stream":
-                say(runnable(line_of(event if session.one_folder is None else _of_one_folder(event, session.needless))))
-            if kind not in {"stream", "gap"}:
-                shown += 1
-                if shown == count:
-                    return
-    raise Failure(Exit.UNREACHABLE, f"the stream of {place} has ended", "start again to follow another coordinator")
+    for event in _followed(session, since):
+        kind = field(event, "kind")
+        if session.as_json:
+            click.echo(json.dumps(event, ensure_ascii=True))
+        elif kind == "gap":
+            say(f"({field(event, 'missed')} events were missed)")
+        elif kind != "stream":
+            say(runnable(line_of(event if session.one_folder is None else _of_one_folder(event, session.needless))))
+        if kind not in {"stream", "gap"}:
+            shown += 1
+            if shown == count:
+                return
+
+
+def _followed(session: Session, since: int | None) -> Iterator[dict[str, Any]]:
+    """The workers of a database come and go with each deploy, so there the next one is followed."""
+    while True:
+        with session.client.stream("events", query={"since": since}) as (place, lines):
+            note(f"events of {place}")
+            yield from parsed(lines)
+        ended = f"the stream of {place} has ended"
+        if session.database is None:
+            raise Failure(Exit.UNREACHABLE, ended, "start again to follow another coordinator")
+        note(f"{ended}; events may be missed until the next worker answers, which has numbers of its own")
+        since = None
+        time.sleep(ROUND_PAUSE_SECONDS)
+        session.client.get("whoami")  # finds that worker
 
 
 def parsed(lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:

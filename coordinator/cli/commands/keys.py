@@ -19,7 +19,7 @@ import click
 
 from coordinator.cli.commands.certificates import add_coordinator
 from coordinator.cli.commands.encryption import encrypt, rotate
-from coordinator.cli.commands.named_tokens import list_keys, renew, revoke, token
+from coordinator.cli.commands.named_tokens import ca, list_keys, renew, revoke, token
 from coordinator.cli.commands.participant_keys import participant, separate
 from coordinator.cli.commands.verify import public
 from coordinator.cli.exits import Exit, Failure
@@ -49,6 +49,7 @@ keys.add_command(rotate)
 
 
 keys.add_command(token)
+keys.add_command(ca)
 keys.add_command(list_keys)
 keys.add_command(renew)
 keys.add_command(revoke)

@@ -135,6 +135,19 @@ def token(
         deliver(text, {"role": role})
 
 
+@click.command()
+@looks_at_cluster
+def ca(session: Session) -> None:
+    """Print the certificate that a client with a token needs as its ca_file. It is no secret."""
+    if session.database is not None:
+        text = session.database.cluster.authority
+    elif named := session.description.get("ca"):
+        text = Path(named).read_text(encoding="ascii")
+    else:
+        raise click.UsageError("name a database with --database, or the folder of a cluster with HTTPS with --dir")
+    print_json({"certificate": text}) if session.as_json else click.echo(text.strip())
+
+
 @click.command("list")
 @looks_at_cluster
 def list_keys(session: Session) -> None:

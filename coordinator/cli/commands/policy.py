@@ -138,8 +138,8 @@ def set_policy(
     }
     changes = {name: value for name, value in changes.items() if value is not None}
     rules = given_rules(keep)
-    if (rules or changes) and changes.keys() <= {"keep_history_ms"} and session.one_folder is not None:
-        session.one_folder.lead()
+    if (rules or changes) and changes.keys() <= {"keep_history_ms"} and session.home is not None:
+        session.home.lead()
     changes |= rules
     if not changes:
         raise click.UsageError("nothing to change: name at least one of the options")

@@ -55,10 +55,10 @@ def restore(session: Session, wanted: Wanted) -> None:
         Failure: There is no such epoch, it cannot be restored, the user said no, or the incarnation did not begin.
     """
     # Only a program that runs can say which agents it has now.
-    folder = None if wanted.renames or wanted.allow_unclaimed else session.one_folder
-    stopped = folder is not None and not folder.runs
-    if folder is not None:
-        folder.lead()
+    home = None if wanted.renames or wanted.allow_unclaimed else session.home
+    stopped = home is not None and not home.runs
+    if home is not None:
+        home.lead()
     number = _resolved(session, wanted.number)
     # Without a terminal nobody can be asked, so nothing need be looked up.
     asks = not wanted.yes

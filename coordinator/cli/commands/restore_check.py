@@ -57,7 +57,7 @@ def check(
     """
     if number == "start" and not choice:
         raise Failure(Exit.USAGE, "the start has nothing to check: every agent begins anew", "name an epoch")
-    of_folder = not store and not offline and session.one_folder is not None and (app or not session.one_folder.runs)
+    of_folder = not store and not offline and session.home is not None and (app or not session.home.runs)
     if number == "latest" and choice:
         number = field(session.client.read("status"), "recovery", "epoch") or "start"
     if of_folder:
@@ -179,23 +179,17 @@ def folder_plan(
     *,
     samples: bool = False,
 ) -> RestorePlan:
-    """As `offline_plan`, for a program with one folder, whose files also have the later input. Epoch 0 is the start."""
-    from contextlib import closing
-
+    """As `offline_plan`, for one folder or a database, which also has the later input. Epoch 0 is the start."""
     from coordinator.cli.local import reader
-    from coordinator.runtime.embedded.journal import LedgerJournal
     from protocol.restore.plan import RestorePlan
-    from protocol.system.folder import LOCAL_NAME, local_root
 
-    assert session.one_folder is not None, "only its ledger is in a journal"
+    assert session.home is not None, "only it has the ledger and all logs"
     plan = RestorePlan(epoch=0, agents=())
     if epoch:
         plan = offline_plan(session, epoch, app, None, None, renames or {}, samples=samples)
-    folder, cluster = session.one_folder.path, field(session.client.read("status"), "cluster")
-    with closing(LedgerJournal(folder, cluster, writable=False)) as journal:
-        state = journal.ledger.state
+    state = session.home.ledger().state
     rules = (*state.left_out, *choice.rules(epoch, state.next_incarnation))
-    return choice.preview(plan, reader().later_input(local_root(folder / LOCAL_NAME, cluster), epoch, rules))
+    return choice.preview(plan, reader().later_input(session.home.logs, epoch, rules))
 
 
 def offline_plan(
@@ -222,7 +216,7 @@ def offline_plan(
     reader = offline_commands.reader(opened, number, session.keys_of_store(store), samples=samples)
     damage = check_epoch(opened, reader, lambda: not samples)
     notes = [] if app else ["no code was named (--app module:agents): every agent is unclaimed"]
-    if not app and not store and session.one_folder is not None and (last := session.one_folder.last_program()):
+    if not app and not store and session.home is not None and (last := session.home.last_program()):
         codes, here, hosts = list(last.codes), last.here, list(last.hosts)
         notes = ["checked against the code that ran last; --app module:agents names other code"]
     notes.append("sinks and effect ledgers were not asked what happened after the epoch")

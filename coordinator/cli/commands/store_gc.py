@@ -34,8 +34,8 @@ def gc(session: Session, *, dry_run: bool, thorough: bool, give_up: tuple[int, .
     rules = given_rules(keep)
     if rules and not dry_run:
         raise click.UsageError("the --keep options are for --dry-run here; set the rules with `cleancut policy set`")
-    if session.one_folder is not None:
-        session.one_folder.lead()
+    if session.home is not None:
+        session.home.lead()
     body = {"dry_run": dry_run, "thorough": thorough, "give_up": list(give_up), **rules}
     timeout = session.given.timeout or _WAIT_SECONDS
     report = session.client.call("POST", "store", "gc", body=body, repeatable=not give_up, timeout=timeout)

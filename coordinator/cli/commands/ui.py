@@ -20,10 +20,10 @@ PORT: Final = 7480
 @click.option("--read-only", is_flag=True, help="Look, and change nothing, as with a viewer's token.")
 @looks_at_cluster
 def ui(session: Session, *, port: int | None, opens: bool, read_only: bool) -> None:
-    """Open the page for a folder or a cluster, until Ctrl-C.
+    """Open the page for a folder, a database or a cluster, until Ctrl-C.
 
     It prints a link that logs one browser in, and then the next link. The page has the rights of the command: an operator's with
-    the secret, or else those of the token. A program's folder can be looked at while the program does not run.
+    the secret, or else those of the token. A folder or a database can be looked at while nothing runs.
     """
     import asyncio
 

@@ -34,7 +34,7 @@ from coordinator.runtime.api.page import add_page
 from coordinator.runtime.http.access import allowed_roles
 from coordinator.runtime.http.errors import ApiError, errors_middleware, json_answer, read_body, read_object
 from coordinator.runtime.http.signed_requests import bearer_token
-from protocol.advice import with_place
+from protocol.advice import shell_words, with_place
 from protocol.errors import SnapshotError
 from protocol.values import exact_json
 
@@ -127,9 +127,12 @@ class Server:
         return await self._answer(self._whoami if path == ("whoami",) else ask)
 
     def _runnable(self, text: str) -> str:
+        return with_place(text, self._place())
+
+    def _place(self) -> tuple[str, ...]:
         """The reader's terminal may be in any directory."""
         given, folder = self._session.given, self._session.folder
-        return with_place(text, replace(given, folder=folder and folder.resolve()).place())
+        return replace(given, folder=folder and folder.resolve(), database=self._session.database_url).place()
 
     def _with_place(self, status: dict[str, Any]) -> dict[str, Any]:
         problems = [
@@ -146,7 +149,10 @@ class Server:
         return {
             **found,
             "role": "viewer" if self._read_only else role,
-            "ui": {"folder": folder and str(folder.resolve())},
+            "ui": {
+                "folder": folder and str(folder.resolve()),
+                "database": self._session.database and shell_words(self._place()),
+            },
         }
 
     async def _fork(self, request: web.Request) -> web.Response:
@@ -205,7 +211,7 @@ async def serve(session: Session, ports: tuple[int, ...], *, opens: bool, read_o
     """
     with contextlib.closing(Source(session, read_only=read_only)) as source:
         if source.token is None:
-            hint = "name a folder with --dir, or coordinators with --coordinators and --token or --secret-file"
+            hint = "name a folder with --dir, a database with --database, or coordinators with --coordinators and --token or --secret-file"
             raise Failure(Exit.USAGE, "there is nothing to log in with", hint)
         listening = _listen(ports)
         server = Server(session, source, listening.getsockname()[1], read_only=read_only)

@@ -45,11 +45,15 @@ class Source:
         self._session = session
         self.token = session.token(not read_only)
         self._alone = None if session.one_folder is None else session.one_folder.path
+        self._database = session.database if session.home is not None else None
+        find = None if self._database is None else self._database.workers
         if self._alone is None:
-            places = session.places
+            places = session.places if find is None else ()
         else:
             places = (Place(host=str(self._alone), port=0, connect=partial(api_socket.connect, self._alone)),)
-        self._new_client = partial(Client, token=lambda _: self.token, timeout=session.timeout, tls=lambda: session.tls)
+        self._new_client = partial(
+            Client, token=lambda _: self.token, timeout=session.timeout, tls=lambda: session.tls, find=find
+        )
         self._client, self._watch = self._new_client(places), self._new_client(places)
         """The second asks only for the status, which is quick. So it is the first to leave a coordinator that hangs."""
         self._answers = 0
@@ -65,15 +69,15 @@ class Source:
                 method, *path, query=query, body=body, repeatable=method == "GET", timeout=seconds
             )
         except Failure as failure:
-            if failure.code != "unreachable" or (folder := self._stopped_folder()) is None:
+            if failure.code != "unreachable" or not self._is_stopped():
                 raise
         else:
             self._answers += 1
             return self._with_group(answer) if path == ("status",) else answer
         with self._lock:
-            stamp = _stamp(folder) if self._alone else (self._answers, time.monotonic() // _CLUSTER_READ_SECONDS)
+            stamp = _stamp(self._alone) if self._alone else (self._answers, time.monotonic() // _CLUSTER_READ_SECONDS)
             if self._files is None or self._files.stamp != stamp:
-                replaced, self._files = self._files, _Files(Session(given=self._session.given), folder, stamp)
+                replaced, self._files = self._files, _Files(Session(given=self._session.given), stamp)
                 if replaced is not None:
                     replaced.let_go()
             files = self._files.held()
@@ -88,6 +92,9 @@ class Source:
 
         Behind a proxy or a tunnel the group's own addresses may lead anywhere, so they get no token.
         """
+        if self._database is not None:
+            self._client = self._new_client(self._watch.places)
+            return status
         through = str(self._watch.places[0])
         addresses = [each["address"] for each in status["coordinators"] if each["address"]]
         if through.removeprefix("https://") in addresses:
@@ -95,13 +102,14 @@ class Source:
         self._client = self._new_client(self._watch.places)
         return {**status, "through": through}
 
-    def _stopped_folder(self) -> Path | None:
-        """None: something listens, and is only slow; or there is no folder to read in its place."""
+    def _is_stopped(self) -> bool:
+        """False: something listens, and is only slow; or there is nothing to read in its place."""
+        if self._database is not None:
+            return not self._database.workers()
         if self._alone is not None:
-            return None if OneFolder(self._alone, {}).runs else self._alone
-        if first_listening((place.host, place.port) for place in self._watch.places) or self._session.keys is None:
-            return None
-        return self._session.folder
+            return not OneFolder(self._alone, {}).runs
+        listens = first_listening((place.host, place.port) for place in self._watch.places)
+        return not listens and self._session.keys is not None and self._session.folder is not None
 
     def fork(self, epoch: int, name: str, *, do_repeatable: bool) -> dict[str, Any]:
         """Make a cluster with one coordinator that begins from an epoch, in a folder beside the original's."""
@@ -137,23 +145,24 @@ class Source:
 
 
 class _Files:
-    """The folder of a program or cluster that does not run, as it was at `stamp`."""
+    """The folder or database of a program or cluster that does not run, as it was at `stamp`."""
 
-    def __init__(self, session: Session, folder: Path, stamp: object) -> None:
+    def __init__(self, session: Session, stamp: object) -> None:
         self.stamp = stamp
         self._holders = 1
         self._context = click.Context(click.Command(None))
         self._session = session
         self._get = lru_cache(_KEPT_ANSWERS)(lambda path, query: self._answer("GET", path, dict(query), None))
-        self._stopped = Stopped(session, local_root(folder / LOCAL_NAME, session.description["cluster"]))
-        ledger = None
-        if session.one_folder is None:
-            ledger = stopped_ledger(
-                session.description["cluster"], folder, session.open_store(None, None), session.keys
-            )
         with self._context.scope(cleanup=False):  # what serves the files ends with the context
-            session.places = (Place(host=str(folder), port=0, connect=serve_here(folder, ledger=ledger)),)
-        self._client = session.client
+            if session.home is not None:
+                session.home.runs, logs = False, session.home.logs
+            else:
+                folder, cluster = session.folder, session.description["cluster"]
+                assert folder is not None, "else there is nothing to read"
+                ledger = stopped_ledger(cluster, folder, session.open_store(None, None), session.keys)
+                session.places = (Place(host=str(folder), port=0, connect=serve_here(folder, ledger=ledger)),)
+                logs = local_root(folder / LOCAL_NAME, cluster)
+            self._client, self._stopped = session.client, Stopped(session, logs)
 
     def held(self) -> _Files:
         """It stays open until `let_go`, also if a newer one replaces it meanwhile."""
@@ -178,7 +187,8 @@ class _Files:
         page: dict[str, Any] = {"agent": query.get("agent", ""), "before": query.get("before", ""), "limit": limit}
         match method, *path:
             case "GET", "status":
-                return {**client.get("status"), "stopped": "cluster" if self._session.one_folder is None else "program"}
+                what_stops = "program" if self._session.one_folder else "database" if self._session.home else "cluster"
+                return {**client.get("status"), "stopped": what_stops}
             case "GET", "questions":
                 return stopped.steps("questions", **page)
             case "GET", "effects":
@@ -193,7 +203,7 @@ class _Files:
                 only = query.get("agent", "")
                 what = ListAgents(only=only, kind=kind, after=after, search=search.lower(), asleep=asleep, limit=limit)
                 return stopped.agents(client.get("agents", query=query), what)
-            case "POST", "epochs", epoch, "check" if self._session.one_folder is not None:
+            case "POST", "epochs", epoch, "check" if self._session.home is not None:
                 number, samples = client.get("epochs", epoch)["epoch"], bool((body or {}).get("samples"))
                 plan = folder_plan(self._session, number, Choice.of(body or {}), samples=samples)
                 return plan.document(allow_unclaimed=bool((body or {}).get("allow_unclaimed")), brief=True)

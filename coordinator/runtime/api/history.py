@@ -157,9 +157,12 @@ class HistoryRoutes:
         service, config = self._service, self._service.config
         lookup, local = Lookup(service.store, list_sizes, service.ledger.lineage.ancestry.links()), None
         answers: list[Asked] = []
+        rows = getattr(service, "stored_logs", None)
         if service.leads:
             answers = await self._ask(what)
             lookup.unanswered += [Unanswered(each.participant, each.why) for each in answers if each.document is None]
+        elif rows is not None:
+            local = rows
         elif config.data_dir.name == COORDINATOR_NAME and (config.data_dir.parent / LOCAL_NAME).is_dir():
             local = local_root(config.data_dir.parent / LOCAL_NAME, config.cluster)
         else:
@@ -176,7 +179,7 @@ class HistoryRoutes:
             if local is not None and (what.origin or what.tasks):
                 importlib.import_module("participant.runtime.offline.stored_turns").add_open_turns(
                     lookup,
-                    config.data_dir.parent,
+                    rows or config.data_dir.parent,
                     service.store,
                     cluster=config.cluster,
                     epoch=service.ledger.lineage.recovery_epoch,

@@ -24,7 +24,7 @@ from coordinator.runtime.embedded.coordinator import EmbeddedCoordinator
 from coordinator.runtime.embedded.journal import LedgerJournal, way_out
 from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.http.event_stream import EventLog
-from coordinator.runtime.http.leader_client import LeaderClient
+from coordinator.runtime.http.leader_client import LeaderClient, NoLeader
 from coordinator.runtime.ledger_events import LedgerEvents
 from protocol.control.embedded import COORDINATOR_ID
 from protocol.errors import ConfigError, RecoveryError
@@ -122,7 +122,7 @@ class FolderService:
         self.clock = self.coordinator.clock
         self.changes = self.coordinator.changes
         self._copies = None if cleaning else LedgerCopies(self.ledger, self.driver, self.store, self.keys)
-        self.forward: LeaderClient = _NoLeader(COORDINATOR_ID, lambda: None, seconds_max=0)
+        self.forward: LeaderClient = NoLeader(f"{NOT_RUNNING}, and only it can do this", "start it")
         self.group = _Alone()
         self.listener: Listener | _Alone = self.group
         self.caught_up = True
@@ -255,8 +255,3 @@ class _Alone:
 
     async def barrier(self, timeout: float) -> None:
         """The only ledger is never behind."""
-
-
-class _NoLeader(LeaderClient):
-    async def pass_on(self, *_: object, **__: object) -> web.Response:
-        raise ApiError(409, "not-running", f"{NOT_RUNNING}, and only it can do this", "start it, then try again")

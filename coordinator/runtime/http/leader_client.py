@@ -184,3 +184,15 @@ def no_leader() -> ApiError:
     return ApiError(
         503, "no-leader", "no coordinator leads at the moment", "try again in a second", headers={"Retry-After": "1"}
     )
+
+
+class NoLeader(LeaderClient):
+    """That of a command which reads what does not run. It refuses at once, since no leader will come."""
+
+    def __init__(self, why: str, way_out: str) -> None:
+        super().__init__("command", lambda: None, seconds_max=0)
+        self._why, self._way_out = why, way_out
+
+    async def pass_on(self, *_: object, **__: object) -> web.Response:
+        """Raises `ApiError`."""
+        raise ApiError(409, "not-running", self._why, f"{self._way_out}, then try again")

@@ -34,8 +34,8 @@ LOGGERS: Final = (
 )
 """A filter does not pass from a logger to its children, so each one needs it."""
 _CHARS_MAX: Final = 20_000
-FOLDERS: Final[list[str]] = []
-"""Of this process's participants. If they have only one, the commands in the log name it."""
+PLACES: Final[list[tuple[str, str]]] = []
+"""The options that lead to the data of this process's participants. If they have only one, the commands in the log name it."""
 
 
 def keep_logs_plain() -> None:
@@ -49,8 +49,8 @@ def _escape(record: logging.LogRecord) -> bool:
     with suppress(Exception):
         if not (message := record.getMessage()).isprintable():
             record.msg, record.args = one_line(message, _CHARS_MAX), ()
-        if "`cleancut " in message and len({*FOLDERS}) == 1:
-            record.msg, record.args = one_line(with_place(message, ("--dir", FOLDERS[0])), _CHARS_MAX), ()
+        if "`cleancut " in message and len({*PLACES}) == 1:
+            record.msg, record.args = one_line(with_place(message, PLACES[0]), _CHARS_MAX), ()
         if record.exc_info and (error := record.exc_info[1]) is not None and not record.exc_text:
             record.exc_text = _traceback(error)
     return True

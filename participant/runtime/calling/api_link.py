@@ -76,7 +76,7 @@ class ApiLink:
 
     def __init__(
         self,
-        find: Callable[[], Entrance],
+        find: Callable[[], Entrance | Awaitable[Entrance]],
         *,
         patient: bool = False,
         direct: bool = True,
@@ -98,8 +98,8 @@ class ApiLink:
         """Why the last request has failed; "": it has not."""
         self._warn_at: float | None = None
 
-    def _find(self) -> Entrance:
-        entrance = self._given()
+    async def _find(self) -> Entrance:
+        entrance = found if isinstance(found := self._given(), Entrance) else await found
         plain = all(url.startswith("http://") for url in entrance.urls)
         told = (url for url in self._told if url.startswith("https://") or (plain and url.startswith("http://")))
         return entrance._replace(urls=tuple(dict.fromkeys((*entrance.urls, *told))))
@@ -168,7 +168,7 @@ class ApiLink:
         import aiohttp
 
         try:
-            entrance = self._entrance = self._entrance or self._find()
+            entrance = self._entrance = self._entrance or await self._find()
         except Refused as error:
             raise self._failed(self._turn, error) from None
         data, finder = None if body is None else msgspec.json.encode(body), self._finder
@@ -248,7 +248,7 @@ class ApiLink:
 
     async def _list_hosts(self) -> tuple[Hosts, bool]:
         try:
-            entrance = self._entrance or self._find()
+            entrance = self._entrance or await self._find()
         except ConfigError as error:
             raise Refused(NOT_REACHED, str(error)) from None
         plain = all(map(is_plain_loopback, entrance.urls))
@@ -261,7 +261,7 @@ class ApiLink:
         raise Refused(NOT_REACHED, "no coordinator says who hosts what")
 
     async def _probe(self, url: str, agent: str) -> None:
-        await self._get_hosts(self._entrance or self._find(), url, {"agent": agent}, _PROBE_SECONDS, self._finder)
+        await self._get_hosts(self._entrance or await self._find(), url, {"agent": agent}, _PROBE_SECONDS, self._finder)
 
     async def _get_hosts(
         self, entrance: Entrance, url: str, query: Mapping[str, str], seconds: float, to_host: HostFinder | None = None

@@ -2,13 +2,15 @@
 
 The participant may be running. If its log grows while it is read, the reading ends with the last whole batch. If
 records are dropped meanwhile, the log is read again. The folder may still have the three logs of an earlier version.
+In place of a folder, the functions take the rows of a database (`StoredRows`).
 """
 
 from __future__ import annotations
 
 import os
 from contextlib import closing, contextmanager, nullcontext, suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, cast
 
 from participant.agents.host import decode_envelope
 from participant.agents.steps.courses import errors_of_doubts
@@ -28,6 +30,7 @@ from participant.runtime.disk.turn_base import BASE_NAME
 from participant.runtime.ledgers.archiver import ARCHIVE_FILE
 from participant.runtime.ledgers.local_ledger import NAME_FILE
 from participant.runtime.ledgers.view import LedgerView
+from participant.runtime.offline.stored_rows import RowRecords, StoredRows
 from protocol.control.operator_requests import Page, cursor_of, page_of
 from protocol.errors import ObjectCorrupt, StoreError
 from protocol.history.records import FORGOTTEN, Turn, decode_turn
@@ -36,7 +39,6 @@ from protocol.system.folder import LOG_NAME, OLD_LOG_NAMES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
-    from pathlib import Path
 
     from participant.logs.segment import Batch
     from participant.logs.turns.records import Record
@@ -50,6 +52,8 @@ EFFECTS: Final = PartName.EFFECTS
 TURNS: Final = PartName.TURNS
 
 T = TypeVar("T")
+Logs: TypeAlias = Path | StoredRows
+L = TypeVar("L", bound=Logs)
 
 
 class _Records:
@@ -80,12 +84,21 @@ class _Records:
             end = first
 
 
-def participants_in(folder: Path) -> list[Path]:
+def participants_in(folder: L) -> list[L]:
     """The folders of participants in a folder for local files. If the folder itself belongs to a participant, only this one.
 
     Raises:
         StoreError: There is no such folder.
     """
+    return cast("list[L]", folder.participants() if isinstance(folder, StoredRows) else _folders_in(folder))
+
+
+def is_here(participant: Logs) -> bool:
+    """Whether this has a participant's log, and not only a note of where that is."""
+    return participant.is_dir() and (isinstance(participant, StoredRows) or elsewhere_of(participant) is None)
+
+
+def _folders_in(folder: Path) -> list[Path]:
     try:
         if _is_participant(folder):
             return [folder]
@@ -95,7 +108,7 @@ def participants_in(folder: Path) -> list[Path]:
 
 
 def effects_page(
-    folder: Path, *, in_doubt: bool = False, agent: str = "", before: str = "", limit: int = 100
+    folder: Logs, *, in_doubt: bool = False, agent: str = "", before: str = "", limit: int = 100
 ) -> dict[str, Any]:
     """Steps in the effect ledgers under a folder, newest first. If the participant runs, steps under way are shown as in doubt.
 
@@ -125,7 +138,7 @@ def effects_page(
     return {"effects": page.rows, "more": page.more, "participants": [each.name for each in participants]}
 
 
-def questions_page(folder: Path, *, agent: str = "", before: str = "", limit: int = 100) -> dict[str, Any]:
+def questions_page(folder: Logs, *, agent: str = "", before: str = "", limit: int = 100) -> dict[str, Any]:
     """Questions without an answer in the effect ledgers under a folder, newest first.
 
     Raises:
@@ -147,17 +160,20 @@ def questions_page(folder: Path, *, agent: str = "", before: str = "", limit: in
 
 
 @contextmanager
-def whole_effects(participant: Path, ledger: EffectLedger | None = None) -> Iterator[LedgerView]:
+def whole_effects(participant: Logs, ledger: EffectLedger | None = None) -> Iterator[LedgerView]:
     """`read_effects`, or its earlier result, with the archive."""
     from participant.runtime.ledgers.archive import Archive
 
     ledger = ledger or read_effects(participant)
+    if isinstance(participant, StoredRows):
+        yield LedgerView(ledger.entries, cast("Archive", participant.steps))
+        return
     path = _folder_of(participant, EFFECTS) / ARCHIVE_FILE
     with closing(Archive(path, ledger.archived)) if ledger.archived else nullcontext() as archive:
         yield LedgerView(ledger.entries, archive)
 
 
-def read_effects(participant: Path) -> EffectLedger:
+def read_effects(participant: Logs) -> EffectLedger:
     """The effect ledger in a participant's folder, without archived entries.
 
     Raises:
@@ -165,7 +181,7 @@ def read_effects(participant: Path) -> EffectLedger:
         StoreError: The ledger cannot be read.
     """
 
-    def read(files: _Records) -> EffectLedger:
+    def read(files: _Records | RowRecords) -> EffectLedger:
         ledger = EffectLedger()
         for batch in files.batches():
             try:
@@ -175,10 +191,10 @@ def read_effects(participant: Path) -> EffectLedger:
                 raise ObjectCorrupt("get", files.where, f"records from {batch.first} on: {error!r}") from None
         return ledger
 
-    return _read(participant, EFFECTS, read)
+    return participant.open_effects() if isinstance(participant, StoredRows) else _read(participant, EFFECTS, read)
 
 
-def history_page(participant: Path, agent: str, *, before: int = 0, limit: int = 50) -> Page:
+def history_page(participant: Logs, agent: str, *, before: int = 0, limit: int = 50) -> Page:
     """The newest turns of an agent in a participant's log of turns. The oldest of them comes first.
 
     Args:
@@ -192,7 +208,7 @@ def history_page(participant: Path, agent: str, *, before: int = 0, limit: int =
         StoreError: It cannot be read.
     """
 
-    def read(files: _Records) -> Page:
+    def read(files: _Records | RowRecords) -> Page:
         page = page_of(_newest_first(files, agent, before), limit)
         page.rows.reverse()
         return page
@@ -200,7 +216,7 @@ def history_page(participant: Path, agent: str, *, before: int = 0, limit: int =
     return _read(participant, TURNS, read)
 
 
-def history_document(folder: Path, agent: str, *, before: int = 0, limit: int = 50) -> dict[str, Any] | None:
+def history_document(folder: Logs, agent: str, *, before: int = 0, limit: int = 50) -> dict[str, Any] | None:
     """As `history_page`, for all participants in a folder, in the form of the API. None: no log has a turn of the agent.
 
     Raises:
@@ -214,7 +230,7 @@ def history_document(folder: Path, agent: str, *, before: int = 0, limit: int = 
     return None
 
 
-def history_records(folder: Path, name: str) -> list[Turn]:
+def history_records(folder: Logs, name: str) -> list[Turn]:
     """Records of the history in the logs under a folder, which the store may lack: tombstones, and those with this text.
 
     Raises:
@@ -225,7 +241,7 @@ def history_records(folder: Path, name: str) -> list[Turn]:
     with suppress(ValueError):  # an input without a token has only its id
         words += (bytes.fromhex(name),)
 
-    def read(files: _Records) -> list[Turn]:
+    def read(files: _Records | RowRecords) -> list[Turn]:
         return [decode_turn(each) for each in history_in(files.batches()) if any(word in each for word in words)]
 
     logs = [each for each in participants_in(folder) if _has(each, TURNS)] if folder.is_dir() else []
@@ -246,11 +262,11 @@ def logged_agents(folder: Path) -> list[dict[str, Any]]:
     return found
 
 
-def records_after(participant: Path, position: int, *, turns: bool = False) -> list[Record]:
+def records_after(participant: Logs, position: int, *, turns: bool = False) -> list[Record]:
     """Records of a participant's log of turns after this number; the turns themselves only with `turns`. Raises as `history_page`."""
     left_out = HistoryRecord if turns else (TurnRecord, HistoryRecord)
 
-    def read(files: _Records) -> list[Record]:
+    def read(files: _Records | RowRecords) -> list[Record]:
         return [
             record
             for batch in files.batches()
@@ -261,22 +277,22 @@ def records_after(participant: Path, position: int, *, turns: bool = False) -> l
     return _read(participant, TURNS, read)
 
 
-def later_input(folder: Path, epoch: int, rules: Sequence[LeftOut]) -> dict[str, LaterInputs | str]:
+def later_input(folder: Logs, epoch: int, rules: Sequence[LeftOut]) -> dict[str, LaterInputs | str]:
     """For the preview of a restore: what the participants under a folder have taken after an epoch. Raises as `history_page`."""
 
-    def read(files: _Records) -> LaterInputs:
+    def read(files: _Records | RowRecords) -> LaterInputs:
         return later_inputs(lambda: inputs.numbered(files.batches(), files.where), epoch, rules)
 
     return {
-        each.name: "its log is not in this folder" if elsewhere_of(each) else _read(each, PartName.INPUTS, read)
+        each.name: _read(each, PartName.INPUTS, read) if is_here(each) else "its log is not in this folder"
         for each in (participants_in(folder) if folder.is_dir() else ())
     }
 
 
-def inputs_after(participant: Path, position: int, rules: Sequence[LeftOut] = ()) -> list[Envelope]:
+def inputs_after(participant: Logs, position: int, rules: Sequence[LeftOut] = ()) -> list[Envelope]:
     """The messages in a participant's input log after this position, as they would enter. Raises as `history_page`."""
 
-    def read(files: _Records) -> list[Envelope]:
+    def read(files: _Records | RowRecords) -> list[Envelope]:
         def records() -> Iterator[tuple[int, inputs.LogRecord]]:
             return inputs.numbered(files.batches(), files.where)
 
@@ -293,7 +309,7 @@ def inputs_after(participant: Path, position: int, rules: Sequence[LeftOut] = ()
 def logged_sinks(participant: Path) -> set[str]:
     """Names of the sinks to which the turns in a participant's log have emitted. Raises as `history_page`."""
 
-    def read(files: _Records) -> set[str]:
+    def read(files: _Records | RowRecords) -> set[str]:
         records = (record for batch in files.batches() for record in decode_records(batch.body))
         return {output[1] for record in records if isinstance(record, TurnRecord) for output in record.outputs}
 
@@ -305,7 +321,7 @@ def has_turn_log(participant: Path) -> bool:
     return elsewhere_of(participant) is None and _has(participant, TURNS)
 
 
-def _agents(files: _Records) -> dict[str, tuple[int, int]]:
+def _agents(files: _Records | RowRecords) -> dict[str, tuple[int, int]]:
     found: dict[str, tuple[int, int]] = {}
     for batch in files.batches():
         try:
@@ -319,14 +335,16 @@ def _agents(files: _Records) -> dict[str, tuple[int, int]]:
     return found
 
 
-def _newest_first(files: _Records, agent: str, before: int) -> Iterator[dict[str, Any]]:
+def _newest_first(files: _Records | RowRecords, agent: str, before: int) -> Iterator[dict[str, Any]]:
     for batches in files.newest_first(before):
         rows = [row for row in agent_history(batches, agent) if not before or row["number"] < before]
         yield from reversed(rows)
 
 
-def _read(participant: Path, part: PartName, read: Callable[[_Records], T]) -> T:
+def _read(participant: Logs, part: PartName, read: Callable[[_Records | RowRecords], T]) -> T:
     """Read a log that may be in use, again if it was disturbed."""
+    if isinstance(participant, StoredRows):
+        return read(RowRecords(participant, part))
     attempt, folder = 1, participant / LOG_NAME
     while True:
         files = _files_in(folder)
@@ -354,7 +372,9 @@ def _folder_of(participant: Path, part: PartName) -> Path:
     return participant / (LOG_NAME if (participant / LOG_NAME).is_dir() else OLD_LOG_NAMES[part])
 
 
-def _has(participant: Path, part: PartName) -> bool:
+def _has(participant: Logs, part: PartName) -> bool:
+    if isinstance(participant, StoredRows):
+        return True
     if (note := elsewhere_of(participant)) is not None:
         raise StoreError("open", str(participant), note.sentence)
     folder = _folder_of(participant, part)
@@ -365,7 +385,9 @@ def _has(participant: Path, part: PartName) -> bool:
     return _read(participant, part, lambda found: found.log.extent(part).size > 0)
 
 
-def _with_log(folder: Path, part: PartName) -> list[Path]:
+def _with_log(folder: Logs, part: PartName) -> list[Logs]:
+    if isinstance(folder, StoredRows) and part is EFFECTS:
+        return [*folder.participants()[:1]]  # all have the same ledger
     found = [each for each in participants_in(folder) if _has(each, part)]
     if not found:
         raise StoreError("open", str(folder), f"no participant's {part} log is here", errno_name="ENOENT")

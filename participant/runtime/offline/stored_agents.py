@@ -14,14 +14,13 @@ from protocol.control.operator_requests import Page
 from protocol.epochs.stored import StoredEpoch, read_outline
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
+    from participant.runtime.offline.folder_reader import Logs
     from protocol.control.operator_requests import ListAgents
     from protocol.ports import ObjectStore
 
 
 def stored_agents(
-    local: Path, store: ObjectStore, what: ListAgents, *, epoch: int, incarnation: int, declared: bool = False
+    local: Logs, store: ObjectStore, what: ListAgents, *, epoch: int, incarnation: int, declared: bool = False
 ) -> Page:
     """One page in the form of the API; the arguments are those of `stored_letters`. All these agents count as asleep.
 

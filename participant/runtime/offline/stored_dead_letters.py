@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from participant.logs.turns.records import DecidedRecord, EndedRecord, ForgottenRecord, Record, UndeliveredRecord
@@ -16,20 +17,23 @@ from protocol.system.reading import read_large
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from pathlib import Path
 
+    from participant.runtime.offline.folder_reader import Logs
     from protocol.epochs.dead_letters import Letter
     from protocol.ports import ObjectStore
 
 
-def base_of(own: Path, incarnation: int) -> TurnBase | None:
+def base_of(own: Logs, incarnation: int) -> TurnBase | None:
     """Where the next process in this incarnation would begin to replay a participant's log; None: it would replay none."""
-    file = own / BASE_NAME
-    base = decode_base(read_large(file), str(file)) if file.exists() else None
+    if isinstance(own, Path):
+        data = read_large(own / BASE_NAME) if (own / BASE_NAME).exists() else None
+    else:
+        data = own.get(BASE_NAME)
+    base = None if data is None else decode_base(data, f"{own}/{BASE_NAME}")
     return base if base is not None and not base.left and base.incarnation == incarnation else None
 
 
-def logged_since_base(local: Path, incarnation: int) -> Iterator[tuple[str, Record]]:
+def logged_since_base(local: Logs, incarnation: int) -> Iterator[tuple[str, Record]]:
     """The records, but for turns, that the next processes in this incarnation would replay; each behind its participant."""
     for own in participants_in(local) if local.is_dir() else ():
         if (base := base_of(own, incarnation)) is not None:
@@ -37,7 +41,7 @@ def logged_since_base(local: Path, incarnation: int) -> Iterator[tuple[str, Reco
 
 
 def stored_letters(
-    local: Path, store: ObjectStore, *, epoch: int, incarnation: int, agent: str, before: str, limit: int
+    local: Logs, store: ObjectStore, *, epoch: int, incarnation: int, agent: str, before: str, limit: int
 ) -> dict[str, Any]:
     """A page of dead letters in the form of the API.
 

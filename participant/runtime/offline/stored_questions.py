@@ -17,14 +17,14 @@ from protocol.system.uptime import read_clocks
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from pathlib import Path
 
     from participant.runtime.ledgers.view import LedgerView
+    from participant.runtime.offline.folder_reader import Logs
     from protocol.ports import ObjectStore
 
 
 def stored_questions(
-    local: Path,
+    local: Logs,
     store: ObjectStore,
     *,
     epoch: int,

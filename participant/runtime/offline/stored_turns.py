@@ -8,6 +8,7 @@ that the class has no secrets.
 from __future__ import annotations
 
 from collections import defaultdict
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -20,9 +21,9 @@ from participant.agents.trail import decode_traits, mishaps_in
 from participant.effects.entries import Kind, State
 from participant.effects.reach import is_shared
 from participant.logs.turns import records as logged
-from participant.runtime.disk.folder import elsewhere_of
 from participant.runtime.offline import folder_reader
 from participant.runtime.offline.stored_dead_letters import base_of
+from participant.runtime.offline.stored_rows import StoredRows
 from protocol.calls import ANSWER_TYPE, CALL, CANCELLED, decode_answer
 from protocol.envelope import Envelope
 from protocol.epochs import contents, layers
@@ -41,9 +42,9 @@ from protocol.system.uptime import read_clocks
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
-    from pathlib import Path
 
     from participant.effects.entries import Entry
+    from participant.runtime.offline.folder_reader import Logs
     from protocol.epochs.journal import FinishedStep, OpenQuestion, Position
     from protocol.epochs.manifest import AgentSnapshot
     from protocol.offline.history import Lookup
@@ -55,7 +56,7 @@ _decode: Final = msgspec.msgpack.Decoder(Envelope).decode
 
 def add_open_turns(
     lookup: Lookup,
-    folder: Path | None,
+    folder: Logs | None,
     store: ObjectStore,
     *,
     cluster: str,
@@ -68,7 +69,7 @@ def add_open_turns(
 
     Args:
         lookup: Gets them.
-        folder: Of the program or the cluster; None: there is only the store.
+        folder: Of the program or the cluster, or the rows of its database; None: there is only the store.
         store: The cluster's.
         cluster: Its name.
         epoch: The newest epoch of this incarnation, or the one that it began from; 0: none.
@@ -76,28 +77,28 @@ def add_open_turns(
         origin: Only those of this task; "": of all tasks.
         left_out: What restores have left out.
     """
-    local = folder and local_root(folder / LOCAL_NAME, cluster)
+    local = local_root(folder / LOCAL_NAME, cluster) if isinstance(folder, Path) else folder
     work = _Work(store, origin)
     try:
         here = folder_reader.participants_in(local) if local and local.is_dir() else []
-        work.read({each.name: each for each in here if elsewhere_of(each) is None}, epoch, incarnation, left_out)
+        work.read({each.name: each for each in here if folder_reader.is_here(each)}, epoch, incarnation, left_out)
         lookup.unanswered += unseen(local, store, epoch=epoch, steps=True)
     except StoreError as error:
         lookup.unanswered.append(Unanswered("open work", f"it cannot be read: {error}"))
         return
-    program = folder and read_last_program(folder)
+    program = read_last_program(folder) if isinstance(folder, Path) else folder and folder.last_program()
     lookup.unstored += work.turns(program.history if program else {}, epoch, incarnation)
 
 
-def unseen(local: Path | None, store: ObjectStore, *, epoch: int, steps: bool) -> list[Unanswered]:
+def unseen(local: Logs | None, store: ObjectStore, *, epoch: int, steps: bool) -> list[Unanswered]:
     """The participants of an epoch whose later turns, or with `steps` also whose steps, the local files cannot tell."""
     found = []
     for row in with_members(store, read_outline(store, epoch)).members if epoch else ():
         own = local and local / row.participant
-        if not row.left and not (own and own.is_dir() and elsewhere_of(own) is None):
+        if not row.left and not (own and folder_reader.is_here(own)):
             why = f"its log is not in this folder, so what it did after epoch {epoch} may be missing"
             found.append(Unanswered(row.participant, why))
-        elif steps and _ledger_is_elsewhere(store, row.snapshot):
+        elif steps and not isinstance(local, StoredRows) and _ledger_is_elsewhere(store, row.snapshot):
             why = "its steps and questions are kept outside of this folder, and are read only while it runs"
             found.append(Unanswered(row.participant, why))
     return found
@@ -127,7 +128,7 @@ class _Work:
         self._pages: defaultdict[bytes, list[Entry]] = defaultdict(list)
         self._entries: defaultdict[bytes, list[Entry]] = defaultdict(list)
 
-    def read(self, folders: Mapping[str, Path], epoch: int, incarnation: int, left_out: Sequence[LeftOut]) -> None:
+    def read(self, folders: Mapping[str, Logs], epoch: int, incarnation: int, left_out: Sequence[LeftOut]) -> None:
         """Read the epoch and these participants' folders."""
         newest = StoredEpoch(self._store, read_outline(self._store, epoch)) if epoch else None
         rows = {} if newest is None else newest.rows
@@ -150,6 +151,8 @@ class _Work:
             if name in inputs:
                 entered = max(inputs[name], 0 if base is None else base.input_from)
                 self._add(folder_reader.inputs_after(own, entered, left_out))
+        ledgers = {own.name if isinstance(own, Path) else "": own for own in folders.values()}  # a database has one
+        for own in ledgers.values():
             for entry in folder_reader.read_effects(own).entries.values():
                 if entry.kind is Kind.TRAIL:
                     self._pages[entry.message_id].append(entry)

@@ -66,6 +66,11 @@ def set_up(folder: NamedFolder, config: ParticipantConfig, program: Program) -> 
     for name in (STORE_NAME, COORDINATOR_NAME):
         (path / name).mkdir(mode=0o700, exist_ok=True)
     sync(path)
+    write_last_program(path, describe_program(program, config.id))
+
+
+def describe_program(program: Program, participant: str) -> LastProgram:
+    """What commands need to know while it does not run."""
     codes = tuple(cls.__cleancut_code__() for cls in program.classes)
     history = {cls.kind: True for cls in program.classes}
     for cls in program.classes:  # several classes may have one kind
@@ -73,5 +78,5 @@ def set_up(folder: NamedFolder, config: ParticipantConfig, program: Program) -> 
             history.pop(cls.kind, None)
         elif cls.__cleancut_history__ is False:
             history[cls.kind] = False
-    here = dict.fromkeys(program.declared, config.id)
-    write_last_program(path, LastProgram(codes=codes, here=here, hosts=program.hosted, history=history))
+    here = dict.fromkeys(program.declared, participant)
+    return LastProgram(codes=codes, here=here, hosts=program.hosted, history=history)

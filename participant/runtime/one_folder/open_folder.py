@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.hidden import demand_package
 from participant.machine.events import EpochWanted
-from participant.runtime.base.plain_log import FOLDERS
+from participant.runtime.base.plain_log import PLACES
 from participant.runtime.connection.local import LocalControl
 from participant.runtime.one_folder.claim import FolderInUse, lock, set_up
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
@@ -74,8 +74,8 @@ class OpenFolder:
 
     async def _open(self, config: ParticipantConfig, program: Program) -> None:
         folder = self._folder
-        FOLDERS.append(str(folder.path))
-        self._opened.callback(FOLDERS.remove, str(folder.path))
+        PLACES.append(("--dir", str(folder.path)))
+        self._opened.callback(PLACES.remove, ("--dir", str(folder.path)))
         try:
             if self._exclusive:
                 self._opened.callback((await lock(folder)).release)

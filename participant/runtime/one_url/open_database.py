@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import os
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from participant.hidden import demand_package
+from participant.runtime.base.plain_log import PLACES
 from participant.runtime.base.threads import in_thread
+from participant.runtime.one_folder.claim import describe_program
 from participant.runtime.one_url.address import hosts_of
 from participant.runtime.one_url.control import LeaderNews, WorkerControl
 from participant.runtime.one_url.settings import mint_id
@@ -19,6 +23,7 @@ from protocol.lazy import import_quickly
 from protocol.postgres.cluster import TABLES, found_cluster, has_table, read_cluster
 from protocol.postgres.pool import Pool
 from protocol.postgres.statements import UNSAFE, loses_commits
+from protocol.restore.last_program import PROGRAM_NAME
 from protocol.settings import address_text
 from protocol.storage import open_store
 from protocol.storage.urls import is_same_store, shown, store_beside
@@ -29,6 +34,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from participant.config import ParticipantConfig
+    from participant.runtime.disk.folder import LocalFolder
+    from participant.runtime.shared.program import Program
     from protocol.control.embedded import ApiPort, RunningWorker
     from protocol.postgres.cluster import Cluster
 
@@ -82,6 +89,7 @@ class OpenDatabase:
             port=self._port,
             tell=self._news.tell,
         )
+        PLACES.append(("--database", config.database))
         return replace(
             config,
             cluster=cluster.name,
@@ -130,6 +138,13 @@ class OpenDatabase:
             open_store(store, self._config.cluster_name)  # a cluster must not begin with a store that is misspelt
         return found_cluster(pool, self._config.cluster, store)
 
+    async def describe(self, program: Program, beside_the_log: LocalFolder | None) -> None:
+        """Leave what commands need to know of the code while no worker runs."""
+        assert beside_the_log is not None, "a worker has a log"
+        data = msgspec.json.encode(describe_program(program, self._config.id))
+        with suppress(StoreError):  # they then show no values of open turns
+            await in_thread(beside_the_log.replace, PROGRAM_NAME, data)
+
     def control(self, config: ParticipantConfig) -> WorkerControl:
         """A new control connection."""
         assert self._cluster is not None, "opened before"
@@ -139,4 +154,5 @@ class OpenDatabase:
         """End the coordinator."""
         coordinator, self.coordinator = self.coordinator, None
         if coordinator is not None:
+            PLACES.remove(("--database", self._config.database))
             await coordinator.close()

@@ -122,7 +122,10 @@ def strategies_command(
     for option, file in (("--svg", svg), ("--html", html)):
         if file is not None and not file.parent.is_dir():
             raise click.BadParameter(f"there is no folder {str(file.parent)!r}", param_hint=option)
-    if any(each is not None for each in (last, store, cluster, session.given.folder, session.given.coordinators)):
+    if any(
+        each is not None
+        for each in (last, store, cluster, session.given.folder, session.given.database, session.given.coordinators)
+    ):
         if pattern or participants:
             raise click.UsageError("--workload and --participants do not go with a real cluster: its epochs tell both")
         traffic, seconds, notes = _observe(session, store, cluster, last or "latest")

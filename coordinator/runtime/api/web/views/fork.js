@@ -7,7 +7,7 @@ import { number, plural, quoted, size } from "../words.js";
 export const path = "epochs/:epoch/fork", under = "epochs";
 
 export function View({ epoch }) {
-  const found = useApi(v1(["epochs", epoch]), { every: 0 }), { cluster, policy } = known.status, original = known.me.ui?.folder;
+  const found = useApi(v1(["epochs", epoch]), { every: 0 }), { cluster, policy } = known.status, original = known.me.ui?.folder, database = known.me.ui?.database;
   const [name, setName] = useState(`${cluster}-try`), [repeatable, setRepeatable] = useState(false), [made, setMade] = useState();
   // A coordinator does not know where the folder is on the reader's machine.
   const [source, setSource] = useState(original ?? `./${cluster}`), folder = source.replace(/[^/]*\/*$/, () => name);
@@ -25,13 +25,13 @@ export function View({ epoch }) {
         <p>The epoch is copied to <code>${folder}</code>, which gets a secret of its own. Its agents write their outputs to local files, and not to sinks.
           ${" "}A step that had ended before this epoch keeps its result. A later one${repeatable && " that is not repeatable"} is not done: it raises <code>DryRun</code>, also if ${cluster} has done it since,
           ${" "}unless the fork shares its effect ledger. Open questions are asked again.</p>
-        ${!original && html`<label class="short"><span>Folder of ${cluster}, with its secret</span><input value=${source} onInput=${(event) => setSource(event.target.value)} /></label>`}
+        ${!original && !database && html`<label class="short"><span>Folder of ${cluster}, with its secret</span><input value=${source} onInput=${(event) => setSource(event.target.value)} /></label>`}
         <label class="short"><span>Name of the fork</span><input value=${name} onInput=${(event) => setName(event.target.value)} /></label>
         <label class="check"><input type="checkbox" checked=${repeatable} onChange=${() => setRepeatable(!repeatable)} /><span>Do repeatable steps for real, such as a model's calls. Tools are not confined to the fork.</span></label>
         ${original && isOperator() ? html`<div class="row"><${Act} label="Make the fork" kind="primary" offline
           does=${async () => setMade(await ask("/ui/fork", { body: { epoch: record.epoch, name, do_repeatable: repeatable } }))} /></div>`
-        : html`<p class="dim">Run this on a machine that has that folder and reaches the store:</p><${Commands} lines=${[
+        : html`<p class="dim">Run this on a machine that ${database ? "reaches the database and" : "has that folder and reaches"} the store:</p><${Commands} lines=${[
           `cleancut keys init ${quoted(folder)} --cluster ${quoted(name)} --coordinators c1=127.0.0.1:7600:7700 --durability ${policy.durability}`,
-          `cleancut epoch fork ${record.epoch} --dir ${quoted(source)} --into ${quoted(folder)}${repeatable ? " --do-repeatable" : ""}`, start(folder)[0]]} />`}
+          `cleancut epoch fork ${record.epoch} ${database ?? `--dir ${quoted(source)}`} --into ${quoted(folder)}${repeatable ? " --do-repeatable" : ""}`, start(folder)[0]]} />`}
       </div><//>`}`}<//>`;
 }

@@ -64,7 +64,7 @@ export function View({ epoch, query }) {
         ${plan.counts.unclaimed > 0 && html`<label class="check"><input type="checkbox" checked=${allow} onChange=${() => go(changed({ unclaimed: allow ? "" : 1 }), { replace: true })} />
           <span>Give up the ${plural(plan.counts.unclaimed, "agent")} that nobody takes</span></label>`}
         ${!isOperator() ? html`<p class="dim">It takes an operator to go back.</p>` : known.status.stopped ? html`<p class="dim">Start the program to go back. Or have it go back at its next start:</p>
-          <${Commands} lines=${[`cleancut epoch restore ${record.epoch}${flags} --dir ${quoted(known.me.ui.folder)}`]} />` : plan.ok && html`<div class="row">
+          <${Commands} lines=${[`cleancut epoch restore ${record.epoch}${flags} ${known.me.ui.database ?? `--dir ${quoted(known.me.ui.folder)}`}`]} />` : plan.ok && html`<div class="row">
           <${Act} label="Go back to epoch ${record.epoch}" kind="primary danger" asks="Take the whole team back${without}?" yes="Go back" does=${restore}>
             <label><span>Why <span class="dim">optional</span></span><input name="reason" maxlength="200" /></label><//></div>`}
       </div><//>
