@@ -30,6 +30,8 @@ PORT = re.compile(r"(?:(?<=:)|(?<=--port ))7[4-7]\d\d\b")
 """Ports of the pages; each stands for a free one."""
 KILL_PROGRAM = re.compile(r"kill (-9 )?\$\(cat \w+/cleancut\.lock\)( +#.*)?")
 """Names the process that the page has started in its own folder."""
+DATABASE = "postgresql://team:secret@localhost/team"
+"""Stands for an empty database."""
 SHOP = """
 $ cleancut keys init ./shop --cluster shop --coordinators c1=127.0.0.1:7500:7400
 $ cleancut coordinator --config ./shop/c1.toml
@@ -45,8 +47,8 @@ host-2 is a member; its process is 1002
 class Shell:
     """What a reader types, one command after the other: variables, folder and processes in the background stay."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, folder: Path, database: str = "") -> None:
+        self.folder, self._database = folder, database
         self._state = folder / ".shell"
         self._values: dict[str, str] = {}
         """What the page shows -> what came."""
@@ -135,7 +137,7 @@ class Shell:
     def _real(self, text: str) -> str:
         """The command with what came in place of what the page shows."""
         text = re.sub(r"[\w-]+", lambda word: self._values.get(word[0], word[0]), text)
-        return PORT.sub(lambda port: self._port(port[0]), text)
+        return PORT.sub(lambda port: self._port(port[0]), text).replace(DATABASE, self._database)
 
     def _port(self, shown: str) -> str:
         if shown not in self._ports:

@@ -3,16 +3,14 @@
 import asyncio
 import logging
 import os
-import socket
 
 import psycopg
-import settings
 from agents import TEAM, Cashier
 
 from cleancut import DidNotHappen, Participant
 from cleancut.sinks import SqlSink
 
-DATABASE = os.environ["TEAM_DATABASE"]  # postgresql://user:password@host/name
+DATABASE = os.environ["CLEANCUT_DATABASE"]  # postgresql://user:password@host/name
 
 
 class Bank:
@@ -48,11 +46,10 @@ def worker() -> Participant:
         # Every agent begins with its first message, so no worker differs from another.
         hosts={**{kind: kind for kind in TEAM.values()}, Cashier: lambda name: Cashier(name, Bank())},
         sinks=[cards],
-        id=os.environ.get("TEAM_WORKER") or socket.gethostname(),
-        folder=settings.FOLDER,
-        log=os.environ.get("TEAM_LOG", DATABASE),  # a worker with the same id goes on from it, on any machine
-        local=os.environ.get("TEAM_LOCAL"),  # may be lost, unless TEAM_LOG is empty: then the log is here
+        database=DATABASE,
         listen=os.environ.get("TEAM_LISTEN", "0.0.0.0:7600"),  # for other workers, for clients, and for probes
+        http=os.environ.get("TEAM_HTTP", "0.0.0.0:7400"),  # the API, for web servers that have a token
+        http_hosts=["worker"],  # the name under which they call it
     )
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from coordinator.cli.root import root
 from tests.doc_pages import ROOT, Block, blocks, commands, pages, program, same_shape
-from tests.doc_shell import SHOP, Shell
+from tests.doc_shell import DATABASE, SHOP, Shell
 from tests.prerequisites import program as installed
 
 pytestmark = pytest.mark.timeout(300)
@@ -20,6 +20,14 @@ NOT_RUN = "options"
 """Marks blocks for other machines and for what takes long: only their options are checked."""
 IN_THE_SHOP = "<!-- test: shop -->"
 PYTEST = ("-m", "pytest", "-q", "-p", "no:cacheprovider", "-o", "asyncio_mode=auto")
+
+
+@pytest.fixture
+def database():
+    from tests.databases import postgresql_server
+
+    with postgresql_server() as server:
+        yield f"postgresql://postgres:secret@127.0.0.1:{server.port}/postgres"
 
 
 def named(page: Path) -> str:
@@ -43,15 +51,15 @@ def test_the_programs_of_a_page_run(page, tmp_path):
     assert done.returncode == 0, f"{page}\n{done.stdout[-4000:]}\n{done.stderr[-4000:]}"
 
 
-@pytest.mark.thorough(but=["README.md", "docs/outside.md", "docs/reference/clusters.md"])
+@pytest.mark.thorough(but=["README.md", "docs/outside.md", "docs/fleet.md", "docs/reference/clusters.md"])
 @pytest.mark.parametrize("page", with_blocks("console"), ids=named)
-def test_the_commands_of_a_page_do_what_it_shows(page, tmp_path, monkeypatch):
+def test_the_commands_of_a_page_do_what_it_shows(page, tmp_path, monkeypatch, request):
     if "$ curl " in page.read_text():
         installed("curl")
     for block in blocks(page, "python"):
         if block.file:
             (tmp_path / block.file).write_text(block.text)
-    shell = Shell(tmp_path)
+    shell = Shell(tmp_path, request.getfixturevalue("database") if f"={DATABASE}" in page.read_text() else "")
     try:
         if IN_THE_SHOP in page.read_text():
             for command in commands(Block("console", "", SHOP.lstrip(), 1)):

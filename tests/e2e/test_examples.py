@@ -93,9 +93,14 @@ def test_a_wheel_writes_the_same_project(project, tmp_path):
     said(sys.executable, "-m", "coordinator.cli", "new", "../other", cwd=tmp_path / "site")
     one, other = ({each.name: each.read_text() for each in made.iterdir()} for made in (project, tmp_path / "other"))
     assert one == other
+    assert "kustomization.yaml" in said(
+        sys.executable, "-m", "coordinator.cli", "new", "../raft", "--fleet", "raft", cwd=tmp_path / "site"
+    )
 
 
-def test_compose_gives_nobody_the_key_of_the_authority_or_the_password_of_the_superuser(project, tmp_path):
+def test_compose_gives_nobody_the_key_of_the_authority_or_the_password_of_the_superuser(tmp_path):
+    project = tmp_path / "team"
+    assert run(["new", str(project), "--fleet", "raft"]) == 0
     services = yaml.safe_load((project / "compose.yaml").read_text())["services"]
     *shell, script = services.pop("keys")["command"]
     for volume in ("authority", "keys", "worker-keys", "store"):

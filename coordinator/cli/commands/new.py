@@ -24,7 +24,6 @@ FILES: Final = (
     "demo.py",
     "host.py",
     "kubernetes.yaml",
-    "kustomization.yaml",
     "pytest.ini",
     "requirements.txt",
     "services.py",
@@ -33,17 +32,25 @@ FILES: Final = (
     "test_team.py",
     "worker.py",
 )
+RAFT_FILES: Final = ("Dockerfile", "compose.yaml", "kubernetes.yaml", "kustomization.yaml", "worker.py")
+"""With ``--fleet raft`` these come from the example's folder ``raft``."""
 
 
 @click.command()
 @click.argument("folder", type=click.Path(path_type=Path))
+@click.option(
+    "--fleet",
+    type=click.Choice(["database", "raft"]),
+    default="database",
+    help="What the workers in containers need: only a PostgreSQL, or also three coordinators and a store [database].",
+)
 @click.option("--json", "as_json", is_flag=True, help="One JSON document on standard output, nothing else.")
-def new(folder: Path, *, as_json: bool) -> None:
+def new(folder: Path, *, fleet: str, as_json: bool) -> None:
     """Write a project with five agents, their tests, and files for Docker and Kubernetes into FOLDER.
 
     The folder must be new or empty; a .git or .venv may be in it. `make demo` and `make test` work there.
     """
-    files = _project()
+    files = _project(fleet)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         if taken := sorted({each.name for each in folder.iterdir()} - {".git", ".venv"}):
@@ -61,7 +68,7 @@ def new(folder: Path, *, as_json: bool) -> None:
     note(f"try it: cd {shlex.quote(str(folder))} && make demo")
 
 
-def _project() -> dict[str, str]:
+def _project(fleet: str) -> dict[str, str]:
     """Name -> text of each file."""
     root = Path(__file__).resolve().parents[3]
     example, rules = root / "examples/team", root / "docs/assistants.md"
@@ -70,6 +77,7 @@ def _project() -> dict[str, str]:
     python = shlex.quote(sys.executable).replace("$", "$$").replace("#", r"\#")
     return {
         **{name: (example / name).read_text(encoding="utf-8") for name in FILES},
+        **{name: (example / "raft" / name).read_text(encoding="utf-8") for name in RAFT_FILES if fleet == "raft"},
         # The pages that the rules link to are not in the project.
         "AGENTS.md": re.sub(r"\[([^]]+)\]\([^)]+\)", r"\1", rules.read_text(encoding="utf-8")),
         "local.mk": f"PYTHON = {python}\n",

@@ -6,13 +6,13 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
-from protocol.restore.last_program import PROGRAM_NAME, LastProgram
 
 from participant.effects.ledger import EffectLedger
 from participant.logs.parts import PartName
 from participant.runtime.postgres.database import OF_CLUSTER, Database
 from participant.runtime.postgres.log_rows import LogRows
 from participant.runtime.postgres.step_rows import StepRows
+from protocol.restore.last_program import PROGRAM_NAME, LastProgram
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

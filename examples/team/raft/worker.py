@@ -1,0 +1,62 @@
+"""One of many equal processes of a fleet: python worker.py. Each hosts a share of all agents."""
+
+import asyncio
+import logging
+import os
+import socket
+
+import psycopg
+import settings
+from agents import TEAM, Cashier
+
+from cleancut import DidNotHappen, Participant
+from cleancut.sinks import SqlSink
+
+DATABASE = os.environ["TEAM_DATABASE"]  # postgresql://user:password@host/name
+
+
+class Bank:
+    """Stands in for a bank, as the file of services.py does on one machine. Put yours here."""
+
+    def charge(self, order: str, cents: int, *, token: str) -> str:
+        with psycopg.connect(DATABASE) as database:
+            database.execute("INSERT INTO charges VALUES (%s, %s, %s)", (order, cents, token))
+        return f"receipt {token}"
+
+    def find_charge(self, token: str) -> str | DidNotHappen:
+        with psycopg.connect(DATABASE) as database:
+            found = database.execute("SELECT 1 FROM charges WHERE token = %s", (token,)).fetchone()
+        return f"receipt {token}" if found else DidNotHappen()
+
+
+def make_tables() -> None:
+    with psycopg.connect(DATABASE) as database:
+        database.execute("SELECT pg_advisory_xact_lock(1)")  # all workers start at once
+        database.execute("CREATE TABLE IF NOT EXISTS charges (order_id text, cents integer, token text)")
+        database.execute("CREATE TABLE IF NOT EXISTS cards (order_id text, text text)")
+
+
+def worker() -> Participant:
+    cards = SqlSink(
+        "cards",
+        lambda: psycopg.connect(DATABASE),
+        "INSERT INTO cards VALUES (%s, %s)",
+        row=lambda card: (card["order"], card["text"]),
+        paramstyle="format",
+    )
+    return Participant(
+        # Every agent begins with its first message, so no worker differs from another.
+        hosts={**{kind: kind for kind in TEAM.values()}, Cashier: lambda name: Cashier(name, Bank())},
+        sinks=[cards],
+        id=os.environ.get("TEAM_WORKER") or socket.gethostname(),
+        folder=settings.FOLDER,
+        log=os.environ.get("TEAM_LOG", DATABASE),  # a worker with the same id goes on from it, on any machine
+        local=os.environ.get("TEAM_LOCAL"),  # may be lost, unless TEAM_LOG is empty: then the log is here
+        listen=os.environ.get("TEAM_LISTEN", "0.0.0.0:7600"),  # for other workers, for clients, and for probes
+    )
+
+
+if __name__ == "__main__":
+    logging.basicConfig(level=logging.INFO)
+    make_tables()
+    asyncio.run(worker().run())  # until SIGTERM; then it leaves in order
