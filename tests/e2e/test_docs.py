@@ -1,6 +1,7 @@
 """Every program and every command in the documentation is run exactly as the page shows it."""
 
 import re
+import shlex
 import subprocess
 import sys
 from functools import partial
@@ -83,7 +84,7 @@ def test_no_block_is_passed_over(page):
 
 def check_options(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Have the command's own parser read a line that is not carried out; of `make`, its targets."""
-    words = re.sub(r"\\\n|\$\(.*?\)", " ", text).partition(" #")[0].split()
+    words = shlex.split(re.sub(r"\\\n|\$\(.*?\)", " ", text).partition(" #")[0])
     if words[0] == "cleancut":
         with monkeypatch.context() as patch:
             patch.setattr(click.Command, "invoke", lambda _command, _context: None)
@@ -97,6 +98,7 @@ def check_options(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_an_option_that_is_not_there_is_found(monkeypatch):
     check_options("cleancut epoch list --limit 3", monkeypatch)
+    check_options('cleancut epoch list --at "2h ago"', monkeypatch)
     find = partial(check_options, monkeypatch=monkeypatch)
     with pytest.raises(click.UsageError, match="--limits"):
         find("cleancut epoch list --limits 3")
