@@ -57,7 +57,6 @@ from cleancut.langgraph.writes import attach, check_targets, detached, kept, loa
 from participant import Rejected, current, report_usage
 from participant.agents.inner import top_of
 from participant.agents.lanes import LANE
-from participant.runtime.replay.run import run_of
 from participant.state.warn_once import warn_once
 
 log = logging.getLogger("cleancut.langgraph")
@@ -138,7 +137,7 @@ class _Way:
     async def enter(self, part: Part, channels: Any) -> None:
         """For the function of a step."""
         if (stored := self.run.stored) is None:
-            recorded = run_of(top_of(current())).inside_any_step()
+            recorded = turn.inside_any_step() if (turn := top_of(current()).run) else set()
             if not (stored := bool(recorded) and _HAS_LANES not in recorded):
                 await self.wait((record_blocking if self.blocks else record)(_HAS_LANES))
         part.held, part.settled = adapters.hold_sends(current()), []

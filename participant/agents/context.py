@@ -167,6 +167,10 @@ class TurnRun(Protocol):
         """Number of steps and questions whose tasks were cancelled, and have not noticed yet."""
         ...
 
+    def inside_any_step(self) -> set[str]:
+        """The names of the turn's recorded steps and questions that lie inside other steps. Any thread may ask."""
+        ...
+
     def mishaps(self, *, over: bool) -> dict[Position, Step]:
         """Those of its trail, with what the handler still waits for. That is cancelled if the turn is `over`, else open."""
         ...

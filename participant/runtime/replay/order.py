@@ -45,6 +45,8 @@ _TASKS_AT_REST_MAX: Final = 64
 _RANKED_MAX: Final = 64
 """More recorded ends than this, whose order is not in the trail, are no race. They are handed out together."""
 _LOOK_SECONDS: Final = 0.02
+_LOOK_COUNTS_SECONDS_MAX: Final = 0.05
+"""If a look comes later, the process was frozen or overloaded. The turn could not use that time, so it costs no patience."""
 
 
 class Wait:
@@ -126,6 +128,7 @@ class Order:
         self._calm = self._spins = 0
         self._strayed = self._looks = self._raced_early = False
         self._stuck_since: float | None = None
+        self._looked_at = 0.0
         self._alarm: asyncio.TimerHandle | None = None
         self._prune_at = _TASKS_LOOKED_AT
         self._added = 0
@@ -412,7 +415,8 @@ class Order:
         timers = () if self.unplaced else self.timers.items()
         pauses = [wait for of, wait in timers if of[0] == PAUSE and of not in trail.ahead]
         now = self.loop.time()
-        self._stuck_since = now if self._stuck_since is None else self._stuck_since
+        lost, self._looked_at = max(0.0, now - self._looked_at - _LOOK_COUNTS_SECONDS_MAX), now
+        self._stuck_since = now if self._stuck_since is None else self._stuck_since + lost
         if now - self._stuck_since >= REPLAY_PATIENCE_SECONDS:
             return go_on()
         # A pause may have lost its race against the call that is expected.

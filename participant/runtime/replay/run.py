@@ -346,7 +346,6 @@ class Run:
         return sorted({plain_name(name) for name in steps if step_around(name) == token})
 
     def inside_any_step(self) -> set[str]:
-        """The names of the turn's recorded steps and questions that lie inside other steps. Any thread may ask."""
         journal = self._host.journals.get(self._context.turn_id, {})
         known: list[FinishedStep | Entry] = [*journal.values(), *self.top.inside]
         names = (each.name for each in known if each.kind in {Kind.STEP, Kind.QUESTION})

@@ -811,7 +811,7 @@ class TurnScheduler(Part):
                 runner.host.id,
                 turn.handler_name,
                 outcome.attempt,
-                time.strftime("%H:%M:%SZ", time.gmtime(time.time() + wait)),
+                time.strftime("%H:%M:%SZ", time.gmtime(self.calls.time_of_day() / 1e9 + wait)),
                 wait,
                 outcome.reason,
                 # Participants start in any order, so a missing host is no bug in the handler.

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import itertools
 import logging
 import time
@@ -321,6 +322,36 @@ async def test_a_limit_that_is_held_back_for_a_step_that_new_code_leaves_out_run
         await again()
         await until(lambda: World.seen)
     assert World.done == ["first", "second"]
+
+
+async def test_a_process_that_stands_still_keeps_the_order_of_a_turn_that_runs_again(tmp_path, monkeypatch):
+    monkeypatch.setattr("participant.runtime.replay.order.REPLAY_PATIENCE_SECONDS", 1.0)
+
+    async def body(_agent, ctx, _go):
+        ended, paid = [], asyncio.Event()
+
+        async def late():
+            await paid.wait()
+
+        async def winner():
+            if World.seen:
+                asyncio.get_running_loop().call_later(0.1, time.sleep, 1.1, context=contextvars.Context())
+                await asyncio.sleep(0.2)
+            ended.append(await ctx.step(pay, "winner"))
+            paid.set()
+
+        async def loser():
+            ended.append(await ctx.step(late))
+
+        await ctx.step(pay, "first")
+        await asyncio.gather(winner(), loser())
+        World.seen.append(ended)
+        return await ctx.ask("Ship?")
+
+    async with waiting_turn(tmp_path, body, "from the log") as (_, again):
+        await again()
+        await until(lambda: len(World.seen) == 2)
+    assert World.seen == [["receipt for winner", None]] * 2
 
 
 async def test_a_time_limit_of_anyio_runs_out_again(tmp_path):

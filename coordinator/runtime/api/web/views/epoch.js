@@ -87,7 +87,7 @@ function AtWork({ epoch }) {
   return html`<${Card} title="Unfinished work in this epoch" tools=${html`<span class="dim small">Turns that sleep may be missing.</span>`}><${Loaded} from=${found}>${({ agents }) => html`
     <${Table} rows=${agents.slice(0, all ? undefined : LINES)} empty=${html`<${Empty} title="No agent that was awake had any" />`} columns=${[
       ["Agent", (row) => html`<${Agent} id=${row.agent} query=${{ tab: "mailbox", at: epoch }} />`],
-      ["State", (row) => html`<${Badge} word=${row.dead ? "stopped" : row.running ? "running" : "waiting"} />`],
+      ["State", (row) => html`<${Badge} word=${row.dead ? "stopped" : row.running ? "open" : "waiting"} />`],
       ["Participant", (row) => row.participant, "wide dim"], ["In its mailbox", (row) => number(row.mailbox_count), "number"],
     ]} />
     ${agents.length > LINES && html`<footer>${all ? html`<span class="dim">At most 100 are listed.</span>` : html`<button onClick=${() => setAll(true)}>More</button>`}</footer>`}`}<//><//>`;
