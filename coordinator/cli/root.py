@@ -57,6 +57,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "files": ("coordinator.cli.commands.files:files", "An agent's files, at any kept epoch or input."),
     "keys": ("coordinator.cli.commands.keys:keys", "Make a cluster's secret, certificates and tokens; revoke tokens."),
     "log": ("coordinator.cli.commands.log:log", "Move participants' logs into PostgreSQL."),
+    "move": ("coordinator.cli.commands.move:move", "Move a folder or a cluster into a database."),
     "mqtt": ("coordinator.cli.commands.mqtt:mqtt", "Print the access rules for an MQTT broker."),
     "new": ("coordinator.cli.commands.new:new", "Write a project with a team of agents and its tests."),
     "openapi": ("coordinator.cli.commands.openapi:openapi", "Print the OpenAPI document of the HTTP API."),
@@ -80,7 +81,7 @@ GROUPS: Final = {
     "See what agents do": ("ui", "status", "doctor", "task", "agent", "files", "timers", "events"),
     "Decide what waits for you": ("questions", "effects", "dead-letters"),
     "Test your code": ("check", "rules", "simulate", "bench"),
-    "Keep data, and go back": ("epoch", "policy", "backup", "recover", "verify", "store"),
+    "Keep data, and go back": ("epoch", "policy", "backup", "recover", "verify", "store", "move"),
     "Run a cluster": ("keys", "coordinator", "coordinators", "participants", "topology", "audit", "log", "mqtt"),
 }
 """The list of commands, by what people want. All others follow."""

@@ -96,10 +96,13 @@ class StandIns:
         effects = host.config.effects
         borrowed: Any = effects if isinstance(effects, str) else _BorrowedLedger(effects)
         config = replace(host.config, id=order.participant, targets=order.targets, effects=borrowed)
+        program = host.program.standing_in(host.id, order.agents, order.hosts)
+        # A log that was moved here from a disk has no beginning. As at a restart, the program's own counts then.
+        _begin_with(host.restorer.beginning, config, program, self._resources)
         await stand_in(
             order,
             config,
-            host.program.standing_in(host.id, order.agents, order.hosts),
+            program,
             await open_resources(config, (), identity=host.core.cluster_identity, beside=self._resources),
             boot_id=secrets.token_hex(16) + NOTED,
         )
@@ -147,7 +150,11 @@ async def _begin_as_it_did(order: StandIn, config: ParticipantConfig, program: P
         raise ConfigError("log", f"this database, or its schema, has no log of {order.participant}")
     if writer is not None and writer.session > max(order.lost, order.newest):
         raise FencedError(f"{order.participant} is back")
-    beginning, allowed = Beginning.decode(data), allow_own_pickle() if config.allow_cloudpickle else None
+    _begin_with(Beginning.decode(data), config, program, resources)
+
+
+def _begin_with(beginning: Beginning, config: ParticipantConfig, program: Program, resources: Resources) -> None:
+    allowed = allow_own_pickle() if config.allow_cloudpickle else None
     for host in program.roster.declared:
         if host.id in beginning.snapshots:
             beginning.load(host, now=resources.clock.now(), allowed=allowed)
