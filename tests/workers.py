@@ -107,9 +107,11 @@ class Workers:
 
         def spread():
             state = self.ledger.state
-            shares = {each.id: len(each.shards) for each in state.topology.members}
-            even = shares.keys() == {each.id for each in among} and max(shares.values()) - min(shares.values()) <= 1
-            return even and not state.suspended
+            shares = {each.id: min(each.shards.counts().values(), default=0) for each in state.topology.members}
+            even = shares.keys() == {each.id for each in among} and max(shares.values()) - min(shares.values()) < len(
+                among
+            )
+            return even and all(shares.values()) and not state.suspended
 
         block_until(spread)
 
@@ -117,12 +119,12 @@ class Workers:
         names = (f"counter/at-{number}" for number in itertools.count())
         return next(name for name in names if worker.call(name, Where()) == worker.process.pid)
 
-    def api(self, path, body=None, at=""):
+    def api(self, path, body=None, at="", method=None):
         """The answer of the leader's API, or of that at this URL. With a body it is a POST."""
         cluster = block_until(lambda: (found := self.cluster) and (at or found.leader) and found)
         headers = {"Authorization": f"Bearer {cluster.keys.token('operator')}", "Content-Type": "application/json"}
         data = None if body is None else json.dumps(body).encode()
-        request = urllib.request.Request(f"{at or cluster.leader}{path}", data, headers)
+        request = urllib.request.Request(f"{at or cluster.leader}{path}", data, headers, method=method)
         handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=cluster.trust())
         with urllib.request.build_opener(*handlers).open(request, timeout=PATIENCE) as answer:
             return json.load(answer)

@@ -267,7 +267,7 @@ class Participant(GoingBack):
         if database or (database is None and control is None and bare(os.environ.get("CLEANCUT_DATABASE", ""))):
             from participant.runtime.one_url.settings import complete
 
-            settings = complete(settings, database, folder if isinstance(folder, str | os.PathLike) else None)
+            settings, moved = complete(settings, database, folder if isinstance(folder, str | os.PathLike) else None)
             folder = None
         elif isinstance(folder, str | os.PathLike):
             named, folder = NamedFolder(folder), None
@@ -286,7 +286,7 @@ class Participant(GoingBack):
         if self.config.database:
             from participant.runtime.one_url import open_database
 
-            self._open_database = open_database.OpenDatabase(self.config, named=given, port=port)
+            self._open_database = open_database.OpenDatabase(self.config, named=given, port=port, moved=moved)
         self._names_durability = bool(durability)
         self.id: ParticipantId = self.config.participant_id
         self._program = Program(

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import math
+from concurrent.futures import wait
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from coordinator.runtime.database.service import POLICY, DatabaseService
+from coordinator.runtime.database.service import POLICY, RELEASE_SECONDS_MAX, DatabaseService
 from coordinator.runtime.embedded.loop_thread import LoopThread
 from protocol.control.embedded import Whereabouts
 
@@ -65,7 +66,9 @@ class WorkerCoordinator:
 
     async def start(self, hosts: tuple[str, str], port: ApiPort | None, tell: Callable[[Whereabouts], None]) -> None:
         """Serve the API, and read the ledger."""
-        tell(await asyncio.wrap_future(self._thread.submit(self._start(hosts, port))))
+        self._starting = self._thread.submit(self._start(hosts, port))
+        # A start that is cancelled halfway would leave a port open.
+        tell(await asyncio.shield(asyncio.wrap_future(self._starting)))
         self._thread.submit(self._watch(tell))
 
     def add_metrics(self, measure: Callable[[], Measures]) -> None:
@@ -80,6 +83,7 @@ class WorkerCoordinator:
 
     def _close(self) -> None:
         try:
+            wait([self._starting], RELEASE_SECONDS_MAX)
             self._thread.submit(self.service.close()).result()
         finally:
             self._thread.close()

@@ -76,11 +76,18 @@ class WorkerControl(ControlClient):
         backoff, clock = Backoff(first=0.05, most=0.5), asyncio.get_running_loop().time
         quiet_until, said = clock() + _QUIET_SECONDS, ""
         while self._listener is not None:
-            connections, problem = self._counts["connections"], "it does not lead any more"
+            connections, problem = (
+                self._counts["connections"],
+                "it has lost its lease, and the database names no other yet",
+            )
+            advice = ""
             try:
                 await self._talk(url)
             except (OSError, MalformedFrame) as error:
-                problem = problem_of(error)
+                problem, advice = (
+                    problem_of(error),
+                    ". Workers must reach each other: see listen=, advertise= and http=",
+                )
             except SnapshotError as error:
                 self._end(error)
                 return
@@ -90,11 +97,7 @@ class WorkerControl(ControlClient):
                 self._lost(problem)
             elif clock() > quiet_until and problem != said:
                 said = problem
-                log.warning(
-                    "the leader at %s: %s; trying on. Workers must reach each other: see listen=, advertise= and http=",
-                    url,
-                    problem,
-                )
+                log.warning("the leader at %s: %s; trying on%s", url, problem, advice)
             await asyncio.sleep(backoff.next())
 
     async def _hang_up(self, socket: ControlSocket) -> None:

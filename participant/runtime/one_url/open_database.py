@@ -20,7 +20,7 @@ from participant.runtime.one_url.control import LeaderNews, WorkerControl
 from participant.runtime.one_url.settings import mint_id
 from protocol.errors import ConfigError, StoreError
 from protocol.lazy import import_quickly
-from protocol.postgres.cluster import TABLES, found_cluster, has_table, read_cluster
+from protocol.postgres.cluster import TABLES, VARIABLE, found_cluster, has_table, read_cluster
 from protocol.postgres.pool import Pool
 from protocol.postgres.statements import UNSAFE, loses_commits
 from protocol.restore.last_program import PROGRAM_NAME
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
     from participant.config import ParticipantConfig
     from participant.runtime.disk.folder import LocalFolder
+    from participant.runtime.one_url.settings import Moved
     from participant.runtime.shared.program import Program
     from protocol.control.embedded import ApiPort, RunningWorker
     from protocol.postgres.cluster import Cluster
@@ -51,12 +52,16 @@ class OpenDatabase:
         config: The settings, as far as they are known without the database.
         named: The names of those that the program has given.
         port: Where the program wants the API; None: anywhere.
+        moved: What the program's folder says; None: it has no data.
     """
 
-    def __init__(self, config: ParticipantConfig, *, named: Collection[str], port: ApiPort | None) -> None:
+    def __init__(
+        self, config: ParticipantConfig, *, named: Collection[str], port: ApiPort | None, moved: Moved | None = None
+    ) -> None:
         self._config = config
         self._named = named
         self._port = port
+        self._moved = moved
         self._process = os.getpid()
         self._cluster: Cluster | None = None
         self.coordinator: RunningWorker | None = None
@@ -90,6 +95,12 @@ class OpenDatabase:
             tell=self._news.tell,
         )
         PLACES.append(("--database", config.database))
+        if "durability" in self._named and coordinator.durability not in {"", config.durability}:
+            raise ConfigError(
+                "durability",
+                f"the cluster has {coordinator.durability!r}: leave durability= out, or stop all workers and run "
+                f"`cleancut policy set --durability {config.durability} --database URL`",
+            )
         return replace(
             config,
             cluster=cluster.name,
@@ -103,7 +114,11 @@ class OpenDatabase:
     def _join(self, pool: Pool) -> Cluster:
         config = self._config
         store = store_beside(config.database, str(config.store or config.database))
-        cluster = read_cluster(pool) or self._found(pool, store)
+        cluster, moved = read_cluster(pool), None if self._cluster else self._moved
+        if moved is not None and (cluster is None or cluster.name != moved.cluster):
+            went = f"the program's folder has moved to {moved.to}, and {pool.where} lacks its cluster {moved.cluster}"
+            raise ConfigError(VARIABLE, f"{went}: name that database, or run `cleancut move` again if it was cut short")
+        cluster = cluster or self._found(pool, store)
         if self._cluster is not None and self._cluster.secret != cluster.secret:
             lost = f"{pool.where} has lost this worker's cluster, and has a new one"
             raise ConfigError("database", f"{lost}: stop all workers, and put its dump back into an empty database")

@@ -7,7 +7,7 @@ import os
 import re
 import secrets
 import shlex
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from participant.runtime.one_folder.settings import NamedFolder
 from protocol.errors import ConfigError
@@ -26,8 +26,17 @@ _IN_THE_DATABASE: Final = {
 }
 
 
-def complete(given: dict[str, Any], database: object, folder: str | os.PathLike[str] | None) -> dict[str, Any]:
-    """A worker's settings, as far as they are known before the database is asked.
+class Moved(NamedTuple):
+    """The cluster of a program's folder, and the database to which it was moved."""
+
+    cluster: str
+    to: str
+
+
+def complete(
+    given: dict[str, Any], database: object, folder: str | os.PathLike[str] | None
+) -> tuple[dict[str, Any], Moved | None]:
+    """A worker's settings, as far as they are known before the database is asked, and what has become of its folder.
 
     Args:
         given: What the program has said.
@@ -40,10 +49,9 @@ def complete(given: dict[str, Any], database: object, folder: str | os.PathLike[
     setting, url = (VARIABLE, os.environ[VARIABLE]) if database is None else ("database", database)
     if not isinstance(url, str) or not names_postgres(url := bare(url)):
         raise ConfigError(setting, "is no postgresql://user:password@host:port/database")  # it may be a password
-    if folder is not None:
-        if database is not None:
-            raise ConfigError("database", "takes the place of folder=: give one of them")
-        _leave_aside(NamedFolder(folder, also_moved=True))
+    if folder is not None and database is not None:
+        raise ConfigError("database", "takes the place of folder=: give one of them")
+    moved = None if folder is None else _leave_aside(NamedFolder(folder, also_moved=True))
     source = f"{VARIABLE}, which is set" if database is None else "database="
     for name, why in _IN_THE_DATABASE.items():
         if given[name]:
@@ -53,10 +61,10 @@ def complete(given: dict[str, Any], database: object, folder: str | os.PathLike[
     if given["transport"] == "memory":
         raise ConfigError("transport", f"'memory' does not reach the other processes that share {source}. Leave it out")
     own = {"id": mint_id(), "cluster": DEFAULT_NAME, "durability": "turn", "log": url}
-    return given | {name: value for name, value in own.items() if not given[name]} | {"database": url}
+    return given | {name: value for name, value in own.items() if not given[name]} | {"database": url}, moved
 
 
-def _leave_aside(folder: NamedFolder) -> None:
+def _leave_aside(folder: NamedFolder) -> Moved | None:
     """The variable wins over a folder without data. Agents that began anew beside their data would repeat their steps."""
     if (described := folder.read()) and not described.get("moved_to"):
         raise ConfigError(
@@ -66,6 +74,7 @@ def _leave_aside(folder: NamedFolder) -> None:
             "To begin without it, move the folder away. To go on from it, unset the variable",
         )
     log.info("%s is set, so the folder %s is not used", VARIABLE, folder.path)
+    return Moved(described["cluster"], described["moved_to"]) if described else None
 
 
 def mint_id() -> str:

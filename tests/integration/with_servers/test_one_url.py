@@ -2,11 +2,14 @@
 
 import os
 import signal
+import subprocess
+import sys
 from contextlib import closing
 
 import pytest
 
 from tests import databases
+from tests.prerequisites import need_namespaces
 from tests.waiting import block_until
 from tests.worker_program import Add, Hold, Pass
 from tests.workers import Workers
@@ -67,7 +70,7 @@ def test_a_handler_that_holds_the_leaders_process_stops_no_call_elsewhere_and_ke
     pipe.write_bytes(b"")
     assert held.reply() == held.process.pid
     assert other.call(agents[other], Pass("hello", agents[held])) == "hello"
-    assert workers.ledger.state.session == 2
+    assert all("participant-lost" not in each.log.read_text() for each in both)
 
 
 @pytest.mark.thorough
@@ -86,4 +89,37 @@ def test_a_restart_of_the_database_costs_a_pause(tmp_path):
         assert [each.reply() for each in both] == [2, 2]
         assert add_to_all(both[1], "meanwhile") == {2}
         assert [each.stop() for each in both] == [0, 0]
-        assert workers.ledger.state.session == 2
+        assert all("participant-lost" not in each.log.read_text() for each in both)
+
+
+@pytest.mark.thorough
+def test_a_leader_that_wakes_after_its_term_changes_nothing(workers):
+    both = workers.start(2)
+    assert add_to_all(both[0], "before") == {1}
+    frozen, term = workers.leader(both), workers.head.term
+    (other,) = set(both) - {frozen}
+    frozen.process.send_signal(signal.SIGSTOP)
+    assert add_to_all(other, "meanwhile") == {2}
+    workers.leader([other])
+    of_old_term = f"""SELECT number FROM cleancut_commands WHERE entry::json ->> 'term' = '{term}' ORDER BY 1"""
+    before = workers.pool.run(of_old_term)
+    frozen.process.send_signal(signal.SIGCONT)
+    block_until(lambda: f"leadership of term {term} is over" in frozen.log.read_text())
+    assert add_to_all(other, "after") == {3}
+    assert workers.pool.run(of_old_term) == before != []
+
+
+@pytest.mark.thorough
+def test_each_worker_answers_with_what_was_just_done_at_another(workers):
+    workers.start(2)
+    urls = block_until(lambda: len(found := workers.cluster.urls) == 2 and found)
+    for number in range(10):
+        workers.api("/v1/policy", {"pause_ms": number}, at=urls[0], method="PUT")
+        assert workers.api("/v1/policy", at=urls[1])["pause_ms"] == number
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(300)
+def test_workers_on_separate_hosts_find_each_other_and_a_leader_that_none_reaches_gives_way(tmp_path):
+    need_namespaces()
+    subprocess.run([sys.executable, "-m", "tests.separate_hosts", tmp_path], check=True)

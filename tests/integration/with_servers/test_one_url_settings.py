@@ -1,5 +1,6 @@
 """What ``database=`` and ``CLEANCUT_DATABASE`` make of the other settings, with workers in the test's process."""
 
+import json
 import socket
 import ssl
 from contextlib import closing
@@ -80,6 +81,18 @@ async def test_a_later_worker_takes_name_store_and_durability_from_the_database(
     async with Participant(hosts=[Counter], database=log_url) as later:
         assert {name: getattr(later.config, name) for name in given} == given
         assert await later.call("counter/a", Add()) == 2
+    with pytest.raises(ConfigError, match="the cluster has 'epoch'"):
+        await Participant(hosts=[Counter], database=log_url, durability="turn").__aenter__()
+
+
+async def test_a_folder_that_has_moved_does_not_begin_anew_in_another_database(log_url, tmp_path, monkeypatch):
+    async with Participant(hosts=[Counter], folder=tmp_path / "shop"):
+        described = tmp_path / "shop" / "cleancut.json"
+    described.write_text(json.dumps(json.loads(described.read_text()) | {"moved_to": "postgresql://db/team"}))
+    monkeypatch.setenv("CLEANCUT_DATABASE", log_url)
+    with pytest.raises(ConfigError, match=r"has moved to postgresql://db/team, and .* lacks its cluster shop"):
+        await Participant(hosts=[Counter], folder=tmp_path / "shop").__aenter__()
+    assert cluster_in(log_url) is None
 
 
 async def test_an_ordinary_role_behind_a_pooler_runs_workers_whose_traffic_is_encrypted(postgres, monkeypatch):
