@@ -21,10 +21,13 @@ import participant.runtime.disk.log_files as log_files
 import participant.runtime.driver as participant_driver
 import participant.runtime.epochs.writer as writer
 import participant.runtime.history as history
+import participant.runtime.hosting.arrival as arrival
 import participant.runtime.hosting.scrubber as scrubber
 import participant.runtime.ledgers.local_ledger as local_ledger
 import participant.runtime.listeners as listeners
 import participant.runtime.operators.failures as failures
+import participant.runtime.replay.mishaps as mishaps
+import participant.runtime.replay.run as replay_run
 import participant.runtime.steps.ledger_client as ledger_client
 import participant.runtime.turn_log.file as turn_logger
 import participant.runtime.turn_log.log as turn_keeper
@@ -145,8 +148,7 @@ class Limits:
             (scrubber, "SCRUB_NS", 300_000_000 if self.quick_scrub else SCRUB_NS),
             (scrubber, "SCRUB_AT_REST_ON_BUCKET", SCRUB_AT_REST),
             (scrubber, "STORE_SECONDS_MAX", 2 * self.store_seconds),
-            (listeners, "read_clocks", clocks),
-            (failures, "read_clocks", clocks),
+            *((module, "read_clocks", clocks) for module in (listeners, failures, arrival, mishaps, replay_run)),
             (driver, "STORE_SECONDS_MAX", self.store_seconds),
             (driver, "OWN_STORE_THREADS", self.store_threads),
             (parts, "STORE_SECONDS_MAX", 2 * self.store_seconds),

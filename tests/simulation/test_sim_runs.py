@@ -9,6 +9,7 @@ import pytest
 from simulations.faults.injection import OUTSIDE_POINTS, POINTS, RECOVERY_POINTS, SEALED_POINTS, TURN_POINTS
 from simulations.faults.swarm import draw_faults, draw_run
 from simulations.options import decode_run, encode_run
+from simulations.sweeps.seeds import drawn
 from simulations.run import run
 from tests.simulation.hash_seeds import run_under_two_hash_seeds
 
@@ -25,11 +26,18 @@ def test_nothing_breaks_under_the_faults_of_a_seed(seed):
 
 def test_the_same_seed_is_the_same_run_in_two_processes_with_other_hash_seeds():
     """Digest over every event, message and frame."""
-    code = "from simulations.run import run; from simulations.faults.swarm import draw_run; print(*(run(draw_run(s)).digest for s in (2, 3, 9, 13)))"
+    code = "from simulations.sweeps.seeds import drawn
+from simulations.run import run; from simulations.faults.swarm import draw_run; print(*(run(draw_run(s)).digest for s in (2, 3, 9, 13)))"
     found = run_under_two_hash_seeds(code)
     assert found[0].stdout == found[1].stdout
     assert len(set(found[0].stdout.split())) == 4
     assert [each.stderr for each in found] == ["", ""], "nothing of a run is left for the interpreter to complain about"
+
+
+@pytest.mark.parametrize("workload", ["mixed", "waiters", "undo"])
+def test_a_run_does_not_read_the_machines_clocks(monkeypatch, workload):
+    monkeypatch.setattr("protocol.system.uptime.Clocks", lambda *_: pytest.fail("the real clocks were read"))
+    assert run(drawn(0, workload=workload)).ok
 
 
 def test_a_run_does_not_draw_from_the_generator_that_other_threads_use(monkeypatch):
