@@ -11,7 +11,8 @@ Rules:
     * A leader counts its lease from when it sent the last confirmed write. So it stops before another one begins, even if it
       hears nothing. The ledger does not need that, but participants take a leader's word that their agents are still theirs.
     * A leader that has the database, and that none of two or more other workers reaches, stands back. Otherwise one machine
-      with a wrong address or a closed firewall would keep all others out.
+      with a wrong address or a closed firewall would keep all others out. For the same reason a worker that has long been
+      without a session lets the others go first.
     * A checksum runs through all entries. A replica that the rows do not continue is read anew from the dump.
 """
 
@@ -101,6 +102,7 @@ class Election:
         self._still_since = self._looked_at = 0
         self._term_max = self._abstains_until = 0
         self._alone_since: int | None = None
+        self._inside_at: int | None = None
         self.leads_until: int | None = None
         """When `resign` is due; None: it does not lead."""
 
@@ -131,8 +133,15 @@ class Election:
 
     @property
     def may_take(self) -> bool:
-        """Whether the lease is free, and the others have had their chance since this one stood back."""
-        return self.is_free and self._looked_at >= self._abstains_until
+        """Whether the lease is free, and the others have had their chance if this one may be out of their reach."""
+        is_outside = self._inside_at is not None and self._still_since - self._inside_at > 3 * LEAD_NS
+        due = max(self._abstains_until, self._still_since + 2 * LEAD_NS if is_outside else 0)
+        return self.is_free and self._looked_at >= due
+
+    def own_worker(self, now: int, *, has_session: bool) -> None:
+        """How this coordinator's worker stands in the ledger."""
+        if has_session or self._inside_at is None:
+            self._inside_at = now
 
     def is_behind(self, now: int) -> bool:
         """Whether entries that come now may be much older than one look."""
@@ -188,7 +197,7 @@ class Election:
             self._alone_since = now
         elif now - self._alone_since > 3 * SEAT_NS:  # those that have died are not listed for so long
             self.resign()
-            self._abstains_until = now + 3 * LEAD_NS
+            self._abstains_until = now + 4 * LEAD_NS
 
     def resign(self) -> None:
         """The term is over: its time has run out, a write was not confirmed, or the process ends."""

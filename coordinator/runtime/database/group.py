@@ -36,7 +36,7 @@ class RowGroup:
     Args:
         rows: The database.
         ledger: The replica. Only this changes it.
-        holder: See `Election`.
+        holder: The worker's id, a dot, and what makes it a name for `Election`.
         now: The driver's clock.
         thread: Runs the statements.
         applied: Learns of each entry, of its result, and whether it may be old, as after a start or a pause.
@@ -186,6 +186,9 @@ class RowGroup:
 
     async def _follow(self) -> bool:
         await self.catch_up()
+        if self.election.url:
+            own = self._ledger.state.participants.get(self.election.holder.rpartition(".")[0])
+            self.election.own_worker(self._now(), has_session=own is not None and own.live and not own.stands_in)
         if not self._candidate or not self.election.may_take or self._ending:
             return True
         confirmed = await self._write(self.election.take(self._now(), above=self._ledger.state.term))

@@ -95,3 +95,18 @@ def test_a_leader_that_none_of_two_other_workers_reaches_stands_back_for_a_while
     for now, may_take in ((4 * SEAT_NS + LEAD_NS, False), (6 * SEAT_NS, True)):
         election.looked(Found(election.head, None, ()), now, now)
         assert election.may_take == may_take
+
+
+def test_a_worker_that_has_long_been_without_a_session_lets_the_others_go_first():
+    def takes(released_at, now, *, has_session):
+        election = follower(leader().head)
+        election.own_worker(0, has_session=has_session)
+        for at in (released_at, now):
+            election.looked(Found(Head(term=1, beat=9), None, ()), at, at)
+            election.own_worker(at, has_session=has_session)
+        return election.may_take
+
+    assert takes(LEAD_NS, LEAD_NS, has_session=False)
+    assert takes(9 * LEAD_NS, 9 * LEAD_NS, has_session=True)
+    assert not takes(9 * LEAD_NS, 10 * LEAD_NS, has_session=False)
+    assert takes(9 * LEAD_NS, 11 * LEAD_NS, has_session=False)
