@@ -67,7 +67,9 @@ class OneDatabase:
                 if away
                 else f"correct the URL; {VARIABLE} or PGPASSWORD may have its password"
             )
-            raise Failure(Exit.UNREACHABLE if away else Exit.REFUSED, str(error), hint, code="database") from None
+            raise Failure(
+                Exit.UNREACHABLE if away else Exit.REFUSED, f"{self}: {error.reason}", hint, code="database"
+            ) from None
         if cluster is None:
             hint = "the first worker makes one; do the workers have this database, and this schema?"
             raise Failure(Exit.NOT_FOUND, f"{self} has no cluster", hint, code="no-cluster")

@@ -292,6 +292,10 @@ def _tell_usage(error: click.UsageError, *, as_json: bool) -> int:
         and message.startswith("No such command")
     ):
         message += f" There are: {', '.join(group.list_commands(error.ctx))}."
+    if isinstance(error, click.NoSuchOption) and error.option_name == "--database":
+        message = (
+            f"`{path}` asks no cluster, so it takes no --database; `cleancut move` brings a folder into a database"
+        )
     extra = message.removeprefix("Got unexpected extra argument (").removesuffix(")")
     if os.path.isfile(f"{extra}/cleancut.json"):
         message += "; put --dir before a program's folder"

@@ -124,13 +124,13 @@ def _logs_behind(session: Session, running: list[str]) -> str:
     """Why new code may have to replay a log, which only a start in its place can do; "": each member can still leave in order."""
     if session.one_folder is not None:
         return "a part of the program's folder lies elsewhere"
-    if session.stopped_local is not None:
-        return f"{running[0]} has not left in order"
     try:
         listed = items(session.client.read("participants"), "participants")
     except (Failure, SnapshotError) as error:
         return f"the coordinators cannot be asked whether {running[0]} has crashed ({error})"
-    lost = [field(each, "id") for each in listed if field(each, "state") == "lost"]
+    # Where nothing runs, nobody has noted that the last workers were lost.
+    gone = {"lost"} if session.stopped_local is None else {field(each, "state") for each in listed} - {"left"}
+    lost = [field(each, "id") for each in listed if field(each, "state") in gone]
     return next((f"{name} is lost" for name in lost if name in running), "")
 
 

@@ -86,6 +86,9 @@ def group_checks(status: dict[str, Any]) -> list[dict[str, Any]]:
     down = [each["id"] for each in status["coordinators"] if not each["up"]]
     if _runs_alone(status):
         who = "the program runs" if leader else "the program does not run"
+    elif count == 1 and "raft" not in status["coordinators"][0]:
+        who = f"{leader} leads in term {status['term']}" if leader else "no worker has the lease in the database"
+        return [check("leader", leader is not None, who, "a worker must run, and be able to write to the database")]
     elif not quorum:
         who = f"no quorum: {len(_voters(status)) // 2 + 1} of {len(_voters(status))} coordinators are needed; no epoch or rollback is made"
     else:

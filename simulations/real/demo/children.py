@@ -137,7 +137,8 @@ async def start(
         user: Whose rights it has; None: ours.
     """
     before: Callable[[], None] | None = _die_with_parent if die_with_parent else None
-    environment = {**os.environ, "PYTHONUNBUFFERED": "1", **(variables or {})}
+    # A child must not become a worker of the fleet that the shell points to.
+    environment = {**os.environ, "CLEANCUT_DATABASE": "", "PYTHONUNBUFFERED": "1", **(variables or {})}
     # Installed packages have compiled bytecode. Without it each start would also measure Python's compiler.
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
 

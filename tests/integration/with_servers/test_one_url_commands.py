@@ -4,9 +4,13 @@ import asyncio
 import json
 import re
 import shlex
+import subprocess
+import sys
 from contextlib import ExitStack
+from dataclasses import make_dataclass
 
 import pytest
+import yaml
 
 from cleancut import BlockingClient, Client
 from coordinator.cli.root import run
@@ -70,6 +74,7 @@ def test_all_stays_in_sight_while_workers_run_are_killed_are_replaced_and_have_l
 
         first.kill()
         assert "no worker runs" in said("status")
+        assert "raft" not in str(said("status --json")["problems"])
         head = workers.head
         assert desks_in(said) == waiting
         assert "Sell the piano?" in said("task show piano")
@@ -122,9 +127,30 @@ def test_a_restore_that_is_ordered_while_no_worker_runs_is_done_by_the_next(work
         assert [order(team, "a", token) for token in ("wrong", "3")] == [2, 3]
         said("epoch trigger")
         getattr(first, end)()
+        check = [sys.executable, "-m", "cleancut", "check", f"--app={DESK}:Desk", f"--database={workers.url}"]
+        assert subprocess.run(check, check=False).returncode == {"kill": 6, "stop": 0}[end]
         said(f"epoch restore {epoch} --leave-out wrong --yes")
         workers.start(program=DESK)
+        # The input of a worker that has left comes through a stand-in, so new input could overtake it.
+        block_until(lambda: said("agent history desk/a", None).count("replied 2") == 2)
         assert order(team, "a", "4") == 3
+
+
+@pytest.mark.thorough
+def test_the_worker_of_a_new_project_needs_only_the_variable_that_compose_gives(workers, said, tmp_path):
+    project = tmp_path / "team"
+    assert run(["new", str(project)]) == 0
+    (variable,) = yaml.safe_load((project / "compose.yaml").read_text())["services"]["worker"]["environment"]
+    env = {variable: workers.url, "PYTHONPATH": str(project), "TEAM_LISTEN": "127.0.0.1:0", "TEAM_HTTP": "127.0.0.1:0"}
+    (worker,) = workers.start(program="worker", env=env, wait=False)
+    card = make_dataclass("Order", [("id", str), ("occasion", str), ("cents", int)])
+    with BlockingClient(database=workers.url) as team:
+        team.ingest("desk/main", card("o1", "birthday", 500), timeout=PATIENCE)
+        team.ingest("desk/main", card("o2", "wedding", 50_000), timeout=PATIENCE)
+        block_until(team.questions)
+    block_until(lambda: workers.pool.run("SELECT order_id FROM cards") == [("o1",)])
+    assert worker.stop() == 0
+    assert "Sell o2" in said("questions list")
 
 
 async def test_many_callers_wait_for_the_first_worker_with_one_question_at_a_time(workers, monkeypatch, tmp_path):
@@ -150,6 +176,7 @@ def test_a_mistake_is_named_without_the_password(workers, said):
     assert "give one of them" in said("status --dir .", 2)
     assert "put --database before" in said("status", 2, [url])
     assert "give it to --database" in said("status --dir", 2, [url])
+    assert "asks no cluster" in said("epoch import shop.tar", 2)
     said("status --coordinators", 2, [url])
     for wrong in ("", "hunter2", f"DATABASE_URL={url}"):
         assert "is no postgresql://" in said("status --database", 2, [wrong])
