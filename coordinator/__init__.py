@@ -24,12 +24,8 @@ if TYPE_CHECKING:
         TlsConfig as TlsConfig,
         load_config as load_config,
     )
-    from coordinator.leader.assembler import (
-        Assembled as Assembled,
-        AssemblyRequest as AssemblyRequest,
-        Refusal as Refusal,
-        assemble as assemble,
-    )
+    from coordinator.leader.assembler import Assembled as Assembled, Refusal as Refusal, assemble as assemble
+    from coordinator.leader.events import AssemblyRequest as AssemblyRequest
     from coordinator.leader.leader import Leader as Leader
     from coordinator.ledger.public import Ledger as Ledger
     from coordinator.policy import PolicySettings as PolicySettings
@@ -39,7 +35,8 @@ else:
         {
             "coordinator.certificates": ("make_certificates",),
             "coordinator.config": ("Address", "CoordinatorConfig", "PeerConfig", "TlsConfig", "load_config"),
-            "coordinator.leader.assembler": ("Assembled", "AssemblyRequest", "Refusal", "assemble"),
+            "coordinator.leader.assembler": ("Assembled", "Refusal", "assemble"),
+            "coordinator.leader.events": ("AssemblyRequest",),
             "coordinator.leader.leader": ("Leader",),
             "coordinator.ledger.public": ("Ledger",),
             "coordinator.policy": ("PolicySettings",),

@@ -336,8 +336,9 @@ def check_run(run: Run) -> None:
     Raises:
         ValueError: A value is out of its bounds, or names nothing.
     """
-    from simulations.faults.injection import KINDS, OUTSIDE_POINTS, POINTS, RECOVERY_POINTS, SEALED_POINTS, TURN_POINTS
+    from simulations.faults.injection import KINDS
     from simulations.faults.operators.asking import ENTRY_POINTS
+    from simulations.faults.points import OUTSIDE_POINTS, POINTS, RECOVERY_POINTS, SEALED_POINTS, TURN_POINTS
     from simulations.mutants.planted import MUTANTS
 
     options = run.options

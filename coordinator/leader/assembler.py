@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from coordinator.leader.events import CutAssembled, CutRefused, SnapshotsUnreadable
+from coordinator.leader.events import AssemblyRequest, CutAssembled, CutRefused, SnapshotsUnreadable
 from protocol.epochs.digests import digest, snapshot_key
 from protocol.epochs.documents import channel_table, packs_of, sign_manifest
 from protocol.epochs.heads import HeadDecoder
@@ -48,34 +48,6 @@ from protocol.snapshot.topology import Topology
 if TYPE_CHECKING:
     from coordinator.ledger import EpochRecord, LedgerState
     from protocol.ports import ObjectStore
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AssemblyRequest:
-    """All that the manifest depends on, except for the objects. It follows from the ledger alone."""
-
-    cluster: str
-    epoch: int
-    incarnation: int
-    started_at: int
-    """Wall clock, ns, from the start entry."""
-    policy: str
-    """Why it was started."""
-    previous: str
-    """Manifest of the epoch sealed before; "" for the first."""
-    topology: int
-    members: tuple[Member, ...]
-    """Of the topology version that the start entry fixed, by id."""
-    snapshots: tuple[tuple[str, str], ...]
-    """(participant, digest of its local-snapshot object), by participant."""
-    identity: str = ""
-    """Of the cluster."""
-    suspended: tuple[ManifestMember, ...] = ()
-    """Rows of suspended agents. Their objects are among `snapshots`."""
-    unchanged: bool = False
-    """The newest committed epoch has the same local snapshots."""
-    sealed: str = ""
-    """Digest of the manifest, if the epoch is sealed. It tells whether that has its members in a table."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -16,8 +16,11 @@ What the driver owes the machine:
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
+from protocol.epochs.manifest import ManifestMember
+from protocol.members import Member
 from protocol.plain import Plain
 from protocol.shards import Shards
 
@@ -25,7 +28,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from coordinator.leader.ages import Spacing
-    from coordinator.leader.assembler import AssemblyRequest
     from coordinator.leader.collector_jobs import Job, Outcome
     from coordinator.ledger import Command, CommandId, Result
     from coordinator.ledger.commands import (
@@ -40,7 +42,35 @@ if TYPE_CHECKING:
     from coordinator.retention import Retention
     from protocol.control.messages import FromLeader, ToCoordinator
     from protocol.ids import Instant
-    from protocol.members import Member
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AssemblyRequest:
+    """All that the manifest depends on, except for the objects. It follows from the ledger alone."""
+
+    cluster: str
+    epoch: int
+    incarnation: int
+    started_at: int
+    """Wall clock, ns, from the start entry."""
+    policy: str
+    """Why it was started."""
+    previous: str
+    """Manifest of the epoch sealed before; "" for the first."""
+    topology: int
+    members: tuple[Member, ...]
+    """Of the topology version that the start entry fixed, by id."""
+    snapshots: tuple[tuple[str, str], ...]
+    """(participant, digest of its local-snapshot object), by participant."""
+    identity: str = ""
+    """Of the cluster."""
+    suspended: tuple[ManifestMember, ...] = ()
+    """Rows of suspended agents. Their objects are among `snapshots`."""
+    unchanged: bool = False
+    """The newest committed epoch has the same local snapshots."""
+    sealed: str = ""
+    """Digest of the manifest, if the epoch is sealed. It tells whether that has its members in a table."""
+
 
 # --- events ---------------------------------------------------------------------------------------------------------
 

@@ -18,8 +18,7 @@ from protocol.limits import SCRUB_NS
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from coordinator.leader.assembler import AssemblyRequest
-    from coordinator.leader.events import CutAssembled
+    from coordinator.leader.events import AssemblyRequest, CutAssembled
     from protocol.ids import Instant
     from protocol.members import Member
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from simulations.faults.deploys import with_deploys
-from simulations.faults.injection import OUTSIDE_POINTS
+from simulations.faults.points import OUTSIDE_POINTS
 from simulations.faults.swarm import draw_faults, draw_run
 from simulations.options import Fault, Run
 from simulations.world.event_queue import MS, SECOND

@@ -17,19 +17,9 @@ from protocol.limits import KIB, PACK_TARGET_BYTES, SEGMENT_TARGET_BYTES
 from simulations.faults.blocked_loops import BLOCKED_ONE_OF, add_blocked_loop
 from simulations.faults.deploys import with_deploys
 from simulations.faults.hosts import FLEET_KINDS
-from simulations.faults.injection import (
-    DRIVERS_ONLY,
-    KINDS,
-    LOSSES_ONLY,
-    OUTSIDE_POINTS,
-    POINTS,
-    RECOVERY_POINTS,
-    SEALED_POINTS,
-    STUCK_AT,
-    TURN_POINTS,
-    TURNS_ONLY,
-)
+from simulations.faults.injection import DRIVERS_ONLY, KINDS, LOSSES_ONLY, STUCK_AT, TURNS_ONLY
 from simulations.faults.operators.requests import ELSEWHERE_ONLY, TAKING_ONLY
+from simulations.faults.points import OUTSIDE_POINTS, POINTS, RECOVERY_POINTS, SEALED_POINTS, TURN_POINTS
 from simulations.options import PATIENT_NS, TOPOLOGIES, WORKLOADS, Fault, Options, Run
 from simulations.workloads.capacity import slow_down
 from simulations.world.event_queue import MS, SECOND, US

@@ -9,7 +9,7 @@ from coordinator.leader.leases import Leases
 if TYPE_CHECKING:
     from coordinator.leader.leases import Lease
     from protocol.ids import Instant
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 _busy = Leases.busy
 

@@ -14,7 +14,7 @@ from participant.runtime.turns.calls import CallRunner
 from participant.runtime.turns.scheduler import TurnScheduler
 
 if TYPE_CHECKING:
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def asked_again(patcher: Patcher) -> None:

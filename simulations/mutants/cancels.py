@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from participant.logs.inputs import InputRecord
     from participant.machine.events import Delivery
     from protocol.envelope import Envelope
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def order_not_replayed(patcher: Patcher) -> None:

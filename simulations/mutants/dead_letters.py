@@ -16,7 +16,7 @@ from participant.runtime.turn_log.log import TurnLog
 from participant.snapshots import agents
 
 if TYPE_CHECKING:
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def impatient(patcher: Patcher) -> None:

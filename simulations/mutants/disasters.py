@@ -9,7 +9,7 @@ from simulations.options import Fault
 from simulations.world.event_queue import MS, SECOND
 
 if TYPE_CHECKING:
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 WHOLE: Final = (Fault(kind="recover", at_ns=3 * SECOND, for_ns=200 * MS),)
 STEPS_LOST: Final = (Fault(kind="recover", at_ns=3 * SECOND, for_ns=200 * MS, nth=2),)

@@ -12,7 +12,7 @@ from protocol.limits import LEAD_NS
 from simulations.storage.ledger_tables import LedgerTables
 
 if TYPE_CHECKING:
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 # ruff: noqa: ANN401 - patches take and touch what the patched functions do
 

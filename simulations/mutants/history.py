@@ -13,7 +13,7 @@ from protocol.history import tasks
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def log_not_read(patcher: Patcher) -> None:

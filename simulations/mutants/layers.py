@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Generator
 
     from protocol.epochs.layers import Patch
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def repeated_despite_messages(patcher: Patcher) -> None:

@@ -9,7 +9,7 @@ from participant.machine.lease import EffectLease
 from participant.runtime.shared import lease
 
 if TYPE_CHECKING:
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def never_ends(patcher: Patcher) -> None:

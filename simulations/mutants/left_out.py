@@ -13,7 +13,7 @@ from participant.logs import later_input
 from participant.runtime.turns import cancelling
 
 if TYPE_CHECKING:
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def _forgotten(patcher: Patcher) -> None:

@@ -15,7 +15,7 @@ from participant.runtime.steps.dispatch import Dispatcher
 from participant.state import held
 
 if TYPE_CHECKING:
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def ids_as_before(patcher: Patcher) -> None:

@@ -11,7 +11,7 @@ from protocol.snapshot.chandy_lamport import ChannelClosed, SnapshotMachine
 from protocol.snapshot.idle_channels import MarkedChannels
 
 if TYPE_CHECKING:
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def always_idle(patcher: Patcher) -> None:

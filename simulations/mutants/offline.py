@@ -9,7 +9,7 @@ from protocol.epochs.digests import PACKS_PREFIX
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def _copy(patcher: Patcher) -> None:

@@ -13,7 +13,7 @@ from participant.runtime.replay.strands import Strands
 from participant.runtime.turns.cancelling import Cancelling
 
 if TYPE_CHECKING:
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def objects_equal(patcher: Patcher) -> None:

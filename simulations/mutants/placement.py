@@ -10,7 +10,7 @@ from participant.agents import fitness
 from simulations.mutants.outside import undone_at_own_place
 
 if TYPE_CHECKING:
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def two_hosts(patcher: Patcher) -> None:

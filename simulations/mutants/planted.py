@@ -9,11 +9,8 @@ simulations/mutants/README.md`` updates the table of results.
 from __future__ import annotations
 
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
-from inspect import isfunction, signature
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Literal
-
-import msgspec
 
 from simulations.mutants import api as at_api
 from simulations.mutants import busy as at_busy
@@ -31,9 +28,8 @@ from simulations.mutants import leases as at_leases
 from simulations.mutants import left_out as at_left_out
 from simulations.mutants import long_turns as at_long_turns
 from simulations.mutants import markers as at_markers
-from simulations.mutants import new_code, one_turn
 from simulations.mutants import offline as at_offline
-from simulations.mutants import one_log as at_one_log
+from simulations.mutants import one_turn
 from simulations.mutants import outside as at_outside
 from simulations.mutants import placement as at_elsewhere
 from simulations.mutants import policies as at_policies
@@ -46,11 +42,13 @@ from simulations.mutants import same_way as at_same_way
 from simulations.mutants import schedules as at_schedules
 from simulations.mutants import shards as at_shards
 from simulations.mutants import sleep as at_sleep
+from simulations.mutants import snapshots as at_snapshots
 from simulations.mutants import stand_ins as at_stand_ins
 from simulations.mutants import stores as at_store
 from simulations.mutants import turns as at_turns
 from simulations.mutants import undo as at_undo
 from simulations.mutants import waiting as at_waiting
+from simulations.mutants.patcher import Patcher
 from simulations.options import PATIENT_NS, Fault
 from simulations.world.event_queue import MS, SECOND
 
@@ -63,48 +61,6 @@ _active = ""
 def on(name: str) -> bool:
     """Whether this mutant is switched on."""
     return _active == name
-
-
-class Patcher:
-    """Replaces attributes, and restores them."""
-
-    def __init__(self) -> None:
-        self._before: list[tuple[Any, str, Any]] = []
-
-    def method(self, owner: Any, name: str, make: Callable[[Any], Any]) -> None:  # noqa: ANN401 - any class or module
-        """Put `make(original)` in place of an attribute.
-
-        Raises:
-            TypeError: The replacement does not accept all calls of the original. Then every run would fail, for a wrong reason.
-        """
-        original = owner.__dict__[name]
-        patched = make(original)
-        _check_takes(original, patched, f"{owner.__name__}.{name}")
-        self._before.append((owner, name, original))
-        setattr(owner, name, patched)
-
-    def undo(self) -> None:
-        """Restore all attributes."""
-        for owner, name, original in reversed(self._before):
-            setattr(owner, name, original)
-        self._before.clear()
-
-
-def _check_takes(original: Any, patched: Any, what: str) -> None:  # noqa: ANN401 - whatever a class holds
-    """Check that the replacement accepts the original's calls, with and without optional arguments."""
-    if not isfunction(original) or not isfunction(patched):
-        return
-    parameters = [
-        each
-        for each in signature(original).parameters.values()
-        if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
-    ]
-    for given in (parameters, [each for each in parameters if each.default is each.empty]):
-        by_name = {each.name: None for each in given if each.kind is each.KEYWORD_ONLY}
-        try:
-            signature(patched).bind(*(None for each in given if each.name not in by_name), **by_name)
-        except TypeError as error:
-            raise TypeError(f"{what} as planted does not take what it is given: {error}") from None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -177,393 +133,6 @@ def _blind(patcher: Patcher) -> None:
     patcher.method(assembler, "_foreign", lambda _: lambda *_args: None)
 
 
-# --- channels ---------------------------------------------------------------------------------------------------------
-
-
-def _late_marker(patcher: Patcher) -> None:
-    from protocol.channels.fifo import SendingEnd
-    from protocol.channels.items import KIND_MARKER
-
-    def make(put: Any) -> Any:  # noqa: ANN401 - the patched method
-        held: dict[int, list[bytes]] = {}
-
-        def late(self: SendingEnd, items: Any) -> None:  # noqa: ANN401 - as the method
-            if len(items) == 1 and items[0][0] == KIND_MARKER and id(self) not in held:
-                held[id(self)] = list(items)
-                return
-            put(self, items)
-            if id(self) in held:
-                put(self, held.pop(id(self)))
-
-        return late
-
-    patcher.method(SendingEnd, "put", make)
-
-
-def _no_fifo(patcher: Patcher) -> None:
-    from protocol.channels.fifo import ReceivingEnd
-
-    def make(accept: Any) -> Any:  # noqa: ANN401 - the patched method
-        def out_of_order(self: ReceivingEnd, first_seq: int, items: list[bytes]) -> Any:  # noqa: ANN401 - as the method
-            if first_seq > self._accepted + 1:
-                first_seq = self._accepted + 1
-            return accept(self, first_seq, items)
-
-        return out_of_order
-
-    patcher.method(ReceivingEnd, "accept", make)
-
-
-def _repeats(patcher: Patcher) -> None:
-    from protocol.channels.fifo import ReceivingEnd
-
-    def make(accept: Any) -> Any:  # noqa: ANN401 - the patched method
-        def twice(self: ReceivingEnd, first_seq: int, items: list[bytes]) -> Any:  # noqa: ANN401 - as the method
-            if first_seq <= self._accepted:
-                first_seq = self._accepted + 1
-            return accept(self, first_seq, items)
-
-        return twice
-
-    patcher.method(ReceivingEnd, "accept", make)
-
-
-def _early_ack(patcher: Patcher) -> None:
-    from protocol.channels.fifo import ReceivingEnd
-
-    def make(_: Any) -> Any:  # noqa: ANN401 - the patched method
-        def early(self: ReceivingEnd, through: int = 0) -> int:
-            self.ack_due = False
-            ahead = self._ahead
-            return ahead[-1][0] + len(ahead[-1][1]) - 1 if ahead else self.received
-
-        return early
-
-    patcher.method(ReceivingEnd, "ack", make)
-
-
-def _no_resend(patcher: Patcher) -> None:
-    from protocol.channels.fifo import SendingEnd
-
-    patcher.method(SendingEnd, "reconnected", lambda _: lambda self, now: None)
-    patcher.method(SendingEnd, "timed_out", lambda _: lambda self, now: setattr(self, "_deadline", now + 10**9))
-
-
-def _old_session(patcher: Patcher) -> None:
-    from participant.machine.machine import ParticipantMachine
-
-    def make(step: Any) -> Any:  # noqa: ANN401 - the patched method
-        def lenient(self: Any, event: Any, now: Any) -> Any:  # noqa: ANN401 - as the method
-            header = getattr(event, "header", None)
-            peer = self._streams.peers.get(header.source) if header is not None else None
-            if header is not None and peer is not None and header.target_session == self.session:
-                event = msgspec.structs.replace(
-                    event, header=msgspec.structs.replace(header, source_session=peer.session)
-                )
-            return step(self, event, now)
-
-        return lenient
-
-    patcher.method(ParticipantMachine, "step", make)
-
-
-# --- the snapshot machine ---------------------------------------------------------------------------------------------
-
-
-def _early_report(patcher: Patcher) -> None:
-    from protocol.snapshot.chandy_lamport import ChannelClosed, SnapshotMachine
-
-    def make(close: Any) -> Any:  # noqa: ANN401 - the patched method
-        def greedy(self: SnapshotMachine, part: Any, channel: Any, closed_at: int) -> Any:  # noqa: ANN401 - as the method
-            early: list[Any] = []
-            for other, recording in list(part.open.items()):
-                if other != channel and recording is not None and recording.items:
-                    del part.open[other]
-                    last = recording.next - 1
-                    part.closed[other] = last
-                    early.append(
-                        ChannelClosed(
-                            epoch=part.epoch,
-                            channel=other,
-                            received=last - len(recording.items),
-                            closed_at=last,
-                            items=tuple(recording.items),
-                        )
-                    )
-            return [*early, *close(self, part, channel, closed_at)]
-
-        return greedy
-
-    patcher.method(SnapshotMachine, "_close", make)
-
-
-def _stale_marker(patcher: Patcher) -> None:
-    from protocol.snapshot.chandy_lamport import SnapshotMachine
-
-    def make(received: Any) -> Any:  # noqa: ANN401 - the patched method
-        def lenient(self: SnapshotMachine, event: Any) -> Any:  # noqa: ANN401 - as the method
-            if event.epoch not in self._parts and not self.is_new(event.epoch) and self._parts:
-                event = msgspec.structs.replace(event, epoch=min(self._parts))
-            return received(self, event)
-
-        return lenient
-
-    patcher.method(SnapshotMachine, "_marker_received", make)
-
-
-def _newest_only(patcher: Patcher) -> None:
-    from protocol.snapshot.chandy_lamport import SnapshotMachine
-
-    def make(record: Any) -> Any:  # noqa: ANN401 - the patched method
-        def narrow(self: SnapshotMachine, recordings: Any, first: int, items: Any) -> Any:  # noqa: ANN401 - as the method
-            newest = max(recordings, key=lambda recording: recording.part.epoch)
-            for recording in recordings:
-                if recording is not newest and recording.items:
-                    # The number of messages stays right: an earlier message replaces the missing one.
-                    recording.items.extend([recording.items[0]] * len(items))
-                    recording.next = first + len(items)
-            kept = [each for each in recordings if each is newest or not each.items]
-            return record(self, kept, first, items)
-
-        return narrow
-
-    patcher.method(SnapshotMachine, "_record", make)
-
-
-def _first_marker_recorded(patcher: Patcher) -> None:
-    from protocol.snapshot.chandy_lamport import SnapshotMachine
-
-    def make(items_received: Any) -> Any:  # noqa: ANN401 - the patched method
-        def forgetful(self: SnapshotMachine, event: Any) -> Any:  # noqa: ANN401 - as the method
-            if len(event.items) > 1:
-                # The last message of every batch is recorded as the one before it.
-                event = msgspec.structs.replace(event, items=[*event.items[:-1], event.items[-2]])
-            return items_received(self, event)
-
-        return forgetful
-
-    patcher.method(SnapshotMachine, "_items_received", make)
-
-
-# --- capture ----------------------------------------------------------------------------------------------------------
-
-
-def _live_state(patcher: Patcher) -> None:
-    from participant.state.history import Cell
-
-    def make(_: Any) -> Any:  # noqa: ANN401 - the patched method
-        from participant.state.history import RELEASED
-
-        def note(self: Cell, key: object, old: object) -> None:
-            if self.clock.generation:
-                self.interval().setdefault(key, RELEASED)
-
-        return note
-
-    patcher.method(Cell, "note", make)
-
-
-def _mailbox_forgotten(patcher: Patcher) -> None:
-    from participant.snapshots.capture import Capturer
-
-    def make(freeze: Any) -> Any:  # noqa: ANN401 - the patched method
-        def without(self: Capturer, *args: Any, **more: Any) -> Any:  # noqa: ANN401 - as the method
-            frozen = freeze(self, *args, **more)
-            busy = frozen._busy  # noqa: SLF001 - a planted bug goes where no interface leads
-            for name, agent in list(busy.items()):
-                busy[name] = agent._replace(mailbox=())
-            return frozen
-
-        return without
-
-    patcher.method(Capturer, "freeze", make)
-
-
-def _unrouted_forgotten(patcher: Patcher) -> None:
-    from participant.snapshots.capture import Capturer
-
-    def make(freeze: Any) -> Any:  # noqa: ANN401 - the patched method
-        def without(self: Capturer, *args: Any, **more: Any) -> Any:  # noqa: ANN401 - as the method
-            more["unrouted"] = ()
-            return freeze(self, *args, **more)
-
-        return without
-
-    patcher.method(Capturer, "freeze", make)
-
-
-def _channel_dropped(patcher: Patcher) -> None:
-    from participant.snapshots.capture import Frozen
-
-    def make(slices: Any) -> Any:  # noqa: ANN401 - the patched method
-        def fewer(self: Frozen, channels: Any) -> Any:  # noqa: ANN401 - as the method
-            # Recorded, but never written.
-            return slices(self, [msgspec.structs.replace(channel, items=()) for channel in channels])
-
-        return fewer
-
-    patcher.method(Frozen, "channel_slices", make)
-
-
-# --- coordinators -----------------------------------------------------------------------------------------------------
-
-
-def _any_report(patcher: Patcher) -> None:
-    from coordinator.leader.epochs import Epochs
-
-    def make(report: Any) -> Any:  # noqa: ANN401 - the patched method
-        def lenient(self: Epochs, lease: Any, message: Any, now: Any) -> Any:  # noqa: ANN401 - as the method
-            import msgspec
-
-            is_open = self._context.ledger.epochs.open()
-            if is_open and message.epoch < is_open[-1].epoch:
-                report(self, lease, message, now)
-                message = msgspec.structs.replace(message, epoch=is_open[-1].epoch)
-            return report(self, lease, message, now)
-
-        return lenient
-
-    patcher.method(Epochs, "report", make)
-
-
-def _epoch_reused(patcher: Patcher) -> None:
-    from coordinator.ledger.epochs import Epochs
-    from coordinator.ledger.records import ABORTED
-
-    def make(start: Any) -> Any:  # noqa: ANN401 - the patched method
-        def again(self: Any, command: Any) -> Any:  # noqa: ANN401 - as the method
-            state = self._state
-            last = state.epochs.get(state.epoch)
-            if last is not None and last.state == ABORTED and not self.open():
-                del state.epochs[state.epoch]
-                state.epoch -= 1
-            return start(self, command)
-
-        return again
-
-    patcher.method(Epochs, "start", make)
-
-
-def _manifest_before_seal(patcher: Patcher) -> None:
-    from coordinator.leader.epochs import Epochs
-    from coordinator.leader.events import StoreManifest
-
-    def make(assembled: Any) -> Any:  # noqa: ANN401 - the patched method
-        def eager(self: Epochs, event: Any, now: Any) -> Any:  # noqa: ANN401 - as the method
-            assembled(self, event, now)
-            self._context.out.append(StoreManifest(epoch=event.epoch, manifest=event.manifest, digest=event.digest))
-
-        return eager
-
-    patcher.method(Epochs, "assembled", make)
-
-
-def _commit_before_manifest(patcher: Patcher) -> None:
-    from coordinator.leader.epochs import Epochs
-
-    def make(keep: Any) -> Any:  # noqa: ANN401 - the patched method
-        def eager(self: Epochs, record: Any, notes: Any, now: Any) -> Any:  # noqa: ANN401 - as the method
-            keep(self, record, notes, now)
-            if notes.storing and not notes.stored:
-                notes.stored = True
-
-        return eager
-
-    patcher.method(Epochs, "_keep_sealed", make)
-
-
-def _told_at_seal(patcher: Patcher) -> None:
-    from coordinator.leader.epochs import Epochs
-    from protocol.control.messages import EpochCommitted
-
-    def make(_: Any) -> Any:  # noqa: ANN401 - the patched method
-        def early(self: Epochs, session: int, number: int) -> None:
-            record = self._context.ledger.epochs.get(number)
-            assert record is not None
-            self._context.send(
-                session,
-                EpochCommitted(term=self._context.term, session=session, epoch=number, manifest=record.manifest),
-            )
-
-        return early
-
-    patcher.method(Epochs, "_tell_sealed", make)
-
-
-def _sealed_aborted(patcher: Patcher) -> None:
-    from coordinator.ledger.epochs import Epochs
-    from coordinator.ledger.records import SEALED, STARTED
-
-    def make(abort: Any) -> Any:  # noqa: ANN401 - the patched method
-        def lenient(self: Any, command: Any) -> Any:  # noqa: ANN401 - as the method
-            record = self.get(command.epoch)
-            if record is not None and record.state == SEALED:
-                record.state = STARTED
-            return abort(self, command)
-
-        return lenient
-
-    patcher.method(Epochs, "abort", make)
-
-
-def _any_term(patcher: Patcher) -> None:
-    from coordinator.ledger import Ledger
-
-    patcher.method(Ledger, "_fenced", lambda _: lambda self, command: None)
-
-
-def _obeys_any_term(patcher: Patcher) -> None:
-    from participant.machine.machine import ParticipantMachine
-    from protocol.ids import Term
-
-    def make(step: Any) -> Any:  # noqa: ANN401 - the patched method
-        def lenient(self: Any, event: Any, now: Any) -> Any:  # noqa: ANN401 - as the method
-            self.term = Term(0)
-            return step(self, event, now)
-
-        return lenient
-
-    patcher.method(ParticipantMachine, "step", make)
-
-
-def _join_open(patcher: Patcher) -> None:
-    from coordinator.leader.members import Members
-    from coordinator.ledger.epochs import Epochs
-
-    def make(keep: Any) -> Any:  # noqa: ANN401 - the patched method
-        def hasty(self: Any, now: Any) -> None:  # noqa: ANN401 - as the method
-            epochs = vars(self._context.ledger.epochs)
-            still, epochs["_open"] = epochs["_open"], []
-            try:
-                keep(self, now)
-            finally:
-                epochs["_open"] = still
-
-        return hasty
-
-    patcher.method(Epochs, "refuse_while_open", lambda _: lambda _self: None)
-    patcher.method(Members, "keep_topology", make)
-
-
-def _maker_matters(patcher: Patcher) -> None:
-    import coordinator.leader.epochs as leader_epochs
-
-    def make(request_for: Any) -> Any:  # noqa: ANN401 - the patched function
-        def personal(state: Any, record: Any) -> Any:  # noqa: ANN401 - as the function
-            request = request_for(state, record)
-            return replace(request, policy=f"{request.policy} in term {state.term}")
-
-        return personal
-
-    patcher.method(leader_epochs, "request_for", make)
-
-
-def _no_retry(patcher: Patcher) -> None:
-    from coordinator.leader.proposals import Proposals
-
-    patcher.method(Proposals, "attempt_failed", lambda _: lambda self, id_, now: None)
-
-
 _ELSEWHERE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "elsewhere": True}
 _LONG_TURNS: Final[dict[str, Any]] = {"blind": False, "workload": "long-turns"}
 _SAME_WAY: Final[dict[str, Any]] = {"blind": False, "workload": "same-way"}
@@ -627,8 +196,8 @@ _SLOW: Final = {"interval_ns": 3 * SECOND, "max_concurrent": 1, "tick_ns": SECON
 """For bugs that show only when minutes have passed: little happens in them, so the run is short."""
 
 MUTANTS: Final[dict[str, Mutant]] = {
-    "late-marker": Mutant(what="a message overtakes the marker", patch=_late_marker),
-    "late-marker-seen": Mutant(what="the same, and the assembler looks", patch=_late_marker, blind=False),
+    "late-marker": Mutant(what="a message overtakes the marker", patch=at_snapshots.late_marker),
+    "late-marker-seen": Mutant(what="the same, and the assembler looks", patch=at_snapshots.late_marker, blind=False),
     "always-idle": Mutant(
         what="a channel with messages on their way counts as idle", patch=at_markers.always_idle, markers="in-use"
     ),
@@ -660,14 +229,14 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "no-fifo": Mutant(
         what="a frame ahead of a gap is taken as the next",
-        patch=_no_fifo,
+        patch=at_snapshots.no_fifo,
         faults=("lose", "reorder"),
         world={**_BUSY, "broker": True},
     ),
-    "repeats": Mutant(what="a frame that comes again is taken again", patch=_repeats),
+    "repeats": Mutant(what="a frame that comes again is taken again", patch=at_snapshots.repeats),
     "early-ack": Mutant(
         what="acknowledged before it was handed on",
-        patch=_early_ack,
+        patch=at_snapshots.early_ack,
         faults=("lose", "reorder"),
         world={
             **_SMALL,
@@ -679,31 +248,41 @@ MUTANTS: Final[dict[str, Mutant]] = {
         },
     ),
     "no-resend": Mutant(
-        what="what was lost does not leave again", patch=_no_resend, faults=("lose",), world={**_SMALL, "broker": True}
+        what="what was lost does not leave again",
+        patch=at_snapshots.no_resend,
+        faults=("lose",),
+        world={**_SMALL, "broker": True},
     ),
-    "old-session": Mutant(what="frames of a peer's older session are taken", patch=_old_session),
-    "early-report": Mutant(what="reported before the last marker is in", patch=_early_report, faults=(), world=_BUSY),
+    "old-session": Mutant(what="frames of a peer's older session are taken", patch=at_snapshots.old_session),
+    "early-report": Mutant(
+        what="reported before the last marker is in", patch=at_snapshots.early_report, faults=(), world=_BUSY
+    ),
     "stale-marker": Mutant(
         what="the marker of an ended epoch counts for an open one",
-        patch=_stale_marker,
+        patch=at_snapshots.stale_marker,
         faults=("abort", "slow"),
         world=_BUSY,
     ),
     "newest-only": Mutant(
-        what="of overlapping epochs only the newest records", patch=_newest_only, faults=(), world=_OVERLAPPING
+        what="of overlapping epochs only the newest records",
+        patch=at_snapshots.newest_only,
+        faults=(),
+        world=_OVERLAPPING,
     ),
     "wrong-message": Mutant(
-        what="the last message of a batch is recorded as the one before", patch=_first_marker_recorded
+        what="the last message of a batch is recorded as the one before", patch=at_snapshots.first_marker_recorded
     ),
     "live-state": Mutant(
         what="the epoch holds the state when it was encoded, not at the cut",
-        patch=_live_state,
+        patch=at_snapshots.live_state,
         faults=(),
         world={**_BUSY, "slice_steps": 1, "turn_ns": MS},
     ),
-    "mailbox-forgotten": Mutant(what="mailboxes are not part of the cut", patch=_mailbox_forgotten),
-    "unrouted-forgotten": Mutant(what="messages without a host are not part of the cut", patch=_unrouted_forgotten),
-    "channel-dropped": Mutant(what="recorded channel states are not written", patch=_channel_dropped),
+    "mailbox-forgotten": Mutant(what="mailboxes are not part of the cut", patch=at_snapshots.mailbox_forgotten),
+    "unrouted-forgotten": Mutant(
+        what="messages without a host are not part of the cut", patch=at_snapshots.unrouted_forgotten
+    ),
+    "channel-dropped": Mutant(what="recorded channel states are not written", patch=at_snapshots.channel_dropped),
     "snapshot-before-packs": Mutant(
         what="reported while packs are not durable yet", patch=at_drivers.snapshot_before_packs
     ),
@@ -829,17 +408,17 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "busy-overlooked": Mutant(
         what="a cut looks only at agents that have begun a turn", patch=at_layers.busy_overlooked
     ),
-    "any-report": Mutant(what="a report of an older epoch counts for the open one", patch=_any_report),
-    "epoch-reused": Mutant(what="an aborted epoch's number is used again", patch=_epoch_reused),
+    "any-report": Mutant(what="a report of an older epoch counts for the open one", patch=at_snapshots.any_report),
+    "epoch-reused": Mutant(what="an aborted epoch's number is used again", patch=at_snapshots.epoch_reused),
     "manifest-before-seal": Mutant(
-        what="the manifest is written before the seal is in the log", patch=_manifest_before_seal
+        what="the manifest is written before the seal is in the log", patch=at_snapshots.manifest_before_seal
     ),
     "commit-before-manifest": Mutant(
-        what="committed while the manifest is being written", patch=_commit_before_manifest
+        what="committed while the manifest is being written", patch=at_snapshots.commit_before_manifest
     ),
-    "told-at-seal": Mutant(what="the commit is announced at the seal", patch=_told_at_seal),
+    "told-at-seal": Mutant(what="the commit is announced at the seal", patch=at_snapshots.told_at_seal),
     "sealed-aborted": Mutant(
-        what="a sealed epoch can be aborted", patch=_sealed_aborted, faults=("abort",), world=_SMALL
+        what="a sealed epoch can be aborted", patch=at_snapshots.sealed_aborted, faults=("abort",), world=_SMALL
     ),
     "forsaken-unasked": Mutant(
         what="a sealed epoch is given up although its manifest can still come", patch=at_store.forsaken_unasked
@@ -847,23 +426,23 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "sealed-for-ever": Mutant(
         what="a sealed epoch whose parts are gone is never given up", patch=at_store.sealed_for_ever
     ),
-    "any-term": Mutant(what="the ledger takes commands of a deposed leader", patch=_any_term),
+    "any-term": Mutant(what="the ledger takes commands of a deposed leader", patch=at_snapshots.any_term),
     "obeys-any-term": Mutant(
         what="participants obey a deposed leader",
-        patch=_obeys_any_term,
+        patch=at_snapshots.obeys_any_term,
         faults=("split-leader",),
         world={**_SMALL, "coordinators": 3, "faults_ns": 8 * SECOND},
     ),
-    "join-open": Mutant(what="the topology changes while an epoch is open", patch=_join_open),
+    "join-open": Mutant(what="the topology changes while an epoch is open", patch=at_snapshots.join_open),
     "maker-matters": Mutant(
         what="a manifest's bytes depend on who leads",
-        patch=_maker_matters,
+        patch=at_snapshots.maker_matters,
         faults=("crash-leader", "depose"),
         world={**_SMALL, "coordinators": 3, "store_ns": 100 * MS},
     ),
     "no-retry": Mutant(
         what="a proposal that was lost is not made again",
-        patch=_no_retry,
+        patch=at_snapshots.no_retry,
         faults=("log-lose", "log-refuse"),
         world=_SMALL,
     ),
@@ -1152,14 +731,14 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "step-begun-unsynced": Mutant(
         what="a step begins before its claim is synced",
-        patch=at_one_log.step_begun_unsynced,
+        patch=at_turns.step_begun_unsynced,
         turns=True,
         faults=tuple(Fault(kind="crash-at", for_ns=100 * MS, point="effect.called", nth=n) for n in (1, 3, 5, 7)),
         **_OUTSIDE,
     ),
     "input-acknowledged-on-entering": Mutant(
         what="an input that enters before its sync is acknowledged at once",
-        patch=at_one_log.input_acknowledged_on_entering,
+        patch=at_turns.input_acknowledged_on_entering,
         turns=True,
         faults=("crash", "crash-together"),
         **_OUTSIDE,
@@ -1550,15 +1129,15 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "migrated-first": Mutant(
         what="logged turns are replayed on state that was migrated before them",
-        patch=new_code.migrated_first,
+        patch=at_turns.migrated_first,
         workload="mixed",
     ),
     "unfit-is-damaged": Mutant(
-        what="a log that the code does not fit is given up", patch=new_code.unfit_is_damaged, workload="mixed"
+        what="a log that the code does not fit is given up", patch=at_turns.unfit_is_damaged, workload="mixed"
     ),
     "code-not-awaited": Mutant(
         what="a rollback gives up a whole log, because no host has code that fits it",
-        patch=new_code.code_not_awaited,
+        patch=at_turns.code_not_awaited,
         workload="mixed",
     ),
     "migrations-untried": Mutant(

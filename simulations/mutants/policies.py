@@ -11,7 +11,7 @@ from participant.machine.activity import ActivityMeter
 
 if TYPE_CHECKING:
     from protocol.control.messages import Activity
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 _reported = Schedule.reported
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import coordinator.leader.leader as leader
 
 if TYPE_CHECKING:
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def behind_seal(patcher: Patcher) -> None:

@@ -9,7 +9,7 @@ from coordinator.leader.epochs import Epochs
 from coordinator.ledger.epochs import Epochs as LedgerEpochs
 
 if TYPE_CHECKING:
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 _report = LedgerEpochs._report  # noqa: SLF001 - the method that gets the bug
 

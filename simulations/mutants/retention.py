@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 if TYPE_CHECKING:
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def newest_marked_only(patcher: Patcher) -> None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 if TYPE_CHECKING:
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def restored_outputs_leave(patcher: Patcher) -> None:

@@ -20,7 +20,7 @@ from participant.runtime.steps.runner import StepRunner
 from participant.runtime.turns.scheduler import TurnScheduler
 
 if TYPE_CHECKING:
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def errors_forgotten(patcher: Patcher) -> None:

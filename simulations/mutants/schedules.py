@@ -8,7 +8,7 @@ from participant.agents import class_schedules
 from participant.runtime.sleep.schedules import Behind
 
 if TYPE_CHECKING:
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def schedule_stays(patcher: Patcher) -> None:

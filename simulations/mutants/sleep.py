@@ -17,7 +17,7 @@ from participant.snapshots.filed import Filed
 from protocol.epochs.sleeper_files import is_tombstone
 
 if TYPE_CHECKING:
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def sleeps_unsaved(patcher: Patcher) -> None:

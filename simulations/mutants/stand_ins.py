@@ -14,7 +14,7 @@ from simulations.options import Fault
 from simulations.world.event_queue import MS, SECOND
 
 if TYPE_CHECKING:
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 # ruff: noqa: ANN401 - patches take and touch what the patched functions do
 

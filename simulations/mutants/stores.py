@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 # --- the disk ---------------------------------------------------------------------------------------------------------
 

@@ -1,20 +1,25 @@
-"""Planted bugs in logs of turns. Worlds in which participants continue from their logs find them."""
+"""Planted bugs in logs of turns: in what waits for them, in their replay, and where new code meets them."""
+
+# ruff: noqa: ANN401 - the patches take whatever the product passes, and reach into what they patch
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from coordinator.leader.rollbacks import Rollbacks
+from participant.logs.turns.states import ReplayedState
+from participant.runtime.turn_log import log
 from simulations.mutants.outside import NoSync
 
 if TYPE_CHECKING:
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def acknowledged_unlogged(patcher: Patcher) -> None:
     """A received message is acknowledged before the log has it, and its sender forgets it."""
     from participant.machine.peers import ALL, Peer
 
-    def acknowledge(_: Any) -> Any:  # noqa: ANN401 - the patched method
+    def acknowledge(_: Any) -> Any:
         def hasty(self: Peer) -> int:
             assert self.receiving is not None
             return int(self.receiving.ack(ALL))
@@ -40,8 +45,8 @@ def released_unlogged(patcher: Patcher) -> None:
     """Outputs leave before the log has the turns that emitted them."""
     from participant.runtime.turn_log.log import TurnLog
 
-    def make(tick: Any) -> Any:  # noqa: ANN401 - the patched method
-        def hasty(self: TurnLog, machine: Any, output_delivery: Any) -> None:  # noqa: ANN401 - as the method
+    def make(tick: Any) -> Any:
+        def hasty(self: TurnLog, machine: Any, output_delivery: Any) -> None:
             tick(self, machine, output_delivery)
             output_delivery.logged(output_delivery.newest)
 
@@ -55,7 +60,7 @@ def reported_unlogged(patcher: Patcher) -> None:
     from participant.runtime.outside.input_log import InputLog
     from participant.runtime.turn_log.log import TurnLog
 
-    def make(covered: Any) -> Any:  # noqa: ANN401 - the patched method
+    def make(covered: Any) -> Any:
         del covered
 
         async def at_once(self: TurnLog) -> None:
@@ -81,8 +86,8 @@ def holes_passed_over(patcher: Patcher) -> None:
     """A recovery skips damaged records and replays the later ones."""
     from participant.runtime.disk.log_files import LogFiles
 
-    def look(look_at: Any) -> Any:  # noqa: ANN401 - the patched method
-        def blind(self: Any, names: list[str]) -> None:  # noqa: ANN401 - as the method
+    def look(look_at: Any) -> Any:
+        def blind(self: Any, names: list[str]) -> None:
             look_at(self, names)
             self._damage.clear()
 
@@ -103,8 +108,8 @@ def rebased_beside(patcher: Patcher) -> None:
     """Both ends of a resumed stream compute the digest from numbers of their own."""
     from participant.machine.streams import Streams
 
-    def make(rebase: Any) -> Any:  # noqa: ANN401 - the patched method
-        def beside(self: Any, peer: Any, me: Any, member: Any) -> None:  # noqa: ANN401 - as the method
+    def make(rebase: Any) -> Any:
+        def beside(self: Any, peer: Any, me: Any, member: Any) -> None:
             rebase(self, peer, me, member)
             if peer.receiving is not None and peer.receiving.base:
                 peer.receiving.rebase(max(peer.receiving.received, peer.receiving.base - 1))
@@ -118,8 +123,8 @@ def unknown_not_rebased(patcher: Patcher) -> None:
     """A life without a peer in its log computes the stream's digest from the beginning, although the peer is further."""
     from participant.machine.streams import Streams
 
-    def make(rebase: Any) -> Any:  # noqa: ANN401 - the patched method
-        def knowing(self: Any, peer: Any, me: Any, member: Any) -> None:  # noqa: ANN401 - as the method
+    def make(rebase: Any) -> Any:
+        def knowing(self: Any, peer: Any, me: Any, member: Any) -> None:
             if peer.id in self.peers or peer.id in self.resumed:
                 rebase(self, peer, me, member)
 
@@ -132,7 +137,7 @@ def truncated_at_report(patcher: Patcher) -> None:
     """The log is shortened when a part is stored, before the epoch is committed."""
     from participant.runtime.turn_log.log import TurnLog
 
-    def make(persisted: Any) -> Any:  # noqa: ANN401 - the patched method
+    def make(persisted: Any) -> Any:
         def eager(self: TurnLog, epoch: int, snapshot: str, repeated: object = None) -> None:
             persisted(self, epoch, snapshot, repeated)
             cut = self._cuts.get(epoch)
@@ -148,8 +153,8 @@ def believed_unsynced(patcher: Patcher) -> None:
     """A recovery trusts records that are only in the page cache."""
     from participant.runtime.disk.log_files import LogFiles
 
-    def make(begin: Any) -> Any:  # noqa: ANN401 - the patched method
-        def trusting(self: Any, life: Any) -> None:  # noqa: ANN401 - as the method
+    def make(begin: Any) -> Any:
+        def trusting(self: Any, life: Any) -> None:
             files, self._files = self._files, NoSync(self._files)
             try:
                 begin(self, life)
@@ -165,8 +170,8 @@ def failed_sync_forgotten(patcher: Patcher) -> None:
     """A failed write or sync counts as successful."""
     from participant.runtime.disk.log_files import LogFiles, LogPoisoned
 
-    def make(write: Any) -> Any:  # noqa: ANN401 - the patched method
-        def forgetful(self: LogFiles, runs: Any, *, sync: bool) -> None:  # noqa: ANN401 - as the method
+    def make(write: Any) -> Any:
+        def forgetful(self: LogFiles, runs: Any, *, sync: bool) -> None:
             try:
                 write(self, runs, sync=sync)
             except LogPoisoned:
@@ -191,8 +196,8 @@ def twins_input_unread(patcher: Patcher) -> None:
     """A recovery does not read the outside input that a twin accepted before it lost the folder."""
     from participant.runtime.hosting.restorer import Restorer
 
-    def make(recover: Any) -> Any:  # noqa: ANN401 - the patched method
-        async def deaf(self: Any) -> Any:  # noqa: ANN401 - as the method
+    def make(recover: Any) -> Any:
+        async def deaf(self: Any) -> Any:
             input_log, self._input_log = self._input_log, None
             try:
                 return await recover(self)
@@ -215,10 +220,57 @@ def own_agents_only(patcher: Patcher) -> None:
     """A participant whose agents differ from those that its program declares does not continue from its log."""
     from coordinator.ledger.registration import Registration
 
-    def make(goes_on: Any) -> Any:  # noqa: ANN401 - the patched method
-        def narrow(self: Any, known: Any, command: Any) -> Any:  # noqa: ANN401 - as the method
+    def make(goes_on: Any) -> Any:
+        def narrow(self: Any, known: Any, command: Any) -> Any:
             return None if known is not None and known.agents != known.declared else goes_on(self, known, command)
 
         return narrow
 
     patcher.method(Registration, "_goes_on", make)
+
+
+def step_begun_unsynced(patcher: Patcher) -> None:
+    """A step begins when its claim is written, as if that were its end."""
+    from participant.runtime.disk.log import LogPart
+
+    async def hasty(self: LogPart, *records: bytes) -> None:
+        await self.wait_written(self.append(*records, start=False))
+
+    patcher.method(LogPart, "keep", lambda _: hasty)
+
+
+def input_acknowledged_on_entering(patcher: Patcher) -> None:
+    """An input that has entered before its sync is acknowledged at once."""
+    from participant.runtime.disk.log import LogPart
+
+    def make(wait: Any) -> Any:
+        async def hasty(self: LogPart, number: int | None = None) -> None:
+            if self is not self.log.inputs or number is None or not self.durable:
+                await wait(self, number)
+
+        return hasty
+
+    patcher.method(LogPart, "wait_durable", make)
+
+
+def migrated_first(patcher: Patcher) -> None:
+    """Logged turns are applied to the state as the migration has made it."""
+
+    def choose(original: Any) -> Any:
+        def migrate_at_once(self: ReplayedState, record: Any, noted: int) -> None:
+            original(self, record, noted)
+            self._migrate()
+
+        return migrate_at_once
+
+    patcher.method(ReplayedState, "_choose", choose)
+
+
+def unfit_is_damaged(patcher: Patcher) -> None:
+    """A log that the code does not fit is given up."""
+    patcher.method(log, "_is_of_the_code", lambda _: lambda error: False)
+
+
+def code_not_awaited(patcher: Patcher) -> None:
+    """The leader waits for code that fits a log no longer than for any lost host."""
+    patcher.method(Rollbacks, "_code_needed", lambda _: lambda self: "")

@@ -12,7 +12,7 @@ from protocol.undo.domino import Domino
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def _instead(owner: object, name: str, function: Callable[..., object]) -> Callable[[Patcher], None]:

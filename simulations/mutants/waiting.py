@@ -13,7 +13,7 @@ from participant.snapshots import agents
 from protocol.epochs import turn_index
 
 if TYPE_CHECKING:
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 
 def put_away_in_tool(patcher: Patcher) -> None:

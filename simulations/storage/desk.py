@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 from protocol.offline import archive, copy
-from simulations.mutants.planted import Patcher
+from simulations.mutants.patcher import Patcher
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

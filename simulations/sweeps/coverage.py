@@ -10,7 +10,8 @@ from typing import Final
 
 from simulations.edges.transports import BROKER_FAULTS, FAULTS
 from simulations.faults.hosts import FLEET_KINDS
-from simulations.faults.injection import KINDS, LOSSES_ONLY, POINTS, SEALED_POINTS, TURNS_ONLY
+from simulations.faults.injection import KINDS, LOSSES_ONLY, TURNS_ONLY
+from simulations.faults.points import POINTS, SEALED_POINTS
 
 SEEDS_ENOUGH: Final = 15 * (len(POINTS) + len(SEALED_POINTS))
 WANTED_PROBES: Final = (

@@ -13,7 +13,7 @@ from participant.testing.stand_ins import StandIns
 from protocol.errors import ConfigError
 from protocol.keys import ClusterKeys
 from simulations.faults.operators.forking import FORK_NAME, FORK_SECRET, Forked
-from simulations.mutants.planted import Patcher
+from simulations.mutants.patcher import Patcher
 from simulations.oracles.cuts.membership import StartedWith
 from simulations.storage.object_store import minted
 from simulations.storage.store_view import OpenMemory

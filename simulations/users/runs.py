@@ -12,8 +12,9 @@ import msgspec
 
 from protocol.errors import ConfigError
 from simulations.faults.deploys import NOT_WITH_DEPLOYS, with_deploys
-from simulations.faults.injection import LOSSES_ONLY, POINTS, TURNS_ONLY
+from simulations.faults.injection import LOSSES_ONLY, TURNS_ONLY
 from simulations.faults.operators.requests import ELSEWHERE_ONLY
+from simulations.faults.points import POINTS
 from simulations.faults.swarm import SPOILING, draw_faults, draw_options, for_turns
 from simulations.options import LIMITS, TOPOLOGIES, Fault, Options, Run
 from simulations.oracles.liveness import RECORDING_ENOUGH

@@ -50,7 +50,8 @@ from participant.agents.context import SinkName
 from participant.effects.parked import Parked
 from participant.testing.moment import Moment
 from protocol.errors import ConfigError
-from simulations.faults.injection import KINDS, POINTS
+from simulations.faults.injection import KINDS
+from simulations.faults.points import POINTS
 from simulations.options import Run
 from simulations.replay_files import read
 from simulations.run import Outcome
@@ -148,7 +149,7 @@ def simulate(
         invariant: Called with each cut that holds all agents. False or an exception is a violation; None is not. May be several.
         seeds: Seeds; each gives another world.
         faults: Only these kinds (see `simulations.faults.injection.KINDS`); none if empty. Default: the swarm draws.
-        crash_points: Points of the protocol (see `simulations.faults.injection.POINTS`), or ``"all"``. For each point at least one
+        crash_points: Points of the protocol (see `simulations.faults.points.POINTS`), or ``"all"``. For each point at least one
             seed kills the first process that passes it, and starts it again after a while. Coordinators pass most points;
             participants pass those of ``local``, ``pack``, ``snapshot`` and ``report``.
             `Simulated.crash_points` says which crashes happened; a point that no process passed was not tested.

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from participant.agents.turn import TurnResult
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.mutants.planted import Patcher
+    from simulations.mutants.patcher import Patcher
 
 TASKS_MAX: Final = 5
 TURNS_MAX: Final = 30

@@ -15,7 +15,7 @@ from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import describe
 from protocol.ids import MESSAGE_ID_BYTES, MessageId
 from simulations.cluster.lockstep import calls_in_lockstep
-from simulations.mutants.planted import Patcher
+from simulations.mutants.patcher import Patcher
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

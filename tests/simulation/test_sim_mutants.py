@@ -10,7 +10,8 @@ import pytest
 
 from coordinator.cli.root import run as cleancut
 from simulations.mutants import search as searching
-from simulations.mutants.planted import MUTANTS, Patcher, on, planted
+from simulations.mutants.patcher import Patcher
+from simulations.mutants.planted import MUTANTS, on, planted
 from simulations.mutants.search import MEANT_FOR, Caught, read_table, search
 from simulations.run import Outcome
 

@@ -7,7 +7,7 @@ import pytest
 from participant.runtime.disk.folder import Life
 from protocol.errors import FencedError
 from simulations.cluster.cluster import SimulatedCluster
-from simulations.faults.injection import OUTSIDE_POINTS
+from simulations.faults.points import OUTSIDE_POINTS
 from simulations.faults.swarm import draw_run
 from simulations.options import Fault, Options, Run
 from simulations.run import run

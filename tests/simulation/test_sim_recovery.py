@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from simulations.faults.injection import RECOVERY_POINTS
+from simulations.faults.points import RECOVERY_POINTS
 from simulations.faults.swarm import RECOVERABLE, draw_run
 from simulations.options import Fault, Run
 from simulations.run import run

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from simulations.faults.injection import OUTSIDE_POINTS, POINTS, RECOVERY_POINTS, SEALED_POINTS, TURN_POINTS
+from simulations.faults.points import OUTSIDE_POINTS, POINTS, RECOVERY_POINTS, SEALED_POINTS, TURN_POINTS
 from simulations.faults.swarm import draw_faults, draw_run
 from simulations.options import decode_run, encode_run
 from simulations.sweeps.seeds import drawn

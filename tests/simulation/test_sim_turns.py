@@ -7,8 +7,8 @@ from contextlib import nullcontext
 import pytest
 
 from simulations.cluster.cluster import SimulatedCluster
-from simulations.faults.injection import OUTSIDE_POINTS, TURN_POINTS
 from simulations.faults.operators.operator import REASON
+from simulations.faults.points import OUTSIDE_POINTS, TURN_POINTS
 from simulations.faults.swarm import draw_run
 from simulations.options import PATIENT_NS, Fault, Options, Run
 from simulations.run import run

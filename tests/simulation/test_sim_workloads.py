@@ -12,7 +12,7 @@ from participant.snapshots.packing import ChunkWriter
 from protocol.errors import ConfigError
 from simulations import simulate
 from simulations.faults.swarm import draw_faults, draw_options
-from simulations.mutants.planted import Patcher
+from simulations.mutants.patcher import Patcher
 from simulations.options import Options, Run
 from simulations.run import run
 from simulations.world.event_queue import MS, SECOND

@@ -56,7 +56,7 @@ _CAUSES: Final = ("crash", "deploy", "give-up", "gone", "grow", "leave", "rename
 
 def add_asks(run: Run) -> None:
     """Add requests at points of epochs and rollbacks, and at those of participants that come and go."""
-    from simulations.faults.injection import POINTS, RECOVERY_POINTS
+    from simulations.faults.points import POINTS, RECOVERY_POINTS
 
     options = run.options
     options.refusals = True

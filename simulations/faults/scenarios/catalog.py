@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from simulations.cluster.cluster import SimulatedCluster
-from simulations.faults.injection import POINTS, SEALED_POINTS, Injector
+from simulations.faults.injection import Injector
+from simulations.faults.points import POINTS, SEALED_POINTS
 from simulations.faults.scenarios import checks
 from simulations.faults.scenarios.long_call import long_call_plan
 from simulations.options import Fault, Options, Run

@@ -14,7 +14,7 @@ from simulations.world.violations import Violation
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from coordinator.leader.assembler import AssemblyRequest
+    from coordinator.leader.events import AssemblyRequest
     from simulations.world.probes import Probes
 
 

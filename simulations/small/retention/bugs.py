@@ -97,4 +97,4 @@ BUGS: Final[dict[str, tuple[object, str, Any]]] = {
     ),
     "only-last-kept": (collector, "wanted", lambda _: lambda rules, started_at: set(sorted(started_at)[-3:])),
 }
-"""Name -> arguments of `simulations.mutants.planted.Patcher.method`."""
+"""Name -> arguments of `simulations.mutants.patcher.Patcher.method`."""

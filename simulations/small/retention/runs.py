@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from protocol.epochs import packs
 from protocol.system import disk_space
-from simulations.mutants.planted import Patcher
+from simulations.mutants.patcher import Patcher
 from simulations.small.retention import disks
 from simulations.small.retention.bugs import BUGS
 from simulations.small.retention.judge import HOUR

@@ -7,18 +7,8 @@ import pytest
 from protocol.system.failpoints import POINTS as REAL_POINTS
 from simulations.cluster.cluster import SimulatedCluster
 from simulations.faults.hosts import FLEET_KINDS
-from simulations.faults.injection import (
-    KINDS,
-    LOSSES_ONLY,
-    NOT_IN_WORLDS,
-    OUTSIDE_POINTS,
-    POINTS,
-    RECOVERY_POINTS,
-    SEALED_POINTS,
-    TURN_POINTS,
-    TURNS_ONLY,
-    Injector,
-)
+from simulations.faults.injection import KINDS, LOSSES_ONLY, TURNS_ONLY, Injector
+from simulations.faults.points import NOT_IN_WORLDS, OUTSIDE_POINTS, POINTS, RECOVERY_POINTS, SEALED_POINTS, TURN_POINTS
 from simulations.options import Fault, Options
 from simulations.sweeps.coverage import WANTED_PROBES
 from simulations.world.event_queue import SECOND

@@ -6,14 +6,13 @@ import pytest
 
 from coordinator.leader.assembler import (
     Assembled,
-    AssemblyRequest,
     Refusal,
     assemble,
     assemble_from_store,
     assemble_objects,
     request_for,
 )
-from coordinator.leader.events import CutAssembled, CutRefused, SnapshotsUnreadable
+from coordinator.leader.events import AssemblyRequest, CutAssembled, CutRefused, SnapshotsUnreadable
 from protocol.epochs.digests import digest, snapshot_key
 from protocol.epochs.documents import decode_manifest, encode_local_snapshot, merkle_root, verify_signature
 from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef, IncomingCut, LocalSnapshot, OutgoingCut

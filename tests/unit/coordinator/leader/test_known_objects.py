@@ -2,9 +2,9 @@
 
 from dataclasses import replace
 
-from coordinator.leader.assembler import AssemblyRequest, assemble_from_store
+from coordinator.leader.assembler import assemble_from_store
 from coordinator.leader.collector_jobs import Mark
-from coordinator.leader.events import CutAssembled, CutRefused
+from coordinator.leader.events import AssemblyRequest, CutAssembled, CutRefused
 from coordinator.leader.known_objects import KnownObjects
 from coordinator.retention import Retention
 from coordinator.runtime.collector.work import StoreWork

@@ -7,11 +7,11 @@ import threading
 
 import pytest
 
-from coordinator.leader.assembler import AssemblyRequest
 from coordinator.leader.collector_jobs import Listed, ListStore
 from coordinator.leader.events import (
     Answer,
     AssembleCut,
+    AssemblyRequest,
     BecameLeader,
     CloseConnection,
     CommandAmbiguous,

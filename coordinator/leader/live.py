@@ -1,0 +1,83 @@
+"""What only a leader knows of sessions and open epochs, for the status."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from coordinator.leader.context import LeaderContext
+from coordinator.leader.epochs import Epochs
+from coordinator.leader.handovers import Handovers
+from coordinator.leader.rollbacks import Rollbacks
+from coordinator.leader.schedule import Schedule
+from coordinator.ledger import EpochRecord
+from coordinator.policy import MILLISECOND_NS
+from protocol.ids import Instant
+
+if TYPE_CHECKING:
+    from protocol.epochs.suspension import SuspendedPart
+
+
+class LiveNotes:
+    """What only a leader knows of sessions and open epochs, at one instant."""
+
+    def __init__(
+        self,
+        context: LeaderContext,
+        epochs: Epochs,
+        recovery: Rollbacks,
+        handovers: Handovers,
+        schedule: Schedule,
+        now: Instant,
+    ) -> None:
+        self._schedule = schedule
+        self._handovers = handovers
+        self._context = context
+        self._epochs = epochs
+        self._rollbacks = recovery
+        self._now = now
+
+    def schedule(self) -> dict[str, object] | None:
+        return self._schedule.document()
+
+    def heartbeat_age_ms(self, session: int) -> int | None:
+        """Time since the session was last heard; None: not known here."""
+        lease = self._context.leases.lease(session)
+        return (self._now - lease.heard_at) // MILLISECOND_NS if lease is not None else None
+
+    def with_reports(self, record: EpochRecord) -> EpochRecord:
+        """The record of an epoch, with the reports that wait at this leader."""
+        return self._epochs.with_reports(record)
+
+    def phase_of(self, epoch: int, participant: str) -> str | None:
+        """The last phase that a participant told; None: not known here."""
+        notes = self._epochs.notes.get(epoch)
+        progress = notes.progress.get(participant) if notes is not None else None
+        return progress.phase if progress is not None else None
+
+    def elapsed_ms(self, epoch: int) -> int | None:
+        """Monotonic time since an open epoch started; None: not known here."""
+        notes = self._epochs.notes.get(epoch)
+        return notes.elapsed_ns(self._now) // MILLISECOND_NS if notes is not None else None
+
+    def trouble(self, epoch: int) -> str:
+        """The last failure that this leader met with an open epoch; "" if there was none."""
+        notes = self._epochs.notes.get(epoch)
+        return notes.trouble if notes is not None else ""
+
+    def recovery(self) -> tuple[str, str]:
+        """What recovery is doing and why (`Rollbacks.state`)."""
+        return self._rollbacks.state()
+
+    def recovery_waits_ms(self) -> int | None:
+        """Time until recovery goes on by itself; None: time alone changes nothing."""
+        until = self._rollbacks.waits_until(self._now)
+        return None if until is None else (until - self._now) // MILLISECOND_NS
+
+    def resume_trouble(self, part: SuspendedPart) -> str:
+        """Why a member could not load these suspended agents; "" if none has failed."""
+        return self._handovers.trouble(part)
+
+    def connected(self, session: int) -> bool:
+        """Whether the session has a control connection here."""
+        lease = self._context.leases.lease(session)
+        return lease is not None and lease.connection is not None
