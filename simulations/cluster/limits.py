@@ -18,7 +18,6 @@ import participant.runtime.build as parts
 import participant.runtime.control.retention as retention
 import participant.runtime.disk.log as disk_log
 import participant.runtime.disk.log_files as log_files
-import participant.runtime.driver as participant_driver
 import participant.runtime.epochs.writer as writer
 import participant.runtime.history as history
 import participant.runtime.hosting.arrival as arrival
@@ -31,6 +30,7 @@ import participant.runtime.replay.run as replay_run
 import participant.runtime.steps.ledger_client as ledger_client
 import participant.runtime.turn_log.file as turn_logger
 import participant.runtime.turn_log.log as turn_keeper
+import participant.runtime.wiring as wiring
 import protocol.history.segments as segments
 import protocol.history.tidy as tidy
 from coordinator.retention import Retention
@@ -181,7 +181,7 @@ class Limits:
         slice_ns = options.slice_steps * options.turn_ns
         self._put(
             stack,
-            (participant_driver, "ParticipantMachine", partial(ParticipantMachine, channel_limits=channels)),
+            (wiring, "ParticipantMachine", partial(ParticipantMachine, channel_limits=channels)),
             (writer, "EncodingLimits", encoding),
             (writer, "CAPTURE_SLICE_NS", slice_ns),
         )
