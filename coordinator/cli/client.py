@@ -53,7 +53,7 @@ _NOTHING_HAPPENED: Final = frozenset({"no-leader", "not-leader", "not-ready"})
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Place:
+class ApiAddress:
     """Where one coordinator's API is."""
 
     host: str
@@ -79,7 +79,7 @@ class NoAnswer(Exception):
         asked: The request was sent, so the coordinator may have acted on it.
     """
 
-    def __init__(self, place: Place, reason: str, *, asked: bool) -> None:
+    def __init__(self, place: ApiAddress, reason: str, *, asked: bool) -> None:
         self.place = place
         self.reason = reason
         self.asked = asked
@@ -99,12 +99,12 @@ class Client:
 
     def __init__(
         self,
-        places: tuple[Place, ...],
+        places: tuple[ApiAddress, ...],
         token: Callable[[bool], str | None],
         *,
         timeout: float,
         tls: Callable[[], ssl.SSLContext | None] = lambda: None,
-        find: Callable[[], tuple[Place, ...]] | None = None,
+        find: Callable[[], tuple[ApiAddress, ...]] | None = None,
     ) -> None:
         assert places or find
         self._find = find
@@ -114,7 +114,7 @@ class Client:
         self._timeout = timeout
 
     @property
-    def places(self) -> tuple[Place, ...]:
+    def places(self) -> tuple[ApiAddress, ...]:
         """All coordinators, the one that answered last first."""
         return tuple(self._places)
 
@@ -123,7 +123,7 @@ class Client:
         first = self._places[0]
         for address in () if first.connect else addresses:
             host, port = read_address("coordinators", address)
-            if (place := Place(host=host, port=port, tls=first.tls)) not in self._places:
+            if (place := ApiAddress(host=host, port=port, tls=first.tls)) not in self._places:
                 self._places.append(place)
 
     def get(self, *segments: object, query: dict[str, object] | None = None) -> Any:  # noqa: ANN401 - JSON
@@ -234,7 +234,7 @@ class Client:
     @contextmanager
     def stream(
         self, *segments: object, query: dict[str, object] | None = None
-    ) -> Iterator[tuple[Place, Iterator[bytes]]]:
+    ) -> Iterator[tuple[ApiAddress, Iterator[bytes]]]:
         """Lines as they come, of the first coordinator that answers, until it ends them.
 
         Raises:
@@ -272,7 +272,7 @@ class Client:
             return Failure(Exit.UNREACHABLE, "the last worker has ended", "run the command again")
         return Failure(Exit.UNREACHABLE, f"no worker answers ({'; '.join(map(safe, problems))})", _OUT_OF_REACH)
 
-    def ask_one(self, place: Place, path: str) -> tuple[int, bytes]:
+    def ask_one(self, place: ApiAddress, path: str) -> tuple[int, bytes]:
         """GET a path of one coordinator that needs no token, whatever it answers.
 
         Raises:
@@ -281,7 +281,7 @@ class Client:
         return self._ask(place, "GET", path, None, time.monotonic() + self._timeout, {})
 
     def _ask(
-        self, place: Place, method: str, path: str, data: bytes | None, end: float, headers: dict[str, str]
+        self, place: ApiAddress, method: str, path: str, data: bytes | None, end: float, headers: dict[str, str]
     ) -> tuple[int, bytes]:
         """One request to one coordinator. It ends in time, however slowly the other side sends."""
         left = end - time.monotonic()
@@ -327,7 +327,7 @@ class Client:
         finally:
             connection.close()
 
-    def _connection(self, place: Place, timeout: float) -> http.client.HTTPConnection:
+    def _connection(self, place: ApiAddress, timeout: float) -> http.client.HTTPConnection:
         if place.connect is not None:
             return _GivenConnection(place.connect)
         if place.tls:
@@ -406,7 +406,7 @@ def _reason(error: Exception) -> str:
     return str(error) or type(error).__name__
 
 
-def _parsed(place: Place, answer: bytes) -> Any:  # noqa: ANN401 - JSON
+def _parsed(place: ApiAddress, answer: bytes) -> Any:  # noqa: ANN401 - JSON
     try:
         return json.loads(answer)
     except (ValueError, RecursionError):
@@ -415,7 +415,7 @@ def _parsed(place: Place, answer: bytes) -> Any:  # noqa: ANN401 - JSON
         ) from None
 
 
-def _error_of(place: Place, status: int, answer: bytes) -> Failure:
+def _error_of(place: ApiAddress, status: int, answer: bytes) -> Failure:
     """The API's error; or a message that something else answers at this address."""
     try:
         error = json.loads(answer)["error"]

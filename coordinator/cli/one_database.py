@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from coordinator.cli.client import Place
+from coordinator.cli.client import ApiAddress
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.local import reader
 from coordinator.cli.own_data import first_listening
@@ -75,7 +75,7 @@ class OneDatabase:
             raise Failure(Exit.NOT_FOUND, f"{self} has no cluster", hint, code="no-cluster")
         return cluster
 
-    def workers(self) -> tuple[Place, ...]:
+    def workers(self) -> tuple[ApiAddress, ...]:
         """Where workers answer now, the leader first. Empty: none runs."""
         first, end = self.cluster, time.monotonic() + _LEASE_SECONDS
         while True:
@@ -85,13 +85,13 @@ class OneDatabase:
             found = [read_api_address("database", each) for each in now.urls]
             # Workers that were killed stay listed for some seconds. Those that run may be out of reach from here.
             if (now.leader and time.monotonic() > end) or first_listening(each[:2] for each in found):
-                return tuple(Place(host=host, port=port, tls=tls) for host, port, tls in found)
+                return tuple(ApiAddress(host=host, port=port, tls=tls) for host, port, tls in found)
             if not now.leader:
                 return ()
             time.sleep(LEAD_BEAT_NS / 1e9)
 
     @functools.cached_property
-    def _workers(self) -> tuple[Place, ...]:
+    def _workers(self) -> tuple[ApiAddress, ...]:
         return self.workers()
 
     @functools.cached_property
@@ -100,7 +100,7 @@ class OneDatabase:
         return bool(self._workers)
 
     @functools.cached_property
-    def places(self) -> tuple[Place, ...]:
+    def places(self) -> tuple[ApiAddress, ...]:
         """Where the API answers."""
         if self.runs:
             return self._workers
@@ -108,7 +108,7 @@ class OneDatabase:
         from coordinator.runtime.database.stopped import StoppedService
 
         service = StoppedService(self.url, self.cluster, self.logs, leading=self._leading)
-        return (Place(host=str(self), port=0, connect=serve(service, lambda: service.begin(self._timeout))),)
+        return (ApiAddress(host=str(self), port=0, connect=serve(service, lambda: service.begin(self._timeout))),)
 
     def lead(self) -> None:
         """If no worker runs, take the lease until the command ends. Call this before the first request."""

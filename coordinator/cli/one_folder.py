@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from coordinator.cli.client import Place
+from coordinator.cli.client import ApiAddress
 from coordinator.cli.output import note
 from coordinator.runtime.embedded import api_socket
 from protocol.errors import ConfigError
@@ -52,14 +52,14 @@ class OneFolder:
         return True
 
     @functools.cached_property
-    def places(self) -> tuple[Place, ...]:
+    def places(self) -> tuple[ApiAddress, ...]:
         """Where the API answers."""
         connect = (
             functools.partial(api_socket.connect, self.path)
             if self.runs
             else serve_here(self.path, cleaning=self._cleaning)
         )
-        return (Place(host=str(self.path), port=0, connect=connect),)
+        return (ApiAddress(host=str(self.path), port=0, connect=connect),)
 
     @property
     def logs(self) -> Path:

@@ -17,10 +17,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from coordinator.cli.by_time import look_up
+from coordinator.cli import output
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.kinds import EpochKind
 from coordinator.cli.options import PLACE_DEFAULT, TIMEOUT_DEFAULT, cluster_options
+from coordinator.cli.output import items, note
 from coordinator.cli.typed import PLACE
 from protocol.errors import ConfigError
 from protocol.settings import bare, decode_text, read_api_address, read_list, read_location, read_path
@@ -28,9 +29,9 @@ from protocol.system.folder import DESCRIPTION_NAME, has_data, read_description
 
 if TYPE_CHECKING:
     import ssl
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
-    from coordinator.cli.client import Client, Place
+    from coordinator.cli.client import ApiAddress, Client
     from coordinator.cli.one_database import OneDatabase
     from coordinator.cli.one_folder import OneFolder
     from protocol.keys import ClusterKeys
@@ -63,6 +64,8 @@ _OF_CLUSTERS: Final = frozenset(
         "channels",
     )
 )
+
+_PAGE: Final = 1000
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -192,7 +195,7 @@ class Session:
         return None if self.home is None or self.home.runs else self.home.logs
 
     @functools.cached_property
-    def places(self) -> tuple[Place, ...]:
+    def places(self) -> tuple[ApiAddress, ...]:
         """The coordinators, in the order in which they are asked."""
         if self.home is not None:
             return self.home.places
@@ -315,16 +318,16 @@ def only_cluster(store: str) -> str:
     raise ConfigError("--cluster", f"{store!a} holds several clusters, name one: {', '.join(found[:20])}")
 
 
-def parse_places(setting: str, text: str) -> tuple[Place, ...]:
+def parse_places(setting: str, text: str) -> tuple[ApiAddress, ...]:
     """``host:port,https://host:port,...`` as places.
 
     Raises:
         ConfigError: One of them is none.
     """
-    from coordinator.cli.client import Place
+    from coordinator.cli.client import ApiAddress
 
     addresses = dict.fromkeys(read_api_address(setting, part) for part in read_list(setting, text) or [text])
-    return tuple(Place(host=host, port=port, tls=tls) for host, port, tls in addresses)
+    return tuple(ApiAddress(host=host, port=port, tls=tls) for host, port, tls in addresses)
 
 
 def read_token(path: Path) -> str:
@@ -386,7 +389,39 @@ def looks_at_cluster(function: Callable[..., R]) -> Callable[..., R]:
             raise Failure(Exit.USAGE, f"`{command}` is not for a cluster in a database", NOT_FOR_A_DATABASE[command])
         for name in (each.name or "" for each in context.command.params if isinstance(each.type, EpochKind)):
             if isinstance(kwargs[name], datetime):
-                kwargs[name] = look_up(session, kwargs[name], kwargs)
+                kwargs[name] = _epoch_before(session, kwargs[name], kwargs)
         return function(session, *args, **kwargs)
 
     return with_session
+
+
+def _epoch_before(session: Session, when: datetime, options: dict[str, Any]) -> int:
+    """The newest epoch before a time, which is said. The coordinators are asked only if the command knows of no store.
+
+    Raises:
+        Failure: There is none.
+    """
+    from protocol.offline.times import beginnings, epoch_at, in_words
+
+    store, cluster = (options.get(f"from_{name}", options.get(name)) for name in ("store", "cluster"))
+    known = session.description.get("store") or session.env.get("CLEANCUT_STORE")
+    in_store = store or (known and not session.given.coordinators)
+    epochs = beginnings(session.open_store(store, cluster)) if in_store else _listed(session)
+    try:
+        epoch, began = epoch_at(epochs, when)
+    except ConfigError as error:
+        raise Failure(Exit.NOT_FOUND, error.problem, "`cleancut epoch list` shows the epochs, in UTC") from None
+    note(f"epoch {epoch}, of {in_words(began)}, is the newest before {in_words(when)}")
+    return epoch
+
+
+def _listed(session: Session) -> Iterator[tuple[int, int]]:
+    before = None
+    while True:
+        document = session.client.read("epochs", query={"limit": _PAGE, "before": before})
+        for row in items(document, "epochs"):
+            before = output.field(row, "epoch")
+            if output.field(row, "state") == "committed" and not output.field(row, "retired"):
+                yield before, output.field(row, "started_at_ms") * 1_000_000
+        if not output.field(document, "more"):
+            return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 from dataclasses import dataclass
 from functools import partial
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 import msgspec
 
+from participant.effects.ledger import EffectLedger
 from participant.logs.recovery import LogIdentity
 from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.threads import in_thread
@@ -21,8 +23,7 @@ from participant.runtime.disk.log import Log
 from participant.runtime.disk.log_files import home_in
 from participant.runtime.ledgers.backend_extras import BackendExtras
 from participant.runtime.owners import earlier_owners, owners_of
-from participant.runtime.steps.settlement import dry_run_backend, make_backend
-from protocol.errors import ConfigError, StoreError
+from protocol.errors import ConfigError, SnapshotError, StoreError
 from protocol.ids import ClusterIdentity
 from protocol.keys import ClusterKeys, read_secret, trust
 from protocol.settings import read_api_address
@@ -34,12 +35,14 @@ if TYPE_CHECKING:
 
     from participant.config import ParticipantConfig
     from participant.effects.backend import EffectBackend
+    from participant.effects.entries import Entry
     from participant.runtime.base.clock import Clock
     from participant.runtime.connection.client import Control
-    from participant.runtime.one_url.control import WorkerControl
+    from participant.runtime.connection.in_database import WorkerControl
     from participant.runtime.postgres.folder import DatabaseFolder
     from participant.runtime.transports.handshake import ChannelKeys
     from participant.sinks.base import Sink
+    from participant.sinks.dry_run import KnownEffects
     from protocol.ports import ObjectStore, Transport
     from protocol.restore.forks import Fork
 
@@ -360,3 +363,132 @@ def make_wire(config: ParticipantConfig, keys: ChannelKeys, beside: Transport | 
         tls = client_tls(ca_file=config.mqtt_ca_file, cert_file=config.mqtt_cert_file, key_file=config.mqtt_key_file)
     settings = MqttSettings.from_url(config.transport, tls=tls)
     return MqttTransport(cluster=config.cluster_name, participant=config.participant_id, settings=settings)
+
+
+def make_backend(
+    effects: str | EffectBackend,
+    folder: LocalFolder | None,
+    *,
+    cluster: str,
+    participant: str,
+    identity: Callable[[], ClusterIdentity] | None = None,
+    log: Log | None = None,
+    settled: tuple[str, ...] = (),
+) -> EffectBackend | None:
+    """The effect ledger that the settings name; None: there is no place for one.
+
+    Args:
+        effects: The setting `effects`.
+        folder: The participant's own folder.
+        cluster: The cluster's name.
+        participant: The participant's id.
+        identity: Returns the cluster's identity, once the participant is a member; None: the cluster has only a name.
+        log: The log in the folder; None: the ledger opens it.
+        settled: The setting `settled_ledgers`.
+
+    Raises:
+        ConfigError: The client library of Redis is not installed, or the URL is wrong.
+    """
+    if not isinstance(effects, str):
+        return effects
+    if effects:
+        from participant.runtime.ledgers.redis_ledger import RedisEffects
+
+        path = None if folder is None else folder.path
+        return RedisEffects(effects, cluster=cluster, identity=identity, settled=settled, folder=path)
+    if folder is None:
+        return None
+    from participant.runtime.ledgers.local_ledger import LocalEffects
+
+    return LocalEffects(folder, cluster=cluster, participant=participant, identity=identity, log=log)
+
+
+def dry_run_backend(
+    effects: str | EffectBackend,
+    folder: LocalFolder | None,
+    *,
+    cluster: str,
+    participant: str,
+    identity: Callable[[], ClusterIdentity],
+    origin: str,
+    origin_identity: ClusterIdentity,
+    do_repeatable: bool = False,
+    original: Path | None = None,
+    log: Log | None = None,
+) -> EffectBackend:
+    """The effect ledger for a participant of a fork in dry-run. The original cluster's ledger is only read.
+
+    Args:
+        effects: As for `make_backend`.
+        folder: As for `make_backend`.
+        cluster: As for `make_backend`.
+        participant: As for `make_backend`.
+        identity: As for `make_backend`.
+        origin: Name of the original cluster.
+        origin_identity: Identity of the original cluster.
+        do_repeatable: As for `DryRunEffects`.
+        original: This participant's folder in the original cluster. It has the original's effect ledger, if it ran on
+            this computer.
+        log: As for `make_backend`.
+
+    Raises:
+        ConfigError: As `make_backend`.
+    """
+    from participant.effects.backend import MemoryEffects
+    from participant.sinks.dry_run import DryRunEffects
+
+    if isinstance(effects, str) and effects:
+        from participant.runtime.ledgers.redis_ledger import RedisEffects
+
+        # Redis keeps each cluster's entries apart.
+        return DryRunEffects(
+            RedisEffects(effects, cluster=cluster, identity=identity),
+            origin=origin,
+            identity=origin_identity,
+            known=RedisEffects(effects, cluster=origin, identity=lambda: origin_identity),
+            do_repeatable=do_repeatable,
+        )
+    own = make_backend("", folder, cluster=cluster, participant=participant, log=log) or MemoryEffects()
+    known: KnownEffects | None = None if isinstance(effects, str) else effects
+    if known is None and original is not None:
+        known = FolderEffects(original)
+    return DryRunEffects(own, origin=origin, identity=origin_identity, known=known, do_repeatable=do_repeatable)
+
+
+class FolderEffects:
+    """Reads the effect ledger in another participant's folder, once, when it is first asked.
+
+    Args:
+        folder: That participant's folder. Nothing is written there.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._ledger: EffectLedger | None = None
+
+    async def entry(self, token: str) -> Entry | None:
+        if self._ledger is None:
+            self._ledger = await asyncio.to_thread(self._read)
+        return (
+            await asyncio.to_thread(self._archived, token) if self._ledger.archived else self._ledger.entries.get(token)
+        )
+
+    def _archived(self, token: str) -> Entry | None:
+        from participant.runtime.offline.folder_reader import whole_effects
+
+        with whole_effects(self._folder, self._ledger) as view:
+            return view.get(token)
+
+    async def aclose(self) -> None:
+        pass
+
+    def _read(self) -> EffectLedger:
+        from participant.runtime.offline.folder_reader import read_effects
+
+        try:
+            return read_effects(self._folder)
+        except SnapshotError as error:
+            logging.getLogger("cleancut.participant.steps").warning(
+                "what the original has done is not known: %s", error
+            )
+            return EffectLedger()

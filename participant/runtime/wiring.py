@@ -470,7 +470,7 @@ class Wiring(ABC):
         self.scrubber = Scrubber(core, scheduler=scheduler, epoch_writer=epoch_writer, sleepers=sleepers, store=store)
         self._restart_time: Callable[[], Restart] | None = None
         if turn_log is not None:
-            from participant.runtime.turn_log.restart_time import estimate
+            from participant.runtime.control.restart_time import estimate
 
             self._restart_time = partial(
                 estimate,

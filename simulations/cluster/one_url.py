@@ -15,7 +15,7 @@ import msgspec
 from coordinator import election
 from coordinator.runtime.database.group import RowGroup
 from coordinator.runtime.database.rows import WRITE, LedgerRows
-from participant.runtime.one_url.control import LeaderNews, WorkerControl
+from participant.runtime.connection.in_database import LeaderNews, WorkerControl
 from protocol.control.embedded import Whereabouts
 from protocol.errors import StoreError
 from protocol.system.disk_space import SERVER_AWAY

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from coordinator.election import Election, Found
 from coordinator.runtime.database.group import RowGroup
 from coordinator.runtime.database.rows import LedgerRows
-from participant.runtime.one_url.control import LeaderNews
+from participant.runtime.connection.in_database import LeaderNews
 from protocol.limits import LEAD_NS
 from simulations.storage.ledger_tables import LedgerTables
 

@@ -1,27 +1,81 @@
-"""Drivers are made of parts that can be read one at a time. Imports for types count here; the import contracts leave them out."""
+"""What the import contracts do not see: imports for types, circles within a folder, and modules that are loaded by name."""
 
-from graphlib import CycleError, TopologicalSorter
+import re
+import tomllib
+from pathlib import Path
 
 import grimp
+import networkx as nx
 import pytest
 
-WITHOUT_CIRCLES = ["participant.runtime", "coordinator.runtime"]
+ROOT = Path(__file__).parents[2]
+CIRCLES = {
+    # The parts of an object name their owner's type.
+    "participant.agents.host": 12,
+    "participant.agents.context": 5,
+    "participant.state.fields": 7,
+    "coordinator.cli.settings": 3,
+    # Types hold each other, and so do their encoders.
+    "participant.state.encoding.schema": 9,
+    # `ClusterKeys.from_secret` may make a subclass.
+    "protocol.keys": 2,
+}
+"""A module of each circle that is allowed, and the number of modules in that circle."""
+LOADED_BY_NAME = {
+    "participant/clients/client.py": {"coordinator.runtime.embedded.api_socket"},
+    "participant/runtime/one_folder/open_folder.py": {"coordinator.runtime.embedded.folder"},
+    "participant/runtime/one_url/open_database.py": {"coordinator.runtime.database.worker"},
+    "participant/runtime/outside/host_api.py": {"coordinator.runtime.api.at_host"},
+    "participant/testing/coordinator.py": {"coordinator.runtime.embedded.in_memory"},
+    "coordinator/cli/commands/check.py": {"participant.testing.check.run"},
+    "coordinator/cli/commands/rules.py": {"participant.rules.rule"},
+    "coordinator/cli/local.py": {"participant.runtime.offline"},
+    "coordinator/runtime/api/history.py": {
+        "participant.runtime.offline.folder_reader",
+        "participant.runtime.offline.stored_turns",
+    },
+}
 
 
 @pytest.fixture(scope="module")
 def graph():
-    return grimp.build_graph(*{package.partition(".")[0] for package in WITHOUT_CIRCLES}, cache_dir=None)
+    return grimp.build_graph("participant", "coordinator", "protocol", cache_dir=None)
 
 
-@pytest.mark.parametrize("package", WITHOUT_CIRCLES)
-def test_no_module_imports_itself_through_others(graph, package):
-    modules = {package, *graph.find_descendants(package)}
-    imports = {module: graph.find_modules_directly_imported_by(module) & modules for module in sorted(modules)}
-    assert any(imports.values())
-    try:
-        TopologicalSorter(imports).prepare()
-    except CycleError as error:
-        pytest.fail("a circle of imports: " + " imports ".join(reversed(error.args[1])))
+@pytest.fixture(scope="module")
+def imports(graph):
+    return [(module, other) for module in graph.modules for other in graph.find_modules_directly_imported_by(module)]
+
+
+def test_no_circle_of_imports_is_new_or_has_grown(imports):
+    for circle in nx.strongly_connected_components(nx.DiGraph(imports)):
+        assert len(circle) <= max(CIRCLES.get(module, 1) for module in circle), sorted(circle)
+
+
+def test_imports_for_types_keep_to_the_floors_of_the_runtime(imports):
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    (floors,) = (each for each in contracts if each.get("containers") == ["participant.runtime"])
+    depth = {name: number for number, layer in enumerate(floors["layers"]) for name in layer.split(" | ")}
+    upwards = {
+        f"{module} -> {other}"
+        for module, other in imports
+        if module.startswith("participant.runtime.") and other.startswith("participant.runtime.")
+        if (here := module.split(".")[2]) != (there := other.split(".")[2]) and depth[here] >= depth[there]
+    }
+    assert upwards == set(floors["ignore_imports"])
+
+
+def test_participant_and_coordinator_load_each_other_only_in_these_places(graph):
+    found = {}
+    for package, other in (("participant", "coordinator"), ("coordinator", "participant")):
+        for path in (ROOT / package).rglob("*.py"):
+            text = path.read_text(encoding="utf-8")
+            names = set(re.findall(rf'"({other}(?:\.\w+){{2,}})', text))
+            readers = re.findall(r'\breader\("(\w+)"', text)
+            assert names | {f"participant.runtime.offline.{name}" for name in readers} <= graph.modules, path
+            if names:
+                found[str(path.relative_to(ROOT))] = names
+    assert found == LOADED_BY_NAME
 
 
 def test_only_those_who_start_a_participants_driver_import_it(graph):

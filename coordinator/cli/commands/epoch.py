@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from coordinator.cli.by_time import by_time, look_up
+from coordinator.cli.by_time import by_time
 from coordinator.cli.commands.diff import diff
 from coordinator.cli.commands.export import export
 from coordinator.cli.commands.import_epoch import import_epoch
@@ -33,7 +33,7 @@ from coordinator.cli.output import (
     size,
     span,
 )
-from coordinator.cli.settings import looks_at_cluster
+from coordinator.cli.settings import look_up, looks_at_cluster
 from coordinator.cli.state_words import ENTRIES_SHOWN, tell_agents, tell_state
 from coordinator.cli.stored_epoch import UNDONE, tell_if_undone
 from coordinator.cli.typed import again, runnable

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from coordinator.cli.client import Client, Place
+from coordinator.cli.client import ApiAddress, Client
 from coordinator.cli.commands.restore_check import folder_plan
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.one_folder import OneFolder, serve_here
@@ -50,7 +50,7 @@ class Source:
         if self._alone is None:
             places = session.places if find is None else ()
         else:
-            places = (Place(host=str(self._alone), port=0, connect=partial(api_socket.connect, self._alone)),)
+            places = (ApiAddress(host=str(self._alone), port=0, connect=partial(api_socket.connect, self._alone)),)
         self._new_client = partial(
             Client, token=lambda _: self.token, timeout=session.timeout, tls=lambda: session.tls, find=find
         )
@@ -160,7 +160,7 @@ class _Files:
                 folder, cluster = session.folder, session.description["cluster"]
                 assert folder is not None, "else there is nothing to read"
                 ledger = stopped_ledger(cluster, folder, session.open_store(None, None), session.keys)
-                session.places = (Place(host=str(folder), port=0, connect=serve_here(folder, ledger=ledger)),)
+                session.places = (ApiAddress(host=str(folder), port=0, connect=serve_here(folder, ledger=ledger)),)
                 logs = local_root(folder / LOCAL_NAME, cluster)
             self._client, self._stopped = session.client, Stopped(session, logs)
 

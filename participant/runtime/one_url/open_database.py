@@ -14,9 +14,9 @@ import msgspec
 from participant.hidden import demand_package
 from participant.runtime.base.plain_log import PLACES
 from participant.runtime.base.threads import in_thread
+from participant.runtime.connection.in_database import LeaderNews, WorkerControl
 from participant.runtime.one_folder.claim import describe_program
 from participant.runtime.one_url.address import hosts_of
-from participant.runtime.one_url.control import LeaderNews, WorkerControl
 from participant.runtime.one_url.settings import mint_id
 from protocol.errors import ConfigError, StoreError
 from protocol.lazy import import_quickly

@@ -30,7 +30,7 @@ from participant.runtime.replay.begun import Begun
 from participant.runtime.replay.cancellation import Cancellation
 from participant.runtime.replay.earlier import Earlier, read_earlier
 from participant.runtime.replay.order import Order
-from participant.runtime.replay.strands import end_parked, watch_strand
+from participant.runtime.replay.supervision import end_parked, watch_strand
 from participant.runtime.user_code.hooks import WAITS
 from participant.state.warn_once import warn_once
 from protocol.calls import CALL

@@ -7,13 +7,9 @@ Rules:
       They begin nothing new, unless the handler cannot go on without them (`participant.runtime.replay.order`). They are
       not cancelled at once, since a handler may await one to learn what it has to undo.
     * A turn that is parked ends, whatever its handler waits for. So does one that waits for a queue whose worker has died
-      of a call's error (`participant.runtime.replay.strands`).
+      of a call's error (`participant.runtime.replay.supervision`).
     * The end of a run cancels the tasks that are in calls, and those that wait for them in ``queue.join()``. Others may be a
       library's, and go on.
-
-`watch_strand` ends a handler that waits for a strand which has got an error, as ``queue.join()`` waits for a worker that has died.
-
-The error mostly reaches the handler by itself, so it gets some time for that.
 """
 
 from __future__ import annotations
@@ -22,28 +18,19 @@ import asyncio
 import contextvars
 import gc
 import inspect
-import logging
 import threading
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet, WeakValueDictionary
-
-from participant.agents.steps.rules import TurnSteps
-from protocol.limits import STRANDS_PATIENCE_SECONDS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
     from types import FrameType
 
-    from participant.agents.context import Context
-    from participant.runtime.replay.order import Order
-
 _OF_ASYNCIO: Final = frozenset({"asyncio.tasks", "asyncio.taskgroups", "asyncio.locks", "asyncio.queues"})
 _THREAD: Final[contextvars.ContextVar[ThreadStrand | None]] = contextvars.ContextVar("cleancut thread", default=None)
 """For the threads to which such a thread passes its variables on."""
 _in_thread: Final = threading.local()
-
-log = logging.getLogger("cleancut.participant.turns")
 
 
 class ThreadStrand:
@@ -177,55 +164,3 @@ def _frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
             inner = inner.ag_await
         else:
             return
-
-
-def end_parked(context: Context, handler: asyncio.Task[Any] | None) -> None:
-    """The turn is parked. Its handler is cancelled until it has ended."""
-    _insist(lambda: _cancel(context, handler))
-
-
-def watch_strand(context: Context, handler: asyncio.Task[Any] | None, strand: asyncio.Task[Any]) -> None:
-    """A task has ended after it got the error of a call."""
-    if handler is not None and _is_unheeded(strand):
-        _insist(lambda: context.closed or not _is_unheeded(strand) or _fail_if_stuck(context, handler, strand))
-
-
-def _is_unheeded(task: asyncio.Task[Any]) -> bool:
-    # Nothing public tells whether a task has an error that nobody has taken.
-    return getattr(task, "_log_traceback", False)
-
-
-def _fail_if_stuck(context: Context, handler: asyncio.Task[Any], dead: asyncio.Task[Any]) -> bool:
-    """Returns False while the turn still has something to do."""
-    order: Order = cast("Any", context.run).order
-    if order.closed:
-        return True
-    order.add_task(handler)
-    if order.calls or order.timers or order.waits_outside():
-        return False
-    if any(map(waits_for_a_queue, list(order.tasks))):
-        context.calls = context.calls or TurnSteps()
-        context.calls.broken = dead.exception()
-        _cancel(context, handler)
-        end_parked(context, handler)
-    else:
-        # It may wait for an event that the program sets, and look at the task afterwards.
-        log.warning(
-            "agent %s: a task of its turn has died, and the handler waits on without knowing. Await that task, or use an "
-            "asyncio.TaskGroup", context.self_id, exc_info=dead.exception(),
-        )  # fmt: skip
-    return True
-
-
-def _cancel(context: Context, handler: asyncio.Task[Any] | None) -> bool:
-    return context.closed or handler is None or not handler.cancel()
-
-
-def _insist(look: Callable[[], bool]) -> None:
-    """Call a function again and again, with pauses, until it returns True."""
-
-    def due() -> None:
-        if not look():
-            _insist(look)
-
-    asyncio.get_running_loop().call_later(STRANDS_PATIENCE_SECONDS, due, context=contextvars.Context())

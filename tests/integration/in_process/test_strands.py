@@ -45,7 +45,7 @@ class World:
 @pytest.fixture(autouse=True)
 def _fresh_world(monkeypatch):
     World.done, World.ended, World.thinks, World.answers = [], [], threading.Event(), threading.Event()
-    monkeypatch.setattr("participant.runtime.replay.strands.STRANDS_PATIENCE_SECONDS", 0.05)
+    monkeypatch.setattr("participant.runtime.replay.supervision.STRANDS_PATIENCE_SECONDS", 0.05)
     yield
     World.answers.set()
 

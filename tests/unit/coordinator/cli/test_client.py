@@ -7,7 +7,7 @@ import time
 import pytest
 
 from coordinator.cli import client as client_module
-from coordinator.cli.client import Client, Place
+from coordinator.cli.client import ApiAddress, Client
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.settings import parse_places
 from tests.unit.coordinator.cli.fake_api import Answer, FakeApi, error
@@ -38,7 +38,7 @@ def test_nobody_answers_names_every_coordinator_and_the_reason() -> None:
 def test_a_program_that_is_silent_in_its_folder_is_not_called_a_coordinator() -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs, pytest.raises(Failure) as raised:
-        Client((Place(host="shop", port=0, connect=ours.dup),), lambda _writes: None, timeout=0.1).get("status")
+        Client((ApiAddress(host="shop", port=0, connect=ours.dup),), lambda _writes: None, timeout=0.1).get("status")
     assert raised.value.message == "the program does not answer (shop: no whole answer in time)"
     assert "--timeout" in raised.value.hint
 
@@ -183,13 +183,16 @@ def test_segments_of_the_path_are_quoted(api: FakeApi) -> None:
 @pytest.mark.parametrize(
     ("text", "places"),
     [
-        ("c1:7400", (Place(host="c1", port=7400),)),
-        ("http://c1:7400/, https://c2:443", (Place(host="c1", port=7400), Place(host="c2", port=443, tls=True))),
-        ("[::1]:7400", (Place(host="::1", port=7400),)),
-        ("c1:7400,c1:7400", (Place(host="c1", port=7400),)),
+        ("c1:7400", (ApiAddress(host="c1", port=7400),)),
+        (
+            "http://c1:7400/, https://c2:443",
+            (ApiAddress(host="c1", port=7400), ApiAddress(host="c2", port=443, tls=True)),
+        ),
+        ("[::1]:7400", (ApiAddress(host="::1", port=7400),)),
+        ("c1:7400,c1:7400", (ApiAddress(host="c1", port=7400),)),
     ],
 )
-def test_addresses_as_people_write_them(text: str, places: tuple[Place, ...]) -> None:
+def test_addresses_as_people_write_them(text: str, places: tuple[ApiAddress, ...]) -> None:
     assert parse_places("--coordinators", text) == places
 
 
