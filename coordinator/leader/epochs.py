@@ -21,7 +21,9 @@ One case never gets better: a new leader has to make the manifest again, and a l
 Such an epoch could not be restored anyway. While it is open no other epoch starts and nothing is rolled back. So it is
 *forsaken*. An earlier leader may still have the right bytes and be about to store them, therefore the store decides:
 `ForsakeManifest` takes the manifest's key, create-only, or finds the manifest there. If it took the key, the epoch ends
-without a commit (`ForsakeCommand`). If it found the manifest, the epoch commits.
+without a commit (`ForsakeCommand`). If it found the manifest, the epoch commits. The *tombstone* under that key stays, to
+refuse late puts. No copy of the manifest is kept to finish such an epoch with: its commit would release outputs that the
+next rollback goes back behind.
 
 Assembling waits until no earlier epoch is merely started, because the manifest names the one before.
 

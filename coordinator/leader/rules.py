@@ -1,4 +1,9 @@
-"""The leader's part in users' rules (`coordinator.ledger.rules`): it asks their hosts, and tells all how far outputs may leave."""
+"""The leader's part in users' rules (`coordinator.ledger.rules`): it asks their hosts, and tells all how far outputs may leave.
+
+That epoch is the *clearance*. A participant learns it when it registers, and at each change. Outputs that come with a
+restored agent wait like new ones. Epoch numbers only grow, so a verdict on an epoch that a rollback has given up
+releases nothing.
+"""
 
 from __future__ import annotations
 

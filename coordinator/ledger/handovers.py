@@ -10,6 +10,8 @@ Steps 2 and 3 change the topology in their own entries, while no epoch is open. 
 
 A member that stays hands over shards in the same way, with two epochs. After `release` the others hold their messages
 for these shards, so the first epoch drains the channels. Then the member holds its own, and the second suspends the shards.
+
+A member that is lost before the second commit keeps its shards.
 """
 
 from __future__ import annotations

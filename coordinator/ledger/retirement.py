@@ -3,6 +3,9 @@
 The entry is all or nothing. If it is refused, the collector's marks are out of date, and nothing is deleted.
 
 Only if the whole store was put back from a backup can an operator have a retired epoch kept again.
+
+With each commit the leader tells the *horizon*: an epoch from which all kept ones come. Participants forget input,
+steps and tokens from before it.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 A stand-in is a second driver in this process, with the lost participant's id and log. It starts as that participant's next
 process would, and leaves in order as soon as it is a member. It runs no turn and writes to no sink: messages, open steps and
 outputs go with their agents to the next host.
+
+If it dies with its host, it is a lost participant like any other, and gets a stand-in of its own.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Finds the turns of an agent or a task, in the store and among records that have not come there yet."""
+"""Finds the turns of an agent or a task, in the store and among records that have not come there yet.
+
+A record may be both in a log and in the store, and is shown once. Nothing is rewritten for a rollback: a record has its
+incarnation and the last epoch cut before it, and these are compared with the epochs that later incarnations began from.
+"""
 
 from __future__ import annotations
 

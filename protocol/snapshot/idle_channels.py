@@ -26,6 +26,9 @@ The leader still checks numbers and digests of all channels (`protocol.snapshot.
 
 Lai and Yang (1987) colour each message for the first job. A deferred marker is that colour, said once. The epoch in a frame's header would not
 do: a frame gets it when it leaves, so a message from before the cut that is sent again would change its colour.
+
+An epoch does not test idle channels: it commits even if their connections are down. ``tests/model/idle.pml`` is the
+model.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Carries out the collector's jobs. Each is a generator that blocks on the store and yields between requests, so it can be given up."""
+"""Carries out the collector's jobs. Each is a generator that blocks on the store and yields between requests, so it can be given up.
+
+A pack that is mostly dead is replaced under its key, because signed manifests name it. Each chunk is still checked by
+its own digest, and a reader that has the old index opens the pack again.
+"""
 
 from __future__ import annotations
 

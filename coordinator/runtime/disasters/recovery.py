@@ -1,4 +1,7 @@
-"""Reads what is left of a cluster, and makes its ledger anew by the rules of `coordinator.ledger.recovery`. Blocks."""
+"""Reads what is left of a cluster, and makes its ledger anew by the rules of `coordinator.ledger.recovery`. Blocks.
+
+The result is left in the store. Each coordinator begins with it as its snapshot, so the group needs no agreement on it.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """The caller's side: which entry of the journal a call is, and what an answer changes. Pure.
 
 A running participant and a replay of its log call the same functions, so both come to the same state.
+
+Each cut has exactly one of three things for an entry: the request, the answer on its way, or the answer in the entry.
 """
 
 from __future__ import annotations

@@ -10,6 +10,16 @@
 
 Records are written in the order in which they were appended, whatever their parts. So nothing within the process need wait
 for the disk: a turn may run on an input that is not durable yet, because the turn's record comes after the input's.
+
+With durability ``turn``:
+    * An acknowledgement of input waits for the sync of its record. A message, an output or a reply waits for that of its turn.
+    * A step begins after the sync of its claim. With an effect ledger elsewhere, it also waits for that of the input.
+    * A handler goes on when its step's end is written, which a kill does not undo. The end shares the next sync.
+    * Before a sync, work that is ready runs for a few rounds of the event loop, so an input and its turn share one. A call
+      thus waits for 1 sync, a call with n steps for n + 1, and a call through three processes for 5.
+
+With durability ``epoch``, messages leave without a wait. So there an input enters, and a handler goes on after a step,
+only when the record is durable.
 """
 
 from __future__ import annotations

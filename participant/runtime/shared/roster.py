@@ -1,4 +1,7 @@
-"""The agents that are in the memory of this process. Parts look them up here, and learn when one comes or goes."""
+"""The agents that are in the memory of this process. Parts look them up here, and learn when one comes or goes.
+
+Each agent comes through here, whether it is declared, begins on demand, wakes, moves here or is restored.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 Such a turn is `AgentHost.away` while its agent is in memory, and `AgentSnapshot.waits` while that sleeps. The scheduler lets
 it go on when its time has come, and for a cancellation or the answer to a call, which are messages and wake the agent.
 A person's answer is no message. It is in the effect ledger, where it outlasts rollbacks, so it is looked for there.
+
+A turn is put away as at a handover: the next epoch has its mailbox and journal. So nothing new is written, and a crash
+at any point at most runs the turn once more.
 """
 
 from __future__ import annotations

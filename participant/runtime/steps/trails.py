@@ -1,4 +1,11 @@
-"""Keeps the trails of turns in the effect ledger: each page is an entry of its turn, and goes when its steps go."""
+"""Keeps the trails of turns in the effect ledger: each page is an entry of its turn, and goes when its steps go.
+
+What a turn has seen is durable before anything that rests on it happens outside. A page shares the sync of the claim
+that follows it. Before a call or a sleep it takes a sync of its own.
+
+A turn without steps writes a page before it calls an agent, or makes a commit that sends. So a cancellation after a
+rollback knows that it has begun. With durability ``epoch``, or an effect ledger on a server, the turn waits for that.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Calls a program's hooks (`participant.hooks`), and keeps their errors away from turns and steps."""
+"""Calls a program's hooks (`participant.hooks`), and keeps their errors away from turns and steps.
+
+Otherwise a broken tracer could lose the result of a step that has happened. Hooks run with the turn's context
+variables.
+"""
 
 from __future__ import annotations
 
