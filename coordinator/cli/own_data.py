@@ -6,31 +6,18 @@ import socket
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final
 
-import click
-
 from protocol.errors import ObjectCorrupt, SnapshotError, UnsupportedVersion
-from protocol.settings import read_path
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
-    from coordinator.cli.settings import Session
     from coordinator.config import CoordinatorConfig
     from coordinator.ledger import Ledger
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
 
 _CONNECT_SECONDS: Final = 2.0
-
-
-def folder_of_session(session: Session) -> Path:
-    """The folder that was named."""
-    if session.given.folder is not None:
-        return session.given.folder
-    if not session.env.get("CLEANCUT_DIR"):
-        raise click.UsageError("name the folder of the program or cluster with --dir")
-    return read_path("CLEANCUT_DIR", session.env["CLEANCUT_DIR"])
 
 
 def coordinators_in(folder: Path, cluster: str) -> list[CoordinatorConfig]:

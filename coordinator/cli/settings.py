@@ -389,13 +389,13 @@ def looks_at_cluster(function: Callable[..., R]) -> Callable[..., R]:
             raise Failure(Exit.USAGE, f"`{command}` is not for a cluster in a database", NOT_FOR_A_DATABASE[command])
         for name in (each.name or "" for each in context.command.params if isinstance(each.type, EpochKind)):
             if isinstance(kwargs[name], datetime):
-                kwargs[name] = _epoch_before(session, kwargs[name], kwargs)
+                kwargs[name] = look_up(session, kwargs[name], kwargs)
         return function(session, *args, **kwargs)
 
     return with_session
 
 
-def _epoch_before(session: Session, when: datetime, options: dict[str, Any]) -> int:
+def look_up(session: Session, when: datetime, options: dict[str, Any]) -> int:
     """The newest epoch before a time, which is said. The coordinators are asked only if the command knows of no store.
 
     Raises:
@@ -425,3 +425,12 @@ def _listed(session: Session) -> Iterator[tuple[int, int]]:
                 yield before, output.field(row, "started_at_ms") * 1_000_000
         if not output.field(document, "more"):
             return
+
+
+def folder_of_session(session: Session) -> Path:
+    """The folder that was named."""
+    if session.given.folder is not None:
+        return session.given.folder
+    if not session.env.get("CLEANCUT_DIR"):
+        raise click.UsageError("name the folder of the program or cluster with --dir")
+    return read_path("CLEANCUT_DIR", session.env["CLEANCUT_DIR"])

@@ -15,12 +15,12 @@ import logging
 import secrets
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from participant.runtime.build import open_resources
 from participant.runtime.disk.processes import NOTED
 from participant.runtime.driver import Driver
-from participant.runtime.epochs.beginning import Beginning
+from participant.runtime.epochs.beginning import BEGINNING_NAME, Beginning
 from participant.runtime.shared.event_stream import EventStream
 from participant.runtime.shared.lifetime import Lifetime
 from participant.state.encoding.serializers import allow_own_pickle
@@ -41,10 +41,6 @@ if TYPE_CHECKING:
     from protocol.outputs.output import FencingToken
 
 log = logging.getLogger("cleancut.participant")
-
-BEGINNING_NAME: Final = "beginning"
-"""A file that each process writes beside its log. A stand-in makes the declared agents with other arguments, so it
-needs their first state."""
 
 
 class StandIns:

@@ -14,7 +14,6 @@ CIRCLES = {
     "participant.agents.host": 12,
     "participant.agents.context": 5,
     "participant.state.fields": 7,
-    "coordinator.cli.settings": 3,
     # Types hold each other, and so do their encoders.
     "participant.state.encoding.schema": 9,
     # `ClusterKeys.from_secret` may make a subclass.

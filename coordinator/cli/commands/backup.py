@@ -13,9 +13,9 @@ from coordinator.cli.commands.store_copy import open_target
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.holding import holding
 from coordinator.cli.output import listed, note, plural, print_json, say, size
-from coordinator.cli.own_data import coordinators_in, first_listening, folder_of_session, own_ledgers
+from coordinator.cli.own_data import coordinators_in, first_listening, own_ledgers
 from coordinator.cli.progress import epoch_progress
-from coordinator.cli.settings import Session, looks_at_cluster
+from coordinator.cli.settings import Session, folder_of_session, looks_at_cluster
 from protocol.errors import ConfigError, ObjectConflict
 from protocol.system.folder import (
     COORDINATOR_NAME,

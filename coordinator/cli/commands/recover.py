@@ -18,9 +18,9 @@ from coordinator.cli.commands.backup import copy_epochs
 from coordinator.cli.commands.store_copy import open_target
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.output import listed, moment, note, plural, print_json, say
-from coordinator.cli.own_data import coordinators_in, first_listening, folder_of_session, own_ledgers
+from coordinator.cli.own_data import coordinators_in, first_listening, own_ledgers
 from coordinator.cli.progress import epoch_progress
-from coordinator.cli.settings import Session, looks_at_cluster, parse_places
+from coordinator.cli.settings import Session, folder_of_session, looks_at_cluster, parse_places
 from protocol.errors import ConfigError, ObjectMissing
 from protocol.system.folder import (
     DESCRIPTION_NAME,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import cached_property, partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -22,6 +22,10 @@ if TYPE_CHECKING:
 
     from participant.agents.host import AgentHost
     from participant.state.encoding.serializers import PickleAllowed
+
+BEGINNING_NAME: Final = "beginning"
+"""A file that each process writes beside its log. A stand-in makes the declared agents with other arguments, so it
+needs their first state."""
 
 
 class Beginning(msgspec.Struct, dict=True):

@@ -10,11 +10,10 @@ from typing import TYPE_CHECKING, Final
 
 from participant.effects.reach import IN_DATABASE, SHARED
 from participant.runtime.disk.folder import LocalFolder, elsewhere_of
-from participant.runtime.epochs.beginning import Beginning
+from participant.runtime.epochs.beginning import BEGINNING_NAME, Beginning
 from participant.runtime.owners import owners_of
 from participant.runtime.postgres.database import OF_CLUSTER, Database
 from participant.runtime.postgres.folder import MOVING_NAME
-from participant.runtime.stand_in import BEGINNING_NAME
 from protocol.errors import ConfigError, Refused
 from protocol.ids import ClusterIdentity
 from protocol.limits import MIB
