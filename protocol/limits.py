@@ -233,6 +233,17 @@ EFFECT_LEASE_NS: Final = 3_000_000_000
 long enough for a renewal from a remote store, and short enough to wait for after a takeover."""
 EFFECT_LEASE_MARGIN_NS: Final = 1_000_000_000
 """A new host waits so much longer, so that a call from the last moment of the old lease reaches its service first."""
+BRIEF_EFFECT_LEASE_NS: Final = 1_000_000_000
+"""The effect lease with ``database=``, where a renewal takes one query. Its margin is half as long."""
+WORKER_LEASE_NS: Final = 2_000_000_000
+"""`LEASE_NS` with ``database=``. A worker that is replaced without need only joins again, and nothing is undone."""
+WARY_NS: Final = 60_000_000_000
+"""For so long after a worker was lost, its agents note their messages in the database before their turns begin. A client sends
+a message that was not acknowledged again well within that."""
+WARY_WRITES_MAX: Final = 1_000
+"""The event loop waits for each such note, so a worker makes at most so many for each loss."""
+WARY_MESSAGES_MAX: Final = 4_096
+"""So many messages fit one note, and so many suspects go to the next worker."""
 HEARTBEAT_NS: Final = 500_000_000
 EPOCH_DEADLINE_NS: Final = 60_000_000_000
 

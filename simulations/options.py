@@ -247,6 +247,8 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """With `elsewhere` and `deploys`: all logs are in one database, and hosts stand in for lost ones (`simulations.cluster.fleet`)."""
     one_url: bool = False
     """With `database`: the ledger is there, too, and each participant has a coordinator (`simulations.cluster.one_url`)."""
+    brisk: bool = False
+    """With `database`: the leader has the rules of a ledger that is in that database, too (`Leader`'s ``in_database``)."""
     mutant: str = ""
     """A planted bug (`simulations.mutants.planted`), for judging the harness."""
 

@@ -23,7 +23,11 @@ if TYPE_CHECKING:
 class LeaderContext:
     """Shared by `Leader`, `Members` and `Epochs` of one coordinator."""
 
-    def __init__(self, ledger: Ledger, *, client: str, lease_ns: int, ages: Ages | None = None) -> None:
+    def __init__(
+        self, ledger: Ledger, *, client: str, lease_ns: int, ages: Ages | None = None, in_database: bool = False
+    ) -> None:
+        self.in_database = in_database
+        """See `Leader`."""
         self.ledger = ledger
         """For reading only."""
         self.ages = ages if ages is not None else Ages()

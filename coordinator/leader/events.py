@@ -162,6 +162,13 @@ class ProcessEnded(Plain, frozen=True, kw_only=True):
     cause: str
 
 
+class LeaderLapsed(Plain, frozen=True, kw_only=True):
+    """The last leader has let its lease run out while the database answered (`coordinator.vigil`)."""
+
+    silent: str
+    """The participant in its process; "": that is only busy."""
+
+
 class CutAssembled(Plain, frozen=True, kw_only=True):
     """The cut of an epoch passed the check; answer to `AssembleCut`."""
 
@@ -378,6 +385,7 @@ Event: TypeAlias = (
     BecameLeader
     | LostLeadership
     | LeaderKnown
+    | LeaderLapsed
     | CommandApplied
     | CommandRefused
     | CommandAmbiguous

@@ -50,6 +50,7 @@ from coordinator.leader.events import (
     JobEnded,
     KeepAges,
     LeaderKnown,
+    LeaderLapsed,
     LostLeadership,
     ManifestFailed,
     ManifestForsaken,
@@ -159,6 +160,8 @@ class Leader:
         settle_ns: A join or leave waits this long for others, so that one topology is enough for all.
         collects: How often the store is cleaned. None: never.
         effect_leases: Participants need effect leases, because they may be cut off from this coordinator.
+        in_database: The ledger and all logs are in one database, so no log can be older than the ledger. The participants
+            are equal workers, which may declare the same agents, and have brief effect leases.
     """
 
     def __init__(
@@ -177,8 +180,9 @@ class Leader:
         settle_ns: int = TOPOLOGY_SETTLE_NS,
         collects: Pace | None = None,
         effect_leases: bool = True,
+        in_database: bool = False,
     ) -> None:
-        self._context = LeaderContext(ledger, client=client, lease_ns=lease_ns, ages=ages)
+        self._context = LeaderContext(ledger, client=client, lease_ns=lease_ns, ages=ages, in_database=in_database)
         self._epochs = Epochs(self._context)
         self._effect_leases = EffectLeases(self._context, needed=effect_leases)
         self._stand_ins = StandIns(self._context)
@@ -324,6 +328,8 @@ class Leader:
                     self._members.probed(event, now)
             case ProcessEnded():
                 self._members.process_ended(event, now)
+            case LeaderLapsed():
+                self._members.leader_lapsed(event.silent, now)
             case CutAssembled():
                 self._epochs.assembled(event, now)
             case CutRefused():

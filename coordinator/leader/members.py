@@ -301,6 +301,8 @@ class Members:
             command = msgspec.structs.replace(command, resumes=None)  # its log of turns is an older copy
         elif unfit is not None:
             command = msgspec.structs.replace(command, unfit=unfit)
+        if context.in_database and agents:
+            command = msgspec.structs.replace(command, shares=True)
         if context.ledger.state.leap is not None:
             command = msgspec.structs.replace(command, wrote_as=message.written.session)
         frame = msgspec.structs.replace(command, agents=())
@@ -415,6 +417,7 @@ class Members:
                 clearance=context.ledger.rules.clearance(),
                 gaps=state.gaps,
                 lease_rule=self._effect_leases.rule_for(session),
+                brief_lease=context.in_database or msgspec.UNSET,
             ),
         )
         if self._members.get(participant) == session and context.ledger.state.incarnation_begun:
@@ -469,6 +472,14 @@ class Members:
         lease = self._context.leases.lease(event.session)
         if lease is not None:
             self._mark_lost(lease, event.cause, now)
+
+    def leader_lapsed(self, silent: str, now: Instant) -> None:
+        """Nobody needs time to find this leader, and the sessions in the last one's process have had their lease."""
+        records = self._context.ledger.state.participants
+        for lease in [each for each in self._context.leases.all() if not each.met]:
+            lease.grace_ns = 0
+            if silent and silent in {lease.participant, records[lease.participant].stands_in}:
+                self._mark_lost(lease, "its process has led, and has not renewed its lease in the database", now)
 
     def broken(self, message: StreamBroken, now: Instant) -> None:
         """A member reports that a peer has continued from a log that lacks something. The peer is lost."""

@@ -13,6 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import msgspec
+from msgspec import UNSET
 
 from coordinator.leader.ages import epoch_started
 from coordinator.leader.events import RaiseFence
@@ -219,6 +220,7 @@ class Restoring:
                     if each.epoch >= record.epoch and each.shards & state.participants[name].shards
                 ),
                 ages=self._ages(record.epoch),
+                note=self._context.in_database or UNSET,
             ),
         )
 

@@ -19,7 +19,7 @@ import msgspec
 
 from coordinator.ledger import ParticipantRecord
 from coordinator.ledger.commands import sentence
-from protocol.control.messages import StandIn
+from protocol.control.messages import NewMember, StandIn
 from protocol.ids import Instant
 
 if TYPE_CHECKING:
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
     from coordinator.leader.context import LeaderContext
     from coordinator.leader.leases import Lease
+    from coordinator.ledger import EpochRecord, RollbackRecord
     from protocol.control.messages import Register, StandInFailed
 
 STAND_IN_RETRY_NS: Final = 2_000_000_000
@@ -142,7 +143,7 @@ class StandIns:
         policy = self._context.ledger.policy
         wait_ns = 0 if policy.recovery == "off" else policy.takeover_after_ns
         # A stand-in is lost, too, when the participant itself comes back and takes the log. That one then has a moment.
-        return STAND_IN_RETRY_NS if absent.record.stands_in and wait_ns else wait_ns
+        return STAND_IN_RETRY_NS if absent.record.stands_in and wait_ns and not self._context.in_database else wait_ns
 
     def _plan(self, now: Instant) -> None:
         ledger = self._context.ledger
@@ -191,8 +192,25 @@ class StandIns:
             hosts=absent.kinds,
             targets=record.targets,
             newest=self._context.ledger.state.session,
+            new=self._as_new(record) or msgspec.UNSET,
         )
         self._context.send(host.session, order)
+
+    def _as_new(self, record: ParticipantRecord) -> NewMember | None:
+        """The lost member, unless the ledger shows that its log has begun. Only beside the ledger is a missing log evidence."""
+        ledger = self._context.ledger
+        state = ledger.state
+        if not self._context.in_database or record.line or record.resumed or not ledger.participants.may_go_on(record):
+            return None
+
+        def took_part(each: EpochRecord | RollbackRecord | None) -> bool:
+            part = None if each is None or each.incarnation != state.incarnation else each.members.get(record.id)
+            return part is not None and part.session == record.session
+
+        if took_part(state.epochs.get(state.committed)):
+            return None
+        member = next(each for each in state.topology.members if each.id == record.id)
+        return NewMember(member=member, ancestry=ledger.lineage.ancestry, restored=took_part(state.rollback))
 
 
 def _has_code(host: ParticipantRecord, agents: set[str]) -> bool:

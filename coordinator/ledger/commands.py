@@ -52,6 +52,8 @@ SEAL_WITH_REPORTS: Final = 4
 """Version of a seal that carries reports."""
 LEAVES_OUT: Final = 5
 """Version of a rollback that leaves input out, or is deferred."""
+SHARES: Final = 6
+"""Version of a registration whose agents others may declare, too."""
 SENTENCE_CHARS_MAX: Final = 400
 """A cause or reason. In ASCII JSON a character takes up to 12 bytes: two sentences and their notes fit a command."""
 WAITING_NOTES_MAX: Final = 16
@@ -183,6 +185,8 @@ class RegisterCommand(CommandBase, frozen=True, kw_only=True, tag="register"):
     """The session that has written its log last. It is only said while the ledger has a `Leap`."""
     rules: dict[RuleName, bool] | msgspec.UnsetType = msgspec.UNSET
     """See `protocol.control.messages.Register`."""
+    shares: bool | msgspec.UnsetType = msgspec.UNSET
+    """Others may declare the same agents. Each stays with the participant that has it."""
 
 
 class RegisterStandbyCommand(RegisterCommand, frozen=True, kw_only=True, tag="register-standby"):
@@ -673,6 +677,8 @@ def version_of(command: Command) -> int:
         return SEAL_WITH_REPORTS
     if isinstance(command, RollbackCommand) and (command.deferred or command.leave_out is not msgspec.UNSET):
         return LEAVES_OUT
+    if isinstance(command, RegisterCommand) and command.shares:
+        return SHARES
     if isinstance(command, RegisterCommand) and command.hosts:
         return FREE_NAMES
     agents: tuple[str, ...] = ()

@@ -71,6 +71,7 @@ from blake3 import blake3
 from coordinator.ledger.commands import (
     COMMAND_VERSION,
     FREE_NAMES,
+    SHARES,
     VERSIONS,
     AbortCommand,
     AdoptCommand,
@@ -235,7 +236,7 @@ class Ledger:
             if number <= client.floor:
                 return to_ascii_json(no("stale-id", f"command {number} of {client_name} was answered and forgotten"))
         result = self._fenced(command) or self._execute(command)
-        if command.v == FREE_NAMES and result["ok"]:
+        if command.v in {FREE_NAMES, SHARES} and result["ok"]:
             self.state.free_names = True
         text = to_ascii_json(result)
         if not result["ok"] and result["code"] == "stale-term" and command.term < self.state.term:

@@ -75,7 +75,7 @@ class Registration:
         given_up = self._taken_by_others(command)
         if isinstance(given_up, dict):
             return given_up
-        if isinstance(command, RegisterStandbyCommand):
+        if isinstance(command, RegisterStandbyCommand) or command.shares:
             given_up |= self._participants.of_lost_members(command.agents, but=command.participant)
         given_up.update(self._state.suspended_agents())  # it gets them once it has loaded them
         resumed = known is not None and known.live
@@ -155,7 +155,7 @@ class Registration:
             if host is None or host == command.participant:
                 continue
             other = self._state.participants[host]
-            if agent not in other.adopted and not other.stands_in and not command.stands_in:
+            if not (agent in other.adopted or other.stands_in or command.stands_in or command.shares):
                 return no("agent-taken", f"{agent} is hosted by {host}", agent=agent, host=host)
             found.add(agent)
         return found

@@ -116,7 +116,7 @@ class Client(GoingBack):
     async def _find(self) -> Entrance:
         if self._database is not None:
             found = await self._database.find()
-            return Entrance(self._urls or found.urls, self._token or found.token, self._tls or found.tls)
+            return Entrance(self._urls or found.urls, self._token or found.token, self._tls or found.tls, workers=True)
         folder = self._folder
         if folder is None:
             return Entrance(self._urls, self._token, self._tls)

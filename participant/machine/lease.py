@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from protocol.limits import EFFECT_LEASE_MARGIN_NS, EFFECT_LEASE_NS, SUSPECT_NS
+from protocol.limits import BRIEF_EFFECT_LEASE_NS, EFFECT_LEASE_MARGIN_NS, EFFECT_LEASE_NS, SUSPECT_NS
 
 if TYPE_CHECKING:
     from protocol.control.lease import LeaseRule
@@ -21,10 +21,12 @@ if TYPE_CHECKING:
 class EffectLease:
     """Says whether a step may begin, and how long a step that another host may have begun has to wait."""
 
-    __slots__ = ("_others_until", "_read_at", "_superseded", "_until", "_vouched_until", "rule", "vouch_ns")
+    __slots__ = ("_others_until", "_read_at", "_superseded", "_until", "_vouched_until", "brief", "rule", "vouch_ns")
 
     def __init__(self) -> None:
         self.rule: LeaseRule = "none"
+        self.brief = False
+        """See `Registered.brief_lease`."""
         self._until = 0
         self._superseded = 0
         """The newest of our incarnations for which the store has shown a later one."""
@@ -35,13 +37,18 @@ class EffectLease:
         self._read_at = -1
         """When the last read of the fence began that has found none."""
 
+    @property
+    def length_ns(self) -> int:
+        """For how long a renewal counts."""
+        return BRIEF_EFFECT_LEASE_NS if self.brief else EFFECT_LEASE_NS
+
     def holds(self, now: int) -> bool:
         """Whether something that must not be done twice may begin now."""
         return now < self._until or self.rule == "none"
 
     def is_fresh(self, now: int) -> bool:
         """Whether more than half of it is left, so that it need not be renewed yet."""
-        return self.holds(now + EFFECT_LEASE_NS // 2)
+        return self.holds(now + self.length_ns // 2)
 
     def is_superseded(self, incarnation: int) -> bool:
         """Whether the store has shown that a later incarnation has begun."""
@@ -49,7 +56,7 @@ class EffectLease:
 
     def renewed(self, asked_at: int) -> None:
         """No later incarnation had begun at that instant."""
-        self._until = max(self._until, asked_at + EFFECT_LEASE_NS)
+        self._until = max(self._until, asked_at + self.length_ns)
 
     def vouched(self, asked_at: int) -> None:
         """The leader has answered that this session is live."""
@@ -88,11 +95,11 @@ class EffectLease:
         incarnation is renewed any more.
         """
         if incarnation > 1:
-            self._others_until = now + EFFECT_LEASE_NS + EFFECT_LEASE_MARGIN_NS
+            self.came(now)
 
     def came(self, now: int) -> None:
         """Agents have come by a shared log, without a rollback. The lease of that log's former writer is renewed no more."""
-        self._others_until = now + EFFECT_LEASE_NS + EFFECT_LEASE_MARGIN_NS
+        self._others_until = now + self.length_ns + (self.length_ns // 2 if self.brief else EFFECT_LEASE_MARGIN_NS)
 
     def others_left_ns(self, now: int, *, moved: bool) -> int:
         """Time until no process of an earlier incarnation can begin a step.

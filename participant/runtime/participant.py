@@ -66,7 +66,7 @@ from participant.runtime.steps.settlement import (
 )
 from participant.sinks.base import Sink
 from protocol.control.embedded import ApiPort
-from protocol.errors import ConfigError, Refused, SnapshotError
+from protocol.errors import ConfigError, Overloaded, Refused, SnapshotError
 from protocol.ids import ParticipantId, agent_id
 from protocol.limits import (
     CONCURRENT_EPOCHS_MAX,
@@ -82,9 +82,11 @@ from protocol.settings import bare
 from protocol.system.disk_space import start_with_room
 
 if TYPE_CHECKING:
+    from contextlib import AbstractAsyncContextManager
     from types import TracebackType
 
     from participant.runtime.one_url.open_database import OpenDatabase
+    from participant.runtime.one_url.rejoin import Rejoin
     from participant.runtime.steps.runner import StepRunner
 
 log = logging.getLogger("cleancut.participant")
@@ -321,13 +323,15 @@ class Participant(GoingBack):
         """`run` starts this participant, so nobody waits to see its agents."""
         self._driver: Driver | None = None
         self._second_start: SecondStart | None = None
+        self._rejoin: Rejoin | None = None
         self._earlier: Driver | None = None
         """See `participant.runtime.earlier_program`. It comes and goes before `_driver`."""
 
     async def __aenter__(self) -> Self:
         """Open the ports and the store. Connecting goes on in the background; agents run once this is a member.
 
-        For a program that runs alone in its `folder`, this returns when the agents have their state.
+        For a program that runs alone in its `folder`, this returns when the agents have their state. So it does for a
+        worker with `database` that declares agents, although another worker may have them.
 
         If the program has no handler for SIGTERM, that signal makes the participant `leave`, and then ends the process.
 
@@ -345,6 +349,8 @@ class Participant(GoingBack):
         keep_logs_plain()
         try:
             await self._start()
+            if self._rejoin is not None and self._program.agents and not self._serves:
+                await self.wait_member()
         except BaseException:
             await self._release()
             raise
@@ -376,9 +382,11 @@ class Participant(GoingBack):
     async def _start(self) -> None:
         folder, database = self._open_folder, self._open_database
         if database is not None:
+            from participant.runtime.one_url import rejoin
+
             self.config = await database.open(self._given_up)
-            if self.config.id != self.id:
-                self.id, self._lifetime = self.config.participant_id, Lifetime(self.config.id)
+            self.id = self.config.participant_id
+            self._rejoin = self._rejoin or rejoin.Rejoin(self._lifetime, self._events, self._start_again)
         if folder is not None:
             await folder.open(self.config, self._program, self._given_up)
         resources, alone = await self._open(), folder is not None and folder.alone
@@ -413,12 +421,14 @@ class Participant(GoingBack):
             self._program,
             resources,
             boot_id=self._boot_id,
-            lifetime=self._lifetime,
+            lifetime=self._lifetime if self._rejoin is None else self._rejoin.new_lifetime(self.id),
             events=self._events,
             observer=self._observer,
         )
         driver.admission.alone = self._open_folder is not None and self._open_folder.alone
         driver.scheduler.paused = self._paused
+        if self._rejoin is not None:
+            self._rejoin.adopt(driver)
         driver.coordinators.other_durability = None if second_start is None else second_start.begin
         self._program.hooks.incarnation = lambda: driver.machine.incarnation
         driver.host_api.measure = lambda: measures(
@@ -431,7 +441,19 @@ class Participant(GoingBack):
 
             await StandIns(driver, resources).begin()
         await driver.start(self._given_up)
+        if self._rejoin is not None:
+            self._rejoin.started()
         return driver
+
+    async def _start_again(self) -> None:
+        """See `Rejoin`."""
+        assert self._open_database is not None, "only a worker joins again"
+        await self._open_database.close()
+        self._boot_id = secrets.token_hex(16) + NOTED
+        await self._start()
+
+    def _leaving(self) -> AbstractAsyncContextManager[None]:
+        return nullcontext() if self._rejoin is None else self._rejoin.leaving()
 
     async def _start_anew(self) -> None:
         """See `SecondStart`."""
@@ -512,8 +534,9 @@ class Participant(GoingBack):
     async def _release(self) -> None:
         defined_again.ends(self)
         try:
-            if self._driver is not None:
-                await self._driver.close()
+            async with self._leaving():
+                if self._driver is not None:
+                    await self._driver.close()
         finally:
             if self._open_folder is not None:
                 await self._open_folder.close()
@@ -540,11 +563,12 @@ class Participant(GoingBack):
                 await self._leave_if_there(timeout)
 
     async def _leave_if_there(self, seconds: float, *, drain: bool = True) -> None:
-        if self.session and not self._lifetime.ended.is_set():
-            self._signalled = True
-            driver = self._running()
-            driver.heartbeats.say_ending()
-            await driver.departure.hand_over(seconds=seconds, drain=drain, last=True)
+        async with self._leaving():
+            if self.session and not self._lifetime.ended.is_set():
+                self._signalled = True
+                driver = self._running()
+                driver.heartbeats.say_ending()
+                await driver.departure.hand_over(seconds=seconds, drain=drain, last=True)
 
     async def _terminate(self) -> None:
         try:
@@ -614,8 +638,9 @@ class Participant(GoingBack):
                 it leaves with the next epoch that commits.
             SnapshotError: The participant has ended instead.
         """
-        departure = self._running().departure
-        await (departure.hand_over if keep_agents else departure.discard)(seconds=timeout, drain=drain)
+        async with self._leaving() if keep_agents else nullcontext():
+            departure = self._running().departure
+            await (departure.hand_over if keep_agents else departure.discard)(seconds=timeout, drain=drain)
 
     # --- input --------------------------------------------------------------------------------------------------------
 
@@ -775,6 +800,12 @@ class Participant(GoingBack):
         if self._own_loop is not None:
             self._own_loop.demand("stream")
         caller = self._running().caller
+        if self._rejoin is not None:
+            from participant.runtime.one_url.rejoin import RejoiningStream
+
+            how = {"seconds": timeout, "wanted": answer, "when_busy": when_busy}
+            way = RejoiningStream(self._rejoin, agent, message, token, headers=input_headers(headers, labels), **how)
+            return Stream(agent, message, call=way.call, read=way.read, close=way.close, item=item, after=after)
         call = partial(caller.call, agent, message, token=token, seconds=timeout, wanted=answer, when_busy=when_busy)
         feed, carried = caller.feed(agent, token), input_headers(headers, labels)
         return Stream(
@@ -831,6 +862,8 @@ class Participant(GoingBack):
                 )
                 return
             own.demand("ingest_nowait")
+        if self._rejoin is not None and self._rejoin.joining is not None:
+            raise Overloaded(f"{self.id} was replaced, and is joining again: try again, or use ingest, which waits")
         gate.take_volatile(agent, message, carried)
 
     # --- steps and questions ------------------------------------------------------------------------------------------
@@ -861,6 +894,7 @@ class Participant(GoingBack):
         return tuple({each.token: each for each in (*asleep, *awake)}.values())
 
     @on_own_loop
+    @again_after_a_second_start
     async def answer(self, token: str, value: object, *, timeout: float | None = None) -> AnswerResult:
         """Answer a question. The answer is durable when this returns. The first one counts; the result says which it was.
 
@@ -873,12 +907,14 @@ class Participant(GoingBack):
             return await answer(self._effect_ledger(), token, value)
 
     @on_own_loop
+    @again_after_a_second_start
     async def effects(self, *states: State) -> tuple[Entry, ...]:
         """Entries of the effect ledger in these states. Without states: open questions, and steps in doubt or under way."""
         ledger = self._effect_ledger()
         return tuple(await (ledger.entries(states) if states else ledger.open_entries()))
 
     @on_own_loop
+    @again_after_a_second_start
     async def settle(self, token: str, settlement: Settlement) -> Entry:
         """Say what became of a step that is in doubt or has diverged. Its turn then goes on.
 

@@ -23,8 +23,9 @@ from participant.runtime.driver import Driver
 from participant.runtime.epochs.beginning import BEGINNING_NAME, Beginning
 from participant.runtime.shared.event_stream import EventStream
 from participant.runtime.shared.lifetime import Lifetime
+from participant.runtime.turn_log import unbegun
 from participant.state.encoding.serializers import allow_own_pickle
-from protocol.control.messages import StandInFailed
+from protocol.control.messages import NewMember, StandInFailed
 from protocol.errors import ConfigError, FencedError, RecoveryError, SnapshotError
 from protocol.limits import REASON_CHARS_MAX
 
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from participant.config import ParticipantConfig
     from participant.machine.outbox import Receipt
     from participant.runtime.build import Resources
+    from participant.runtime.disk.folder import LocalFolder
     from participant.runtime.shared.observer import Observer
     from participant.runtime.shared.program import Program
     from participant.sinks.base import SinkOutput
@@ -132,6 +134,8 @@ async def stand_in(
         )
         close = driver.close
         driver.scheduler.paused = True
+        if isinstance(order.new, NewMember):
+            driver.membership.before_replay = partial(_begin_its_log, driver, resources.folder, order.new)
         await driver.start(given_up=lambda: True)  # another host may reach the database
         await driver.departure.pass_on()
         lifetime.check()
@@ -146,7 +150,7 @@ async def _begin_as_it_did(order: StandIn, config: ParticipantConfig, program: P
     data, writer = await asyncio.to_thread(folder.get, BEGINNING_NAME), await asyncio.to_thread(folder.highest)
     if data is None:
         raise ConfigError("log", f"this database, or its schema, has no log of {order.participant}")
-    if writer is not None and writer.session > max(order.lost, order.newest):
+    if writer is not None and writer.session > max(order.lost + bool(order.new), order.newest):
         raise FencedError(f"{order.participant} is back")
     _begin_with(Beginning.decode(data), config, program, resources)
 
@@ -156,6 +160,15 @@ def _begin_with(beginning: Beginning, config: ParticipantConfig, program: Progra
     for host in program.roster.declared:
         if host.id in beginning.snapshots:
             beginning.load(host, now=resources.clock.now(), allowed=allowed)
+
+
+async def _begin_its_log(driver: Driver, folder: LocalFolder, new: NewMember) -> None:
+    assert driver.log is not None, "it is in the folder"
+    turns, inputs = driver.log.turns, driver.input.log
+    if inputs is not None and await asyncio.to_thread(unbegun.lacks_base, folder, turns, new):
+        await inputs.taken_over(unbegun.life_after(new))
+        position = inputs.enters_after(None, None, new.ancestry)
+        await asyncio.to_thread(unbegun.write_first_base, folder, turns, new, driver.config.cluster, position)
 
 
 class _HeldSink:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from participant.effects.reach import NONE, covered_by_none
 from participant.logs.inputs import digests_with
@@ -85,6 +85,7 @@ if TYPE_CHECKING:
     from participant.machine.events import Delivery, Event
     from participant.runtime.base.part import Part
     from participant.runtime.build import Resources
+    from participant.runtime.postgres.folder import DatabaseFolder
     from participant.runtime.shared.observer import Observer
     from participant.runtime.shared.program import Program
     from participant.runtime.turn_log.log import TurnLog
@@ -467,6 +468,11 @@ class Wiring(ABC):
             turn_log=turn_log,
             shared_log=resources.shared_log,
         )
+        if config.database and observer is None:
+            from participant.runtime.turns.shared_suspects import SharedSuspects
+
+            folder = cast("DatabaseFolder", resources.shared_log)
+            scheduler.suspects = self.arrival.suspects = SharedSuspects(core, folder)
         self.scrubber = Scrubber(core, scheduler=scheduler, epoch_writer=epoch_writer, sleepers=sleepers, store=store)
         self._restart_time: Callable[[], Restart] | None = None
         if turn_log is not None:

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from protocol.measures import Measures
     from protocol.members import Member
 
+WORKERS_HEADER: Final = "Cleancut-Workers"
+"""On the answers of a coordinator that is one of the workers of a database."""
 HOST_HEADER: Final = "Cleancut-Host"
 """On every answer of a host: its id."""
 CLUSTER_HEADER: Final = "Cleancut-Cluster"

@@ -414,6 +414,8 @@ class Registered(Control, frozen=True, kw_only=True, tag="registered"):
     clearance: Clearance | None = None
     """As in `OutputsCleared`."""
     gaps: Gaps = NO_GAPS
+    brief_lease: bool | msgspec.UnsetType = msgspec.UNSET
+    """The effect leases of this cluster last `BRIEF_EFFECT_LEASE_NS`."""
 
 
 class GapsChanged(Control, frozen=True, kw_only=True, tag="gaps-changed"):
@@ -518,6 +520,8 @@ class Restore(Control, frozen=True, kw_only=True, tag="restore"):
     """Earlier epochs with which agents were suspended -> ns from their start to that of the order's epoch."""
     stays: tuple[Stay, ...] = ()
     """Former hosts on which shards have run since the epoch."""
+    note: bool | msgspec.UnsetType = msgspec.UNSET
+    """Keep this order beside the log before answering it (`NewMember`)."""
 
 
 class Resume(Control, frozen=True, kw_only=True, tag="resume"):
@@ -538,6 +542,15 @@ class Resume(Control, frozen=True, kw_only=True, tag="resume"):
     ancestry: Ancestry
 
 
+class NewMember(msgspec.Struct, frozen=True, kw_only=True):
+    """A lost member that may not have begun its log of turns. Its stand-in then does that."""
+
+    member: Member
+    ancestry: Ancestry
+    restored: bool
+    """It has become a member by a rollback."""
+
+
 class StandIn(Control, frozen=True, kw_only=True, tag="stand-in"):
     """Go on from a lost participant's log under its id, and leave in order (`coordinator.leader.stand_ins`). Idempotent."""
 
@@ -552,6 +565,7 @@ class StandIn(Control, frozen=True, kw_only=True, tag="stand-in"):
     """What to register with."""
     newest: int = 0
     """The newest session of anybody. After `cleancut recover`, the log may be of one between the two that the ledger lacks."""
+    new: NewMember | msgspec.UnsetType = msgspec.UNSET
 
 
 class Ingest(Control, frozen=True, kw_only=True, tag="ingest"):

@@ -244,6 +244,7 @@ class CoordinatorLife(Process):
             ages=Ages(cluster.ages.get(name)),
             collects=PACE if options.collects else None,
             effect_leases=options.leases,
+            in_database=options.brisk,
         )
         self.refusals = Refusals(self)
         self.lines: dict[int, ControlLine] = {}

@@ -15,9 +15,11 @@ import msgspec
 from coordinator import election
 from coordinator.runtime.database.group import RowGroup
 from coordinator.runtime.database.rows import WRITE, LedgerRows
+from coordinator.vigil import Vigil
 from participant.runtime.connection.in_database import LeaderNews, WorkerControl
 from protocol.control.embedded import Whereabouts
 from protocol.errors import StoreError
+from protocol.limits import LEAD_NS
 from protocol.system.disk_space import SERVER_AWAY
 from simulations.cluster.connections import URL
 from simulations.cluster.coordinator import CoordinatorLife
@@ -26,6 +28,7 @@ from simulations.storage.ledger_tables import LedgerTables
 from simulations.world.event_queue import MS, SECOND, US
 from simulations.world.prng import log_uniform, stream
 from simulations.world.replicated_log import ReplicatedLog
+from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -90,9 +93,12 @@ class WorkerCoordinator(CoordinatorLife):
 
     def __init__(self, log: RowLog, worker: ParticipantLife) -> None:
         self.log = log
+        self.vigil = Vigil()
+        self._failed_at = -LEAD_NS
         super().__init__(worker.cluster, f"c{worker.name[1:]}", worker.number, None, place=worker.place)
         self._told = Whereabouts(urls=(self.rows.election.url,))
         self._listeners: dict[ParticipantLife, LeaderNews] = {}
+        self.driver.hub.said_busy = lambda name: self.vigil.busy(name, self.now)
         load = self.ledger.load
 
         def loading(text: str) -> None:
@@ -139,10 +145,22 @@ class WorkerCoordinator(CoordinatorLife):
             self.cluster.probes.hit("rows.resigned")
         self.leads_in = term if leads else None
         self.driver.leadership_changed(leads, term)
+        self._keep_vigil()
         if (news := self.rows.whereabouts) != self._told:
             self._told = news
             for life, listener in self._listeners.items():
-                life.enter(partial(life.loop.call_soon, listener.tell, news))
+                life.enter(cast("Any", life.loop.call_soon), listener.tell, news)
+
+    def _keep_vigil(self) -> None:
+        head, failed = self.rows.election.head, bool(self.rows.trouble)
+        self.vigil.saw(head, self.now, ours=head.holder == self.rows.election.holder, failed=failed)
+        if failed:
+            self._failed_at = self.now
+        if self.machine.leading and (lapsed := self.vigil.take()) is not None:
+            self.cluster.probes.hit("rows.leader_lapsed")
+            if self.now - self._failed_at < LEAD_NS // 2:
+                self.loop.fail(Violation("I31", f"{self.name} gives workers no time to come back after an outage"))
+            self.driver.feed(lapsed)
 
     def _leader_url(self) -> str:
         return "" if self.rows.other_leader is None else self.rows.other_leader.url

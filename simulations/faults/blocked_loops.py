@@ -114,6 +114,7 @@ class _BlockedLoop:
 
     def _arrives(self, coordinator: CoordinatorLife) -> None:
         session = self._session_at(coordinator)
+        coordinator.driver.hub.said_busy(self._life.name)
         if session and coordinator.machine.leading:
             self._cluster.oracles.busy.told(coordinator, session)
             coordinator.told_busy(session, Busy(participant=self._life.name, boot_id=self._life.boot_id))

@@ -67,28 +67,45 @@ def _vanish_arriving(cluster: SimulatedCluster, fault: Fault, _injector: object)
     return True
 
 
-def _vanish_joining(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
-    """The next spare host that joins vanishes `rate` milliseconds later. With `nth` 2 it is cut off, from its database too."""
+def _lose(cluster: SimulatedCluster, fault: Fault) -> None:
+    """A host vanishes. With `nth` 2 it is cut off, from its database too."""
 
-    def strike(name: str) -> None:
-        aimed = replace(fault, who=name)
-        if cluster.healing:
-            return
-        if fault.nth == 1 and _vanish(cluster, aimed):
-            return
-        _cut_off(cluster, aimed, None)
-        _down(cluster, aimed, None)
-        cluster.world.after(fault.for_ns, cluster.fleet.random, end, aimed)
-
-    def end(aimed: Fault) -> None:
+    def end() -> None:
         if not cluster.healing:
-            _end_down(cluster, aimed)
-            _end_cut_off(cluster, aimed)
+            _end_down(cluster, fault)
+            _end_cut_off(cluster, fault)
+
+    if not cluster.healing and not (fault.nth == 1 and _vanish(cluster, fault)):
+        _cut_off(cluster, fault, None)
+        _down(cluster, fault, None)
+        cluster.world.after(fault.for_ns, cluster.fleet.random, end)
+
+
+def _vanish_beginning(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
+    """The next host that the ledger lets begin, at its start or after a rollback, is lost before it has heard of that."""
+
+    def look() -> None:
+        state = None if cluster.log.leader is None else cluster.log.leader.ledger.state
+        for member in state.topology.members if state is not None and state.incarnation_begun else ():
+            life = cluster.participant(member.id)
+            if life and life.alive and life.host is None and life.ghost.session == member.session and not life.member:
+                wait_ns = cluster.fleet.random.pick((0, 1)) * cluster.fleet.random.below(20 * MS)
+                cluster.world.after(wait_ns, cluster.fleet.random, _lose, cluster, replace(fault, who=member.id))
+                return
+        if not cluster.healing:
+            cluster.world.after(MS, cluster.fleet.random, look)
+
+    look()
+    return True
+
+
+def _vanish_joining(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
+    """The next spare host that joins is lost `rate` milliseconds later."""
 
     def look() -> None:
         lives = (cluster.participant(name) for name in cluster.spares)
         if life := next((each for each in lives if each is not None and each.ghost.session), None):
-            cluster.world.after(fault.rate * MS, cluster.fleet.random, strike, life.name)
+            cluster.world.after(fault.rate * MS, cluster.fleet.random, _lose, cluster, replace(fault, who=life.name))
         elif not cluster.healing:
             cluster.world.after(20 * MS, cluster.fleet.random, look)
 
@@ -211,6 +228,7 @@ FLEET_KINDS: Final[dict[str, tuple[Any, Any]]] = {
     "vanish-standing-in": (_vanish_standing_in, None),
     "vanish-arriving": (_vanish_arriving, None),
     "vanish-joining": (_vanish_joining, None),
+    "vanish-beginning": (_vanish_beginning, None),
     "restore-in-step": (_restore_in_step, None),
     "move-in-claim": (_move_in_claim, None),
     "recover": (recover, None),

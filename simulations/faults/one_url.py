@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from protocol.limits import WORKER_LEASE_NS
 from simulations.faults.fleet import draw_fleet
 from simulations.options import LEADER, Fault, Run
 from simulations.oracles.election import LONELY_NS
@@ -26,9 +27,9 @@ def draw_one_url(seed: int) -> Run:
     """A world of `draw_fleet` with at least one fault that hits whoever leads."""
     run, random = draw_fleet(seed), stream(seed, "one url")
     options = run.options
-    options.one_url = True
+    options.one_url = options.brisk = True
     options.markers = "in-use"
-    options.lease_ns, options.takeover_ns = 2 * SECOND, MS
+    options.lease_ns, options.takeover_ns = WORKER_LEASE_NS, MS
     options.tick_ns, options.interval_ns = max(options.tick_ns, 1500 * MS), max(options.interval_ns, 1500 * MS)
     faults = [each for each in run.faults if each.kind not in _NOT_HERE and random.chance(1, 2)]
     if options.nodes > 2 or not random.chance(1, _BUSY_ONE_OF):
@@ -61,5 +62,8 @@ def draw_one_url(seed: int) -> Run:
         kind, at_ns = random.pick(("vanish", "crash", "deploy")), moment()
         for name in names_of(options):
             add(kind, at_ns, who=name)
+    if (early := stream(seed, "one url beginnings")).chance(1, 8 if options.workload == "ring" else 2):
+        at_ns, for_ns = early.pick((0, 1)) * early.below(2 * SECOND), log_uniform(early, SECOND, 4 * SECOND)
+        faults.append(Fault(kind="vanish-beginning", at_ns=at_ns, for_ns=for_ns, nth=early.pick((1, 1, 2))))
     run.faults = sorted(faults, key=lambda fault: (fault.at_ns, fault.kind))
     return run

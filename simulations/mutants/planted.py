@@ -1411,6 +1411,14 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "log-never-read": Mutant(
         what="no host goes on from the log of a lost one", patch=at_stand_ins.never_ordered, **_FLEET
     ),
+    "log-not-begun": Mutant(
+        what="a worker that is lost before its log has begun costs a rollback",
+        patch=at_stand_ins.log_not_begun,
+        **_ONE_URL,
+    ),
+    "log-begun-twice": Mutant(
+        what="a stand-in begins a log anew that has turns", patch=at_stand_ins.log_begun_twice, **_ONE_URL
+    ),
     "writer-unchecked": Mutant(
         what="a host that was replaced takes a refused commit for made",
         patch=at_stand_ins.writer_unchecked,
@@ -1475,6 +1483,11 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "rows-kept": Mutant(what="a dump of the ledger deletes no entries", patch=at_election.rows_kept, **_ONE_URL),
     "stays-with-leader": Mutant(
         what="a worker never turns to a second leader", patch=at_election.stays_with_leader, **_ONE_URL
+    ),
+    "outage-unseen": Mutant(
+        what="a database that was away costs the leader's worker its agents",
+        patch=at_stand_ins.outage_unseen,
+        **_ONE_URL,
     ),
     "never-stands-back": Mutant(
         what="a leader that no other worker reaches keeps the lease", patch=at_election.never_stands_back, **_ONE_URL

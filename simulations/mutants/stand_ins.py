@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING, Any, Final
 from coordinator.leader.stand_ins import StandIns
 from coordinator.ledger import registration
 from coordinator.ledger.records import ParticipantRecord
+from coordinator.vigil import Vigil
 from participant.runtime.ledgers.postgres_ledger import PostgresEffects
 from participant.runtime.postgres.database import Database
+from participant.runtime.turn_log import unbegun
 from protocol.errors import FencedError
 from simulations.options import Fault
 from simulations.world.event_queue import MS, SECOND
@@ -31,6 +33,21 @@ def not_awaited(patcher: Patcher) -> None:
 def never_ordered(patcher: Patcher) -> None:
     """Nobody reads the log of a lost host."""
     patcher.method(ParticipantRecord, "log_waits", lambda _: property(lambda self: False))
+
+
+def log_not_begun(patcher: Patcher) -> None:
+    """A stand-in is not told with what a new member has begun."""
+    patcher.method(StandIns, "_as_new", lambda _: lambda self, record: None)
+
+
+def log_begun_twice(patcher: Patcher) -> None:
+    """A stand-in writes a first base over the one that is there."""
+    patcher.method(unbegun, "lacks_base", lambda _: lambda *_: True)
+
+
+def outage_unseen(patcher: Patcher) -> None:
+    """A follower takes a round that has failed for an answer of the database."""
+    patcher.method(Vigil, "saw", lambda saw: lambda *given, ours, failed: saw(*given, ours=ours, failed=False))
 
 
 def writer_unchecked(patcher: Patcher) -> None:

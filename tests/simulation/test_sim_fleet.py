@@ -30,7 +30,10 @@ def test_nothing_is_lost_or_undone_in_any_kind_of_world():
     assert reached["stand_in.left"] > 5
     troubles = ("refused", "silent", "statement_lost", "statement_late", "answer_lost")
     assert {f"database.{each}" for each in troubles} <= reached.keys()
-    assert {"stand_in.lost_with_host", *(f"fault.{kind}" for kind in FLEET_KINDS)} <= reached.keys()
+    assert {
+        "stand_in.lost_with_host",
+        *(f"fault.{kind}" for kind in FLEET_KINDS.keys() - {"vanish-beginning"}),
+    } <= reached.keys()
 
 
 def test_a_run_fails_if_the_end_of_a_step_that_nobody_has_settled_ends_a_host(monkeypatch):

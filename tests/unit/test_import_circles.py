@@ -83,6 +83,7 @@ def test_only_those_who_start_a_participants_driver_import_it(graph):
         "participant.runtime.stand_in",
         "participant.runtime.earlier_program",
         "participant.runtime.one_folder.open_folder",
+        "participant.runtime.one_url.rejoin",
         "participant.testing.cluster",
     }
 

@@ -37,10 +37,12 @@ from coordinator.runtime.http.event_stream import EventLog
 from coordinator.runtime.http.leader_client import LeaderClient
 from coordinator.runtime.http.listener import IDLE_SECONDS_MAX, Listener, raise_open_files
 from coordinator.runtime.ledger_events import LedgerEvents
+from coordinator.vigil import Vigil
+from protocol.control.hosts import WORKERS_HEADER
 from protocol.errors import RecoveryError, Refused, SnapshotError, Unreachable
 from protocol.host_certificates import server_context
 from protocol.ids import CoordinatorId
-from protocol.limits import LEAD_NS
+from protocol.limits import LEAD_NS, WORKER_LEASE_NS
 from protocol.postgres.cluster import TABLES
 from protocol.postgres.pool import Pool
 from protocol.restore.forks import read_fork
@@ -105,6 +107,7 @@ class DatabaseService:
             store=cluster.store or url,
             data_dir=_NOWHERE,
             secret_file=_NOWHERE,
+            lease_ms=WORKER_LEASE_NS // MILLISECOND_NS,
         )
         self.secret, self.keys = cluster.secret, cluster.keys
         self.store = open_store(config.store, cluster.name, writable=candidate)
@@ -137,6 +140,8 @@ class DatabaseService:
             coordinator=name,
             client=self.group.election.holder,
             policy=policy,
+            lease_ns=WORKER_LEASE_NS,
+            in_database=True,
             fork=fork,
             identity=ensure_format(self.store, cluster.name, create=False),
             collects=Pace(by_itself=not command),
@@ -152,6 +157,8 @@ class DatabaseService:
             fences={STORE_FENCE: StoreFence(self.store, cluster.name)},
         )
         self.driver.defers_restores = command
+        self._vigil = Vigil()
+        self.driver.hub.said_busy = lambda worker: self._vigil.busy(worker, self.clock.now())
         self._copies = LedgerCopies(self.ledger, self.driver, self.store, self.keys)
         self.forward = LeaderClient(name, lambda: self.leader_url, seconds_max=60.0, tls=cluster.trust())
         self.listener = _Listeners()
@@ -165,6 +172,7 @@ class DatabaseService:
         if self._runner is None:
             raise_open_files()
             app = build_app(self)
+            app.on_response_prepare.append(_say_workers)
             app.middlewares.append(self._look_first)
             self._runner = web.AppRunner(app, access_log=None, keepalive_timeout=IDLE_SECONDS_MAX, shutdown_timeout=1.0)
             await self._runner.setup()
@@ -250,7 +258,13 @@ class DatabaseService:
     # --- the group ---
 
     def _leadership(self, leads: bool, term: int) -> None:  # noqa: FBT001 (the shape of the group's callback)
+        election = self.group.election
+        ours = election.head.holder == election.holder
+        self._vigil.saw(election.head, self.clock.now(), ours=ours, failed=bool(self.group.trouble))
         self.driver.leadership_changed(leads, term)
+        self.forward.give_up_others(election.head.url)
+        if self.leads and (lapsed := self._vigil.take()) is not None:
+            self.driver.feed(lapsed)
         self.changes.changed()
 
     def _applied(self, entry: str, answer: str, old: bool) -> None:  # noqa: FBT001 (as above)
@@ -326,6 +340,10 @@ class DatabaseService:
         key = f"probes/{self.group.election.holder}"
         self.store.put(key, b"can this coordinator write?")
         discard(self.store, key)
+
+
+async def _say_workers(_request: web.Request, response: web.StreamResponse) -> None:
+    response.headers[WORKERS_HEADER] = "1"
 
 
 class _Listeners:

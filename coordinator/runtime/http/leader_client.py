@@ -7,8 +7,9 @@ news never pass a request back and forth. The client's token stays here: the req
 
 from __future__ import annotations
 
+import asyncio
 import io
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.runtime.http.errors import ApiError, read_body
@@ -19,7 +20,7 @@ from protocol.values import exact_json
 
 if TYPE_CHECKING:
     import ssl
-    from collections.abc import AsyncGenerator, Callable
+    from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
     import aiohttp
     from aiohttp import web
@@ -61,6 +62,7 @@ class LeaderClient:
         self._seconds_max = seconds_max
         self._sessions: dict[bool, aiohttp.ClientSession] = {}
         self._closed = False
+        self._under_way: dict[asyncio.Timeout, str] = {}
         self.forwarded = 0
         """Requests passed on since the start."""
 
@@ -100,15 +102,18 @@ class LeaderClient:
         self.forwarded += 1
         seconds = self._seconds_max if seconds_max is None else seconds_max
         try:
-            async with self._client(lasting=lasting).request(
-                "GET" if reads else request.method,
-                f"{url}{path or request.rel_url.raw_path_qs}",
-                data=io.BytesIO(data) if data else data,
-                headers=headers,
-                middlewares=(signer(token, data),),
-                allow_redirects=False,
-                timeout=aiohttp.ClientTimeout(total=seconds, connect=min(seconds, CONNECT_SECONDS_MAX)),
-            ) as response:
+            async with (
+                self._while_it_leads(url),
+                self._client(lasting=lasting).request(
+                    "GET" if reads else request.method,
+                    f"{url}{path or request.rel_url.raw_path_qs}",
+                    data=io.BytesIO(data) if data else data,
+                    headers=headers,
+                    middlewares=(signer(token, data),),
+                    allow_redirects=False,
+                    timeout=aiohttp.ClientTimeout(total=seconds, connect=min(seconds, CONNECT_SECONDS_MAX)),
+                ) as response,
+            ):
                 answer = bytearray()
                 while len(answer) <= ANSWER_BYTES_MAX and not response.content.at_eof():
                     answer += await response.content.read(ANSWER_BYTES_MAX + 1 - len(answer))
@@ -152,6 +157,21 @@ class LeaderClient:
                 while response.status == 200 and (piece := await response.content.readany()):
                     if whole := whole_events(buffer, piece):
                         yield whole
+
+    def give_up_others(self, leader: str) -> None:
+        """End the requests to any other URL than this leader's. A former one may never answer."""
+        for limit in [limit for limit, url in self._under_way.items() if url != leader]:
+            del self._under_way[limit]
+            limit.reschedule(0)
+
+    @asynccontextmanager
+    async def _while_it_leads(self, url: str) -> AsyncIterator[None]:
+        async with asyncio.timeout(None) as limit:
+            self._under_way[limit] = url
+            try:
+                yield
+            finally:
+                self._under_way.pop(limit, None)
 
     def _client(self, *, lasting: bool) -> aiohttp.ClientSession:
         if self._closed:

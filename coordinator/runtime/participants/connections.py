@@ -230,6 +230,8 @@ class ParticipantHub:
         """The same, brought up to date with the ledger."""
         self.alerts_changed: Callable[[str, Alerts], None] = lambda _participant, _alerts: None
         """Learns of a participant's alerts when they differ from those before."""
+        self.said_busy: Callable[[str], None] = lambda _: None
+        """Called with the participant of each watchdog that speaks, whoever leads."""
         self.still_sending: Callable[[int], object] = lambda _session: None
         """Learns of a session whose heartbeats may wait behind a large message."""
         self.guard_asks: Callable[[str, AskRevoked], Revoked | None] = lambda _participant, _asked: None

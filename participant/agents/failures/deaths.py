@@ -15,6 +15,10 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+import msgspec
+
+from protocol.limits import WARY_MESSAGES_MAX, WARY_NS
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
@@ -76,6 +80,35 @@ def after_death(left: Iterable[Mark], *, killed: bool = False) -> list[Mark]:
         for mark in counted
         if mark.deaths
     ]
+
+
+class Legacy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a worker leaves in the database for the next hosts of its agents.
+
+    Turns cost no write while all is well, so nothing is known of a first death. The agents are *wary* afterwards: they note their
+    messages before they begin. Those that are noted at the next death count as having seen both, and are watched from then on.
+    """
+
+    marks: tuple[Mark, ...] = ()
+    noted: tuple[bytes, ...] = ()
+    wary_ns: int = 0
+    restless: bool = False
+    """A turn that runs wakes so often that any kill would find it running."""
+
+    def after_death(self) -> Legacy:
+        """What follows if its worker was lost. Counting the result once more adds no death."""
+        known = {mark.message for mark in self.marks if mark.deaths}
+        marks = {mark.message: mark for mark in after_death(self.marks, killed=self.restless)}
+        marks |= {each: Mark(each, State.NOT_BEGUN, DEATHS_MAX - 1) for each in self.noted if each not in known}
+        return Legacy(marks=tuple(marks.values()), wary_ns=WARY_NS)
+
+    def suspects(self) -> list[Mark]:
+        """The marks with which the next host begins. The newest ones with the most deaths stay."""
+        return [
+            Mark(mark.message, State.GUILTY if mark.state == State.GUILTY else State.NOT_BEGUN, *mark[2:4])
+            for mark in sorted(self.marks, key=lambda mark: mark.deaths)[-WARY_MESSAGES_MAX:]
+            if mark.deaths
+        ]
 
 
 def _counted(mark: Mark, *, somebody_ran: bool) -> Mark:

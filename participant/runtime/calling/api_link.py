@@ -11,13 +11,14 @@ import json
 import logging
 import os
 import time
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
 from participant.runtime.calling.host_finder import HostFinder
-from protocol.control.hosts import CLUSTER_HEADER, HOST_HEADER, Hosts, is_plain_loopback
+from participant.runtime.calling.silent_servers import SilentServers
+from protocol.control.hosts import CLUSTER_HEADER, HOST_HEADER, WORKERS_HEADER, Hosts, is_plain_loopback
 from protocol.errors import ConfigError, Overloaded, Refused, describe
 from protocol.streams import Pace
 from protocol.system.slow_links import seconds_for
@@ -45,6 +46,8 @@ _HOST_SECONDS: Final = 4.0
 _LIST_SECONDS: Final = 3.0
 _PROBE_SECONDS: Final = 10.0
 """A host loads its routes with the first request."""
+_SHUN_SECONDS: Final = 30.0
+"""A worker that has not answered is passed over for so long, if there are others. The database lists it for a while."""
 _SMALL_BYTES: Final = 64 << 10
 """A larger body is written in pieces, so that it does not hold the event loop."""
 _OPEN: Final[set[aiohttp.ClientSession]] = set()
@@ -62,6 +65,8 @@ class Entrance(NamedTuple):
     """Connects to the socket in a program's folder, in place of TCP."""
     name: str = ""
     """What people call the other end of that socket."""
+    workers: bool = False
+    """These are the workers of one database."""
 
 
 class ApiLink:
@@ -94,6 +99,10 @@ class ApiLink:
         self._pace = Pace()
         self._sessions: dict[tuple[int, asyncio.AbstractEventLoop], tuple[aiohttp.ClientSession, Any]] = {}
         """By process and loop."""
+        self._workers = False
+        """An answer has said what `Entrance.workers` says."""
+        self._silent: dict[aiohttp.ClientSession, SilentServers] = {}
+        self._shunned: dict[str, float] = {}
         self.trouble = ""
         """Why the last request has failed; "": it has not."""
         self._warn_at: float | None = None
@@ -172,11 +181,14 @@ class ApiLink:
         except Refused as error:
             raise self._failed(self._turn, error) from None
         data, finder = None if body is None else msgspec.json.encode(body), self._finder
+        may_give_up = (brief or method == "GET") and len(data or b"") <= _SMALL_BYTES
         if agent and finder is not None and entrance.connect is None and (url := await finder.url(agent)):
             try:
                 silence = _HOST_SECONDS + seconds_for(len(data or b"")) if brief else 0
-                sending = self._send(entrance, method, f"{url}/v1/{path}", query, data, finder, silence)
-                async with await sending as response:
+                async with (
+                    await self._watching(entrance, url, finder) if may_give_up else nullcontext(),
+                    await self._send(entrance, method, f"{url}/v1/{path}", query, data, finder, silence) as response,
+                ):
                     if response.status < 300 and HOST_HEADER in response.headers:
                         self.trouble = ""
                         yield response
@@ -187,11 +199,13 @@ class ApiLink:
                 if not _was_not_sent(error):
                     self.trouble = f"the host of {agent} at {url}: {describe(error)}"
                     raise Refused(UNKNOWN_OUTCOME, self.trouble) from None
-        turn = self._turn
-        url = entrance.urls[turn % len(entrance.urls)]
+        turn, url = self._turn, self._in_turn(entrance)[0]
         name = entrance.name or f"coordinator {url.partition('//')[2]}"
         try:
-            async with await self._send(entrance, method, f"{url}/v1/{path}", query, data) as response:
+            async with (
+                await self._watching(entrance, url) if may_give_up else nullcontext(),
+                await self._send(entrance, method, f"{url}/v1/{path}", query, data) as response,
+            ):
                 if response.status >= 300:
                     raise self._refusal(turn, name, response.status, await response.read())
                 self._answered(turn, len(entrance.urls), response.headers.get("Cleancut-Leader"))
@@ -200,8 +214,43 @@ class ApiLink:
             why = f"{name} has a certificate that is not trusted ({error.certificate_error}): is ca_file the cluster's?"
             raise self._failed(turn, Refused(NOT_REACHED, why)) from None
         except (TimeoutError, aiohttp.ClientError, ValueError) as error:
+            self._shun(entrance, url)
             why = f"{name} {error}" if isinstance(error, _NoProgram) else f"{name}: {describe(error)}"
             raise self._failed(turn, Refused(NOT_REACHED if _was_not_sent(error) else UNKNOWN_OUTCOME, why)) from None
+
+    def _in_turn(self, entrance: Entrance) -> tuple[str, ...]:
+        """The coordinators, from the one that is to be asked next."""
+        now = time.monotonic()
+        urls = tuple(url for url in entrance.urls if self._shunned.get(url, now) <= now) or entrance.urls
+        first = self._turn % len(urls)
+        return urls[first:] + urls[:first]
+
+    def _shun(self, entrance: Entrance, url: str) -> None:
+        if entrance.workers or self._workers:
+            listed = {each: until for each, until in self._shunned.items() if each in entrance.urls}
+            self._shunned = listed | {url: time.monotonic() + _SHUN_SECONDS}
+
+    async def _watching(
+        self, entrance: Entrance, url: str, to_host: HostFinder | None = None
+    ) -> AbstractAsyncContextManager[None]:
+        """See `SilentServers`. In other clusters the agents of a lost host wait for longer than a request does."""
+        if not (entrance.workers or self._workers):
+            return nullcontext()
+
+        async def ping() -> None:
+            import aiohttp
+
+            try:
+                async with await self._send(
+                    entrance, "GET", url + ("/" if to_host is None else "/livez"), None, None, to_host
+                ) as response:
+                    await response.read()
+            except (aiohttp.ClientError, ValueError) as error:
+                raise TimeoutError from error
+
+        if (session := await self._session(entrance)) not in self._silent:
+            self._silent[session] = SilentServers()
+        return self._silent[session].watching(url, ping)
 
     async def _send(
         self,
@@ -231,6 +280,7 @@ class ApiLink:
             allow_redirects=False,
             timeout=aiohttp.ClientTimeout(sock_connect=2, sock_read=silence or WAIT_SECONDS + 5),
         )
+        self._workers |= WORKERS_HEADER in response.headers
         if to_host is None and (told := response.headers.get("Cleancut-Coordinators")):
             self._told = tuple(told.split(","))
         return response
@@ -254,10 +304,12 @@ class ApiLink:
         plain = all(map(is_plain_loopback, entrance.urls))
         if self._hosts is not None:
             return await self._hosts(plain), plain
-        first = self._turn % len(entrance.urls)
-        for url in entrance.urls[first:] + entrance.urls[:first]:
+        for url in self._in_turn(entrance):
             with suppress(Refused):
                 return await self._get_hosts(entrance, url, {"tls": str(int(not plain))}, _LIST_SECONDS), plain
+            self._shun(entrance, url)
+        if entrance.workers:
+            self._entrance = None  # a deploy replaces them all
         raise Refused(NOT_REACHED, "no coordinator says who hosts what")
 
     async def _probe(self, url: str, agent: str) -> None:
@@ -315,7 +367,7 @@ class ApiLink:
         self.trouble = ""
         if leads == "1":
             self._hops = 0
-        elif self._turn == turn and self._hops < count - 1:
+        elif self._turn == turn and self._hops < count - 1 and not self._workers:
             self._turn, self._hops = turn + 1, self._hops + 1
 
     async def _session(self, entrance: Entrance) -> aiohttp.ClientSession:
@@ -324,6 +376,7 @@ class ApiLink:
             for other, (session, _) in list(self._sessions.items()):
                 if other[0] == key[0] and other[1].is_closed():
                     self._sessions.pop(other, None)
+                    self._silent.pop(session, None)
                     _OPEN.discard(session)
             keeper = self._keep(key, entrance)
             self._sessions[key] = await anext(keeper), keeper
@@ -346,6 +399,8 @@ class ApiLink:
         finally:
             _OPEN.discard(session)
             self._sessions.pop(key, None)
+            if (silent := self._silent.pop(session, None)) is not None:
+                await silent.close()
             await session.close()
 
     async def close(self) -> None:

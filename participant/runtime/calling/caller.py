@@ -41,6 +41,8 @@ if TYPE_CHECKING:
     from protocol.headers import Headers
 
 
+ONCE: Final = "cleancut-once-"
+"""Begins a token that the program does not know. Nobody asks for its reply again, once that has arrived."""
 _NOT_YET: Final = Outcome(PENDING)
 _NOT_TOLD: Final = Outcome(PENDING)
 """Only the agent's host knows whether the message is a read, and it cannot be asked now."""
@@ -131,7 +133,8 @@ class OutsideCaller(Part):
             nanoseconds(seconds, "call")
         if wanted is not None:
             schema_of(wanted)
-        again = "Call again with the same token" if token else "With token=... you could ask for the reply again"
+        known = "" if token.startswith(ONCE) else token
+        again = "Call again with the same token" if known else "With token=... you could ask for the reply again"
         outcome, taken, may_be_read = _NOT_YET, None, True
         try:
             async with asyncio.timeout(seconds):
@@ -159,7 +162,7 @@ class OutsideCaller(Part):
                     wait = _ASK_AGAIN_SECONDS if may_be_read else WAIT_SECONDS
                     outcome = await self._replies.wait(agent, taken.id, wait, new=not taken.duplicate, token=token)
                     if outcome.state == ELSEWHERE:
-                        outcome = await self._fetch(agent, taken.id, token, feed, wait)
+                        outcome = await self._fetch(agent, taken.id, known, feed, wait)
         except TimeoutError:
             failed = "" if taken is None else await self._last_error(agent, taken.id, token)
             why = failed or outcome.reason or "`cleancut status` says what holds it up"
@@ -169,7 +172,7 @@ class OutsideCaller(Part):
             raise Refused("ended", f"{core.id} has ended before {agent} has answered. {again}")
         if outcome.answer is None:
             raise (CallCancelled if outcome.state == CANCELLED else CallFailed)(outcome.reason)
-        if taken is not None and not token and not outcome.answer.read:
+        if taken is not None and not known and not outcome.answer.read:
             self._replies.arrived(agent, outcome.answer, surely=True)
         return value_of(outcome.answer, agent, wanted=wanted, request=type(message), module="__main__")
 
@@ -250,7 +253,7 @@ class OutsideCaller(Part):
             raise Refused("ended", f"{self._core.id} has no connection to coordinators")
         addresses = map(urlsplit, control.urls)
         urls = (f"{'https' if each.scheme in {'https', 'wss'} else 'http'}://{each.netloc}" for each in addresses)
-        return Entrance(tuple(urls), self._token, control.tls)
+        return Entrance(tuple(urls), self._token, control.tls, workers=control.of_workers)
 
     async def _fetch(self, agent: str, request: bytes, token: str, feed: Feed | None, seconds: int) -> Outcome:
         self._demand_way(agent)

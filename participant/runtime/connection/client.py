@@ -241,6 +241,9 @@ class WebSocketDialer:
 class ControlClient:
     """A `Control` over WebSocket."""
 
+    of_workers = False
+    """Its coordinators are the workers of one database."""
+
     def __init__(
         self,
         *,

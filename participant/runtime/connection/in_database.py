@@ -46,6 +46,8 @@ class LeaderNews:
 
 
 class WorkerControl(ControlClient):
+    of_workers = True
+
     def __init__(self, news: LeaderNews, token: str, dialer: Dialer | None = None) -> None:
         dialer = dialer or WebSocketDialer(token, news.tls)
         super().__init__(coordinators=news.urls, token=token, tls=news.tls, dialer=dialer)

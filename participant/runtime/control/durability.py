@@ -104,10 +104,12 @@ class SecondStart:
 
 
 def again_after_a_second_start(method: Method) -> Method:
-    """For a method of a participant that may wait for its first session."""
+    """For a method of a participant that may wait for its first session, or while a worker joins again."""
 
     @functools.wraps(method)
     def run(self: Any, /, *arguments: object, **settings: object) -> object:  # noqa: ANN401 - a participant
+        if self._rejoin is not None:
+            return self._rejoin.ask(method, self, *arguments, **settings)
         if self._second_start is None or self.session:
             return method(self, *arguments, **settings)
         return self._second_start.around(functools.partial(method, self, *arguments, **settings))

@@ -16,6 +16,8 @@ from protocol.errors import SnapshotError
 from protocol.shards import NO_SHARDS, SHARDS
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
     from participant.machine.events import EnterTopology, ForgetResumed, PersistIncarnation, RestoreLocal
     from participant.runtime.control.retention import Retention
     from participant.runtime.hosting.restorer import Restorer
@@ -75,6 +77,8 @@ class Membership(Part):
         """By earlier processes."""
         self._order: Restore | None = None
         """The restore order that was obeyed last."""
+        self.before_replay: Callable[[], Awaitable[None]] | None = None
+        """Called when the log is open, and has not been read."""
         self.turns_recovered = 0
         """Number of turns that were replayed from the log when this process started."""
 
@@ -86,6 +90,8 @@ class Membership(Part):
         """
         if self._turn_log is None:
             return
+        if self.before_replay is not None:
+            await self.before_replay()
         recovered = await self._restorer.recover()
         if recovered is None:
             return

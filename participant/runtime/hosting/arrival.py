@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from participant.runtime.sleep.sleepers import Sleepers
     from participant.runtime.steps.runner import StepRunner
     from participant.runtime.turn_log.log import TurnLog
+    from participant.runtime.turns.shared_suspects import SharedSuspects
     from protocol.epochs.manifest import AgentSnapshot
     from protocol.shards import Shards
 
@@ -73,6 +74,8 @@ class Arrival(Part):
         self._turn_log = turn_log
         self._loading: asyncio.Task[None] | None = None
         self._failure = ""
+        self.suspects: SharedSuspects | None = None
+        """Set if they go along with their agents."""
         self._notes: dict[str, Shards] = {}
         self.asleep: dict[str, AgentSnapshot] = {}
         self.filed = Filed()
@@ -103,6 +106,8 @@ class Arrival(Part):
         machine, turn_log = self._core.machine, self._turn_log
         if self._shared_log is None or turn_log is None or machine.resumption is None:
             return
+        if self.suspects is not None:
+            await self.suspects.recover()
         data = await asyncio.to_thread(self._shared_log.get, ORDER_NAME)
         try:
             noted = msgspec.msgpack.decode(data or b"", type=_Noted)
@@ -140,6 +145,8 @@ class Arrival(Part):
 
     async def _loaded(self, order: Resume) -> SuspendedLoaded:
         loaded = await self._restorer.load_suspended(order)
+        if self.suspects is not None:
+            await self.suspects.arrive(order)
         self.loaded, self._notes, self.asleep = loaded.hosts, loaded.notes.all, loaded.asleep
         self.filed = loaded.filed
         return SuspendedLoaded(ticket=order.ticket, unrouted=loaded.unrouted, inputs=loaded.input_tokens)

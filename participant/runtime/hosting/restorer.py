@@ -286,6 +286,9 @@ class Restorer(Part):
                 await self._input_log.check(epoch=order.epoch, position=loaded.input_position, ancestry=order.ancestry)
             if self._turns is not None:
                 await self._turns.wait_idle()
+                if order.note and self._input_log is not None:
+                    position = self._input_log.enters_after(order.epoch, loaded.input_position, order.ancestry)
+                    await self._turns.note_order(order, position)
         except SnapshotError as error:
             self._failed(order, failure_kind(error), str(error))
         except Exception as error:  # an agent's own restore() or factory may raise anything

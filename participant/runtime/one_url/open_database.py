@@ -60,6 +60,7 @@ class OpenDatabase:
     ) -> None:
         self._config = config
         self._named = named
+        self._given_id = config.id
         self._port = port
         self._moved = moved
         self._process = os.getpid()
@@ -75,6 +76,9 @@ class OpenDatabase:
         # A web server may fork its workers from a process that has made the participant.
         if "id" not in self._named and (self._cluster is not None or self._process != os.getpid()):
             self._config = replace(self._config, id=mint_id())
+        elif self._cluster is not None:
+            # A stand-in has the old id, or another process with the same setting.
+            self._config = replace(self._config, id=mint_id(self._given_id))
         demand_package("coordinator", "certificate_ends")
         arm_failpoints(os.environ, self._config.hosts)
         return await start_with_room(asyncio.sleep, self._open, given_up)

@@ -77,7 +77,7 @@ def _leave_aside(folder: NamedFolder) -> Moved | None:
     return Moved(described["cluster"], described["moved_to"]) if described else None
 
 
-def mint_id() -> str:
-    """The machine's name, for people, and digits that no other process has."""
-    machine = re.sub(r"[^a-z0-9]+", "-", os.uname().nodename.partition(".")[0].lower())[-40:].strip("-")
+def mint_id(name: str = "") -> str:
+    """A name or the machine's, for people, and digits that no other process has."""
+    machine = re.sub(r"[^a-z0-9]+", "-", (name or os.uname().nodename.partition(".")[0]).lower())[-40:].strip("-")
     return f"{machine or 'worker'}-{secrets.token_hex(4)}"

@@ -319,14 +319,18 @@ class InputLog(Part):
         self._cuts.clear()
         self._cut_records.clear()
         self._index.enter(self._of())
-        if began is None and epoch is not None and self._index.began_after(epoch):
-            position = None
-        self.position = self._begins_at(epoch, ancestry) if position is None else position
+        self.position = self.enters_after(epoch, position, ancestry) if began is None or position is None else position
         self._goes_on = began is not None
         self._left_out, self._sieve = () if ancestry is None else ancestry.left_out, None
         self._membership_from = self.position if began is None else began
         self._entering = True
         return self._ticket
+
+    def enters_after(self, epoch: int | None, position: int | None, ancestry: Ancestry | None) -> int:
+        """The position from which agents begin that come from no log of turns. The arguments are those of `hold`."""
+        if position is None or (epoch is not None and self._index.began_after(epoch)):
+            return self._begins_at(epoch, ancestry)
+        return position
 
     def _of(self) -> str:
         identity = self._cluster()

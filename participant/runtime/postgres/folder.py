@@ -123,8 +123,11 @@ class DatabaseFolder(LocalFolder):
         del wait
         return _Rows(self, f"{log}/")
 
-    def get(self, name: str) -> bytes | None:
-        rows = self.database.run("SELECT data FROM cleancut_files WHERE log = %(log)s AND name = %(name)s", name=name)
+    def get(self, name: str, **other: str) -> bytes | None:
+        """See `LocalFolder.get`. With ``log=``, of that participant's log."""
+        rows = self.database.run(
+            "SELECT data FROM cleancut_files WHERE log = %(log)s AND name = %(name)s", name=name, **other
+        )
         return rows[0][0] if rows else None
 
     def names(self, prefix: str) -> list[str]:

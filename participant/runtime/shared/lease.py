@@ -20,7 +20,7 @@ from participant.runtime.shared.guard_link import GuardLink
 from protocol.control.messages import LeaseRenewed, RenewLease
 from protocol.epochs.digests import FENCES_PREFIX, fence_key
 from protocol.errors import ObjectMissing, SnapshotError
-from protocol.limits import EFFECT_LEASE_NS, KIB, SUSPECT_NS
+from protocol.limits import KIB, SUSPECT_NS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant")
 
-_KEEP_SECONDS: Final = 0.55 * EFFECT_LEASE_NS / 1e9
+_KEEP_SHARE: Final = 0.55
+"""While calls are under way, the lease is renewed after this part of its length."""
 _LEADER_SECONDS: Final = 0.25
 """The store is read if the leader has not answered after so long."""
 _STORE_SECONDS: Final = 0.75
@@ -148,6 +149,7 @@ class LeaseKeeper(Part):
         self._leader_due = None
         if not isinstance(message, LeaseRenewed):
             self.lease.vouch_ns = min(SUSPECT_NS, message.lease_ns)
+            self.lease.brief = bool(message.brief_lease)
         elif message.asked_at is not None:
             self.lease.vouched(message.asked_at)
         self._changed()
@@ -193,7 +195,8 @@ class LeaseKeeper(Part):
             self._renewing = False
             self.stop()
             if not core.lifetime.closed:
-                self._timer = asyncio.get_running_loop().call_later(_KEEP_SECONDS, self._keep_for_calls)
+                seconds = _KEEP_SHARE * self.lease.length_ns / 1e9
+                self._timer = asyncio.get_running_loop().call_later(seconds, self._keep_for_calls)
 
     def _keep_for_calls(self) -> None:
         if self.calls and not self._core.lifetime.closed:

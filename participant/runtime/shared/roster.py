@@ -46,6 +46,10 @@ class Roster:
         self._parts = parts
         self._announce(tuple(self.hosts))
 
+    def detach(self) -> None:
+        """The parts are closed, and learn nothing more."""
+        self._parts, self.on_files = (), None
+
     def add(self, hosts: Sequence[AgentHost]) -> None:
         """These agents are here from now on, too. Declared agents come first, in the order of the program."""
         self.hosts += hosts

@@ -45,7 +45,7 @@ class ProcessEnd(Part):
         if self._alarm is None:
             self._alarm = _Alarm(self._all_cancelled)
             guard_tasks()
-            if self._folder is not None:
+            if self._folder is not None and self._scheduler.suspects is None:
                 self._scheduler.suspects = Suspects(self._folder, self._clock.now())
 
     def _all_cancelled(self) -> None:

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from participant.agents.host import AgentHost
+    from participant.runtime.turns.shared_marks import SharedMarks
     from protocol.envelope import Envelope
 
 log = logging.getLogger("cleancut.participant.turns")
@@ -58,8 +59,20 @@ class Suspects:
         now: Driver time, nanoseconds.
     """
 
+    apart_after = DEATHS_MAX - 1
+    """Messages with so many deaths are on trial."""
+
     def __init__(self, folder: Path, now: int) -> None:
-        self._marks = Marks(folder)
+        marks, cause = Marks(folder), CauseOfDeath(folder)
+        self._begin(marks, cause)
+        self._watch_all_until = now + WATCH_ALL_NS
+        for mark in after_death(marks.left, killed=cause.killed):
+            self._add(mark)
+        if self._on_trial:
+            cause.prepare()
+
+    def _begin(self, marks: Marks | SharedMarks, cause: CauseOfDeath | None = None) -> None:
+        self._marks, self._cause = marks, cause
         self._current = self._marks.take()
         """Of the turn that the scheduler runs at this moment."""
         self._open: dict[Slot, None] = {}
@@ -67,32 +80,27 @@ class Suspects:
         self._suspects: dict[bytes, Suspect] = {}
         self._on_trial: set[bytes] = set()
         """Those among them that one more death may make guilty."""
-        self._watch_all_until = now + WATCH_ALL_NS
         self._alone: tuple[bytes, int] = b"", 0
         """The one of these that has begun last, and until when."""
         self._put_aside: dict[Slot, set[int]] = {}
         """Marks of guilty messages, each with the epochs that have its dead letter. Until one commits, a restart may
         bring the message back."""
-        self._cause = CauseOfDeath(folder)
-        for mark in after_death(self._marks.left, killed=self._cause.killed):
-            self._add(mark)
-            if mark.deaths >= DEATHS_MAX - 1 and mark.state != State.GUILTY:
-                self._on_trial.add(mark.message)
-        if self._on_trial:
-            self._cause.prepare()
 
     def begins(self, message: Envelope, now: int) -> Suspect | None:
         """A turn is about to begin. Returns None if it needs no watch; it is then marked until `rest`."""
-        key = _key(message) if message.source == message.target else message.id
+        key = key_of(message) if message.source == message.target else message.id
         if self._suspects:
             suspect = self._suspects.get(key)
-            if suspect is None and self._on_trial and now < self._watch_all_until:
+            if suspect is None and self._watches_all(now):
                 suspect = self._add(Mark(key, State.NOT_BEGUN))
             if suspect is not None:
                 self._current.clear()
                 return suspect
         self._current.opened(key)
         return None
+
+    def _watches_all(self, now: int) -> bool:
+        return bool(self._on_trial) and now < self._watch_all_until
 
     def rest(self) -> None:
         """The scheduler runs no turn now."""
@@ -101,7 +109,7 @@ class Suspects:
     def awaits(self, message: Envelope) -> Callable[[], None]:
         """Mark a turn that goes on in a task, until the returned function is called."""
         slot = self._marks.take()
-        slot.opened(_key(message))
+        slot.opened(key_of(message))
         self._open[slot] = None
         return partial(self._closed, slot)
 
@@ -117,7 +125,7 @@ class Suspects:
         if key in self._on_trial and key != other:
             if other in self._on_trial and now < until:
                 return None
-            self._alone = key, now + (ALONE_NS << min(deaths - (DEATHS_MAX - 1), 10))
+            self._alone = key, now + (ALONE_NS << min(deaths - self.apart_after, 10))
             log.warning(
                 "agent %s: the process has died %d times while message %s of type %a was handled. If it crashes "
                 "while that turn's code runs, the message is put aside",
@@ -144,7 +152,7 @@ class Suspects:
 
     def ended_by(self, message: Envelope) -> None:
         """This message's turn has raised something that ends the participant. That counts as a death."""
-        suspect = self._suspects.get(key := _key(message)) or self._add(Mark(key, State.NOT_BEGUN))
+        suspect = self._suspects.get(key := key_of(message)) or self._add(Mark(key, State.NOT_BEGUN))
         self._remove(suspect)
         suspect.slot.set_state(State.ENDS)
 
@@ -172,6 +180,8 @@ class Suspects:
     def _add(self, mark: Mark) -> Suspect:
         suspect = self._suspects[mark.message] = Suspect(mark, self._marks.take())
         suspect.slot.write(mark)
+        if mark.deaths >= self.apart_after and mark.state != State.GUILTY:
+            self._on_trial.add(mark.message)
         return suspect
 
     def _remove(self, suspect: Suspect) -> bool:
@@ -181,7 +191,7 @@ class Suspects:
             return False
         del self._suspects[key]
         self._on_trial.discard(key)
-        if not self._on_trial:
+        if not self._on_trial and self._cause is not None:
             self._cause.close()
         if suspect.watch is not None:
             suspect.watch.end()
@@ -203,7 +213,7 @@ def _only_waits(host: AgentHost) -> bool:
     return calls.waiting == calls.running and bool(run_of(turn.context).order.calls)
 
 
-def _key(message: Envelope) -> bytes:
+def key_of(message: Envelope) -> bytes:
     """What names a message in all processes. Those for `on_start` and `on_restored` may have another id in each."""
     if not message.type.startswith(RESERVED_PREFIX):
         return message.id

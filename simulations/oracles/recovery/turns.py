@@ -18,6 +18,7 @@ could not do so, or if an operator wanted it (I31).
 
 from __future__ import annotations
 
+import copy
 from bisect import bisect_right
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -122,6 +123,8 @@ class _Line:
         """Cuts: (number in the log, epoch)."""
         self.over = False
         """Its incarnation has ended, or it has left in order, so nobody continues it."""
+        self.by_stand_in = False
+        """A stand-in has written its first base."""
         self.raced: GhostLife | None = None
         """The newer process that had started already when the last record was written."""
 
@@ -162,6 +165,9 @@ class Turns:
 
     def began(self, life: GhostLife, number: int, before: Moment | None = None) -> None:
         """A line begins. It has what its base says, and nothing else."""
+        if (line := self._lines.get(_key(life))) is not None and line.by_stand_in:
+            life.superseded, self._overtaken[life] = True, None  # as in `goes_on`
+            return
         moment = before or self.moment(life, number)
         moment.number = number
         moment.agents = life.agents_now()
@@ -256,7 +262,9 @@ class Turns:
         if base is None:
             return
         key = (name, base.incarnation, base.line)
-        line = self._lines.get(key)
+        line, hosts = self._lines.get(key), list(hosts)
+        if cluster.options.brisk and base.outline is None and not (line and line.by_stand_in):
+            line = self._lines[key] = self._begun_by_stand_in(life, line, base, hosts)
         if line is None:
             raise Violation("I17", f"{name} comes back from the log of line {base.line}, which never began")
         self._came_back[name] = key, number
@@ -275,6 +283,20 @@ class Turns:
         # Records that came while it read may keep it from writing. Then it ends, and the next process finds them.
         if not (lost and line.raced is life):
             self._go_back(line, moment)
+
+    def _begun_by_stand_in(self, life: GhostLife, line: _Line | None, base: TurnBase, hosts: list[AgentHost]) -> _Line:
+        """Of a line whose process has written no base, only the first moment is left. Nobody may have seen a later one."""
+        self.cluster.probes.hit("turns.begun_by_stand_in" if base.order is None else "turns.restored_by_stand_in")
+        if line is None:
+            lost = copy.copy(self._ghost.lives[base.line] if base.order is not None else life)
+            lost.session, lost.incarnation = base.line, base.incarnation
+            lost.outgoing_ever, lost.incoming_ever = [], []
+            line = _Line(lost, self.moment(lost, base.position))
+            line.moments[0].agents = life.agents_now(hosts)
+        del line.moments[1:]
+        line.beginning = line.moments[0].number = base.position
+        line.by_stand_in, line.raced = True, None
+        return line
 
     def claimed(self, life: GhostLife, number: int) -> None:
         """A process has written a record of its own behind what it has read. No other process can write behind that.
@@ -406,10 +428,12 @@ class Turns:
         named = self.line(life.session, incarnation)
         if line is None or key != (life.name, incarnation, named):
             raise Violation("I24", f"{life.name} goes on in {incarnation} as line {named}, and its log is {key}")
-        if line.over:
+        # A process whose log a later session has taken may hear of its topology late, even after a rollback.
+        replaced = line.life.session > life.session and self.cluster.fleet.has_lost_log(life)
+        if line.over and not replaced:
             raise Violation("I22", f"{life.name} goes on from incarnation {line.life.incarnation}, which is over")
         overtaken = line.moments[0].number > number or line.life.session > life.session
-        if self._claimed.get(life.name, life) is not life and overtaken:
+        if replaced or (self._claimed.get(life.name, life) is not life and overtaken):
             # It was frozen while another process continued from its log. That one has a later session, or its epochs have
             # committed. This one cannot know yet, and may run turns. They do not count only because its log takes none of
             # them, so that nothing of them leaves; `synced` holds it to that.
@@ -463,7 +487,16 @@ class Turns:
             ):
                 key = (record.id, ledger.state.incarnation, before[1])
                 has_changed = declared != record.declared or self._has_lost(key, ledger)
+                if self.cluster.options.brisk and record.stands_in and ledger.state.incarnation_begun:
+                    self._check_needed(key, excused=has_changed)
                 self._begins_anew(record.id, key, begun=ledger.state.incarnation_begun and not has_changed)
+
+    def _check_needed(self, key: tuple[str, int, int], *, excused: bool) -> None:
+        """Where the logs are beside the ledger, a stand-in always goes on, also from a log that had not begun."""
+        line, states = self._lines.get(key), self.cluster.oracles.history.states
+        in_epoch = line is not None and any(states.get(epoch) == "committed" for _, epoch in line.cuts)
+        if not (excused or in_epoch or self._begun_anew or self.may_go_back or self._base_is_gone(key[0])):
+            raise Violation("I31", f"the stand-in of {key[0]} begins anew, so everybody goes back")
 
     def _never_began(self, name: str, before: tuple[str, int, int]) -> None:
         """The cluster goes on without a lost member, and nobody goes back."""

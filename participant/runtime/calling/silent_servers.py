@@ -1,0 +1,80 @@
+"""Gives up requests to a worker that has vanished or stands still, in time to find its agents at their next host.
+
+Such a worker closes no connection, and a reply may rightly take long. So while requests wait, a silent worker is asked whether it
+is there. Any answer will do. Patience grows after each verdict, since the worker may be busy or far away.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable
+
+
+_QUIET_SECONDS: Final = 0.75
+_PATIENCE_SECONDS: Final = 1.0
+_PATIENCE_SECONDS_MAX: Final = 16.0
+_SERVERS_MAX: Final = 1024
+"""With more, those without a request are forgotten."""
+
+
+class _Server:
+    def __init__(self) -> None:
+        self.waiting: set[asyncio.Timeout] = set()
+        self.heard_at = 0.0
+        self.patience = _PATIENCE_SECONDS
+        self.watch: asyncio.Task[None] | None = None
+
+
+class SilentServers:
+    """For the requests of one event loop."""
+
+    def __init__(self) -> None:
+        self._servers: dict[str, _Server] = {}
+        self._clock = asyncio.get_running_loop().time
+
+    @asynccontextmanager
+    async def watching(self, url: str, ping: Callable[[], Awaitable[object]]) -> AsyncIterator[None]:
+        """Goes around a request that may be sent again. Raises `TimeoutError` if neither it nor `ping` gets an answer."""
+        if (server := self._servers.get(url)) is None:
+            if len(self._servers) >= _SERVERS_MAX:
+                self._servers = {name: each for name, each in self._servers.items() if each.watch}
+            server = self._servers[url] = _Server()
+        if not server.waiting:
+            server.heard_at = self._clock()
+        if server.watch is None:
+            server.watch = asyncio.create_task(self._watch(server, ping), name="pings", context=contextvars.Context())
+        async with asyncio.timeout(None) as limit:
+            server.waiting.add(limit)
+            try:
+                yield
+            finally:
+                server.waiting.discard(limit)
+        server.heard_at = self._clock()
+
+    async def _watch(self, server: _Server, ping: Callable[[], Awaitable[object]]) -> None:
+        while server.waiting:
+            if (left := server.heard_at + _QUIET_SECONDS - (asked_at := self._clock())) > 0:
+                await asyncio.sleep(left)
+                continue
+            with suppress(TimeoutError):
+                async with asyncio.timeout(server.patience):
+                    await ping()
+                server.heard_at = self._clock()
+                server.patience = max(_PATIENCE_SECONDS, 2 * (server.heard_at - asked_at))
+            if server.heard_at < asked_at:
+                server.patience = min(2 * server.patience, _PATIENCE_SECONDS_MAX)
+                while server.waiting:
+                    server.waiting.pop().reschedule(0)
+        server.watch = None
+
+    async def close(self) -> None:
+        """Ask no more."""
+        if tasks := [each.watch for each in self._servers.values() if each.watch is not None]:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)

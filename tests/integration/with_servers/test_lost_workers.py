@@ -1,0 +1,161 @@
+"""Workers of one database are killed, frozen and crashed. Nothing that was answered is undone, and no pause ends a process."""
+
+import asyncio
+import signal
+from functools import partial
+
+import pytest
+
+from cleancut import CallFailed, CallTimeout, Client, Context, Participant, handler
+from participant.sinks.file import FileSink
+from protocol.errors import ConfigError, FencedError, Overloaded
+from tests.troubled_worker import Counter, Crash, Desk, Draw, Wait
+from tests.waiting import block_until, until
+from tests.worker_program import Add, Pass, Where
+from tests.workers import PATIENCE
+
+pytestmark = pytest.mark.timeout(3 * PATIENCE)
+
+
+@pytest.fixture
+def start(workers):
+    return partial(workers.start, program="tests.troubled_worker")
+
+
+def test_a_frozen_leader_is_replaced_and_joins_again_with_the_call_that_it_had(workers, start):
+    (first,), (second,) = start(desks=["main"]), start(desks=["main"])
+    assert second.call("desk/main", Add()) == 1
+    drawn = first.call("desk/main", Draw(), "t")
+    first.process.send_signal(signal.SIGSTOP)
+    first.ask("desk/main", Add())
+    assert second.call("desk/main", Where()) == second.process.pid
+    first.process.send_signal(signal.SIGCONT)
+    assert first.reply() == 2
+    assert second.stop() == 0
+    assert (first.call("desk/main", Draw(), "t"), first.call("desk/main", Add())) == (drawn, 3)
+    assert workers.ledger.state.incarnation == 1
+    assert first.stop() == 0
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("count", [1, 3])
+def test_all_workers_are_killed_right_after_their_first_answers(workers, start, count):
+    old = start(count)
+    drawn = [old[0].call(f"counter/{number}", Draw(), f"t{number}") for number in range(count)]
+    for each in old:
+        each.kill()
+    new = start(count)
+    assert [new[0].call(f"counter/{number}", Draw(), f"t{number}") for number in range(count)] == drawn
+    assert workers.ledger.state.incarnation == 1
+
+
+@pytest.mark.thorough(but=[1])
+@pytest.mark.parametrize("incarnation", [1, 2])
+def test_a_worker_that_dies_with_agents_before_its_log_begins_costs_no_rollback(workers, start, incarnation):
+    (staying,) = start()
+    (dying,) = start(desks=["new"], dies_in=incarnation, wait=incarnation > 1)
+    if incarnation > 1:
+        assert staying.call("desk/new", Add()) == 1
+        workers.api("/v1/epochs", {"wait": True})
+        assert dying.call("desk/new", Add(10)) == 11
+        workers.api("/v1/epochs/latest/restore", {})
+    assert dying.process.wait(PATIENCE) == 9
+    assert staying.call("desk/new", Where()) == staying.process.pid
+    assert staying.call("desk/new", Add()) == (12 if incarnation > 1 else 1)
+    assert workers.ledger.state.incarnation == incarnation
+
+
+@pytest.mark.thorough(but=[False])
+@pytest.mark.parametrize("in_step", [False, True])
+async def test_a_message_that_kills_workers_is_a_dead_letter_and_those_beside_it_go_on(
+    workers, start, tmp_path, in_step
+):
+    deaths, files = tmp_path / "deaths", [tmp_path / f"waits-{number}" for number in range(4)]
+    count = 1 + in_step
+    await asyncio.to_thread(start, count)
+    async with Client(database=workers.url) as client:
+        call = partial(client.call, timeout=None)
+        innocent = asyncio.gather(*(call(f"counter/{each.name}", Wait(str(each))) for each in files))
+        await until(lambda: all(each.exists() for each in files))
+        poison = asyncio.ensure_future(call("counter/victim", Crash(str(deaths), in_step)))
+        while not (await asyncio.wait({poison}, timeout=0.1))[0] and len(workers.all) < 9:
+            if sum(each.process.poll() is None for each in workers.all) < count:
+                start(wait=False)
+        with pytest.raises(CallFailed, match="killed the process"):
+            poison.result()
+        # On a busy machine an innocent turn may not give way in time, which costs one more.
+        assert len(set(deaths.read_text().split())) in {3, 4}
+        assert await call("counter/victim", Add()) == 1
+        while not (await asyncio.wait({innocent}, timeout=0.1))[0]:
+            for each in files:
+                each.unlink(missing_ok=True)
+        assert innocent.result() == ["done"] * len(files)
+    assert workers.ledger.state.incarnation == 1
+
+
+@pytest.mark.thorough
+def test_a_turn_that_waits_outlasts_any_number_of_kills(start, tmp_path):
+    file = tmp_path / "waits"
+    for kills in range(6):
+        (worker,) = start()
+        worker.ask("counter/a", Wait(str(file)), "t")
+        block_until(lambda: file.exists() and str(worker.process.pid) in file.read_text().split())  # noqa: B023
+        assert worker.call("counter/b", Add()) == kills + 1
+        if kills < 5:
+            worker.kill()
+    file.unlink()
+    assert worker.reply() == "done"
+
+
+async def test_calls_streams_sinks_and_events_of_a_program_outlast_its_replacement(workers, tmp_path):
+    go_on, runs = asyncio.Event(), []
+
+    class Slow(Desk, kind="slow"):
+        @handler
+        async def on_pass(self, ctx: Context, message: Pass) -> str:
+            runs.append(message.text)
+            self.total += 1
+            ctx.stream(message.text)
+            await go_on.wait()
+            ctx.emit("out", message.text)
+            return message.text
+
+    async def read(items):
+        return [each async for each in items]
+
+    slow, sink = Slow("main"), FileSink("out", tmp_path / "out")
+    async with Participant(slow, hosts=[Counter], sinks=[sink], database=workers.url, id="named") as worker:
+        events = asyncio.ensure_future(read(worker.events()))
+        assert await worker.call("slow/main", Add()) == 1
+        stream = worker.stream("slow/main", Pass("first"))
+        items = asyncio.ensure_future(read(stream))
+        await until(lambda: runs)
+        call = asyncio.ensure_future(worker.call("slow/main", Pass("second"), timeout=None))
+        assert await worker.call("counter/a", Add()) == 1
+        worker._driver.end(FencedError("replaced"))
+        with pytest.raises(Overloaded, match="joining again"):
+            worker.ingest_nowait("counter/a", Add())
+        with pytest.raises(CallTimeout, match="joining again"):
+            await worker.call("counter/a", Where(), timeout=1e-6)
+        go_on.set()
+        assert (await call, (await items)[-1], stream.reply) == ("second", "first", "first")
+        assert (slow.total, await worker.call("counter/a", Add())) == (3, 2)
+        assert worker.id.startswith("named-")
+        assert not events.done()
+    assert any("was replaced" in getattr(each, "reason", "") for each in await events)
+    written = (tmp_path / "out").read_bytes()
+    assert (written.count(b'"first"'), written.count(b'"second"')) == (1, 1)
+
+
+async def test_a_worker_ends_quietly_while_it_joins_again_and_with_the_error_if_it_cannot(workers):
+    async def refuse(_):
+        raise ConfigError("database", "the password has changed")
+
+    async with Participant(hosts=[Counter], database=workers.url) as worker:
+        worker._driver.end(FencedError("replaced"))
+    worker = await Participant(hosts=[Counter], database=workers.url).__aenter__()
+    worker._open_database.open = refuse
+    worker._driver.end(FencedError("replaced"))
+    for waits in (worker.call("counter/a", Add()), worker.run(), worker.__aexit__(None, None, None)):
+        with pytest.raises(ConfigError, match="password"):
+            await waits
