@@ -60,8 +60,9 @@ class ParticipantConfig:
     cluster: str
     """Name of the cluster."""
     database: str = field(default="", repr=False)
-    """``postgresql://user:password@host:port/database``: the only setting that a fleet needs. All workers with this URL are one
-    cluster. Without it: the variable ``CLEANCUT_DATABASE``. It needs the extra ``cleancut[postgres]``."""
+    """``postgresql://user:password@host:port/database``, in place of `folder`: all processes with this URL are one
+    cluster, and need nothing else. Without it: the variable ``CLEANCUT_DATABASE``, which also replaces a `folder`
+    without data. "" ignores the variable. It needs the extra ``cleancut[postgres]``."""
     coordinators: Sequence[str] = ()
     """``host:port`` or ``https://host:port`` of each coordinator's API. One that answers is enough to find the others."""
     transport: str = field(default="websocket", repr=False)

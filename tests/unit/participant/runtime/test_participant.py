@@ -30,6 +30,8 @@ def test_each_setting_is_an_argument_with_its_type_and_default() -> None:
         default = inspect.Parameter.empty if field.default is MISSING else field.default
         if name in {"id", "cluster", "durability"}:
             default = ""  # `folder` may say them
+        if name == "database":
+            default = None  # the environment may say it
         assert taken[name].default == default, name
         # An argument may take more spellings than the setting keeps, such as "10m".
         wanted = "Literal['', 'epoch', 'turn']" if name == "durability" else field.type
@@ -56,12 +58,13 @@ def test_each_setting_reaches_the_configuration() -> None:
         "allow_lost_input": True, "idle_after": 11, "own_checkpoints": 12_000, "expire_keys": True,
         "log": "postgresql://db:5432/shop",
     }  # fmt: skip
-    assert {*given, "secret"} == set(SETTINGS)
+    assert {*given, "secret", "database"} == set(SETTINGS)
     assert all(value != SETTINGS[name].default for name, value in given.items()), "else nothing is shown"
     config = Participant(**given).config
     assert {name: getattr(config, name) for name in given} == given
     secret = bytes(range(32))
     assert Participant(id="one", cluster="shop", store="memory:x", secret=secret).config.secret == secret
+    assert Participant(database=given["log"]).config.database == given["log"]
 
 
 @pytest.mark.parametrize(
