@@ -201,6 +201,10 @@ class Move:
             yield f"the store is encrypted: give each worker a copy of {keyring_path(old.secret_file)}, named by {VARIABLE}"
         if self._keys.separate:
             yield "the participants' own keys are no longer used: whoever can read the database can speak for all"
+        if fences := sorted({name for each in old.coordinators for name in each.fences}):
+            yield f"no coordinator raises the fences {listed(fences)} any more; the workers' sinks raise their own"
+        if not old.alone and ledger.state.just_recovered:
+            yield "the ledger was made from the store, for want of the coordinators' journals, so the numbers of epochs leap"
         if ledger.policy.durability != POLICY.durability:
             yield f"the durability stays {ledger.policy.durability!r}, so all go back to an epoch when a worker is lost"
         if left := [each.id for each in ledger.participants.listed() if not (each.shared_log or each.agentless)]:

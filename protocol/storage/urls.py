@@ -80,6 +80,15 @@ def bucket_of(url: str) -> tuple[str, str]:
     return match[1], match[2].lstrip("/")
 
 
+def has_plugin(url: str) -> bool:
+    """Whether another package has taken this URL of a database. Its store comes first, since it may have the cluster's epochs."""
+    if set(url) & set("@?#"):
+        return False  # no package is given such a URL
+    from importlib.metadata import entry_points
+
+    return url.partition(":")[0] in entry_points(group=ENTRY_POINTS).names
+
+
 def plugin_of(url: str) -> EntryPoint:
     """The entry point that opens this URL.
 
@@ -88,7 +97,7 @@ def plugin_of(url: str) -> EntryPoint:
     """
     from importlib.metadata import entry_points
 
-    scheme, installed = scheme_of(url), entry_points(group=ENTRY_POINTS)
+    scheme, installed = url.partition(":")[0], entry_points(group=ENTRY_POINTS)
     if scheme not in installed.names:
         known = ", ".join(f"{each}://" for each in (*BUCKET_EXTRAS, *sorted(installed.names)))
         raise ConfigError(

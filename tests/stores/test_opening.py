@@ -76,7 +76,10 @@ def example(tmp_path, monkeypatch):
     folder, installed = ROOT / "examples" / "stores", tmp_path / "site" / "more_stores-1.dist-info"
     points = tomllib.loads((folder / "pyproject.toml").read_text())["project"]["entry-points"]["cleancut.stores"]
     installed.mkdir(parents=True)
-    lines = [f"{name} = {value}" for name, value in (points | {"broken": "no_such_module:open"}).items()]
+    lines = [
+        f"{name} = {value}"
+        for name, value in (points | dict.fromkeys(("broken", "postgres"), "no_such_module:open")).items()
+    ]
     (installed / "entry_points.txt").write_text("\n".join(["[cleancut.stores]", *lines]))
     monkeypatch.syspath_prepend(installed.parent)
     monkeypatch.syspath_prepend(folder)
@@ -88,6 +91,7 @@ def test_a_store_of_another_package_takes_a_copy(cli, example, filled):
     assert contents(open_store(example, CLUSTER)) == contents(filled)
     assert cli("store", "check", "--store", example, "--cluster", CLUSTER).code == 0
     assert "no_such_module:open cannot open" in cli("store", "test", "broken://x").err
+    assert "no_such_module:open cannot open" in cli("store", "test", "postgres://127.0.0.1:0/x").err
 
 
 def test_fsspec_breaks_no_other_promises_than_those_of_atomic_writes(cli, example, tmp_path):

@@ -17,7 +17,10 @@ from cleancut import Client, Participant
 from coordinator.cli.commands.move import move
 from coordinator.cli.commands.store_move import move as store_move
 from coordinator.cli.exits import Failure
+from coordinator.cli.own_data import coordinators_in
 from coordinator.config import load_config
+from coordinator.ledger import Ledger
+from coordinator.runtime.disasters import raft_folder
 from coordinator.runtime.service import _open_store
 from participant.runtime.offline import fleet_move
 from protocol.errors import ConfigError, Refused
@@ -120,7 +123,7 @@ def shop(workers, tmp_path, ask):
         block_until(lambda: "hangs" in bank() and ask("questions", "list", "--dir", folder)["questions"])
         return old
 
-    def finish(*, epoch=True):
+    def finish(*, epoch=True, goes_back=False):
         (new,) = workers.start(program=PROGRAM)
         assert new.call("till/main", Buy("")) == 105
         assert new.call("shop/ann", Buy("a"), "first") == ["paid a"]
@@ -135,7 +138,8 @@ def shop(workers, tmp_path, ask):
         assert new.call("shop/cy", Buy("hangs"), "cut") == ["settled"]
         assert bank() == ["a", "asks", "b", "c", "hangs"]
         assert all(ask("task", "show", token, *there)["turns"] for token in ("first", "second"))
-        assert ([*workers.ledger.state.savepoints], workers.ledger.state.incarnation) == (["golden"] * epoch, 1)
+        assert [*workers.ledger.state.savepoints] == ["golden"] * epoch
+        assert (workers.ledger.state.incarnation > 1) == goes_back
         return new
 
     return SimpleNamespace(folder=folder, begin=begin, finish=finish, words=("--dir", folder, "--to", workers.url))
@@ -230,6 +234,43 @@ def test_a_cluster_moves_with_its_logs_and_steps(shop, workers, other_url, home,
     with pytest.raises(ConfigError, match="has moved to postgresql://postgres@"):
         _open_store(load_config(shop.folder / "c0.toml", env={}))
     shop.finish()
+
+
+@pytest.mark.thorough
+def test_a_cluster_on_several_machines_moves_from_one_of_them(shop, workers, cli, ask, tmp_path):  # noqa: F811
+    with coordinators(shop.folder, 3, cli):
+        old = shop.begin(durability="turn", local=str(tmp_path / "far"))
+        old.stop()
+        assert cli("keys", "token", "operator", "--name", "ann", "--dir", shop.folder).code == 0
+        ask("keys", "revoke", "ann", "--dir", shop.folder)
+    ask("log", "move", "--cluster", "shop", "--local", tmp_path / "far", "--to", workers.url)
+    (warning,) = run(move, "--config", shop.folder / "c1.toml", "--to", workers.url)["warnings"]
+    assert "made from the store" in warning
+    shop.finish(goes_back=True)
+    assert workers.ledger.state.keys["ann"].is_revoked
+
+
+@pytest.mark.thorough
+def test_a_log_that_is_given_up_counts_as_a_lost_disk(shop, workers, ask, tmp_path):
+    shop.begin().kill()
+    assert "have not come along" in run(move, *shop.words, "--without", "main")["warnings"][0]
+    (new,) = workers.start(program=PROGRAM)
+    assert new.call("shop/ann", Buy("a"), "first") == ["paid a"]
+    new.ask("shop/ann", Buy("b"))
+    block_until(lambda: ask("effects", "list", "--in-doubt", "--database", workers.url)["effects"])
+    assert (tmp_path / "bank").read_text().split().count("b") == 1
+
+
+def test_the_ledger_is_that_of_the_coordinator_that_a_majority_would_elect(cli, tmp_path):  # noqa: F811
+    listed = ",".join(f"c{n}=127.0.0.1:{7400 + n}:{7500 + n}" for n in range(3))
+    assert cli("keys", "init", tmp_path / "shop", "--cluster", "shop", "--coordinators", listed).code == 0
+    configs, ledger = coordinators_in(tmp_path / "shop", "shop"), Ledger("shop")
+    for config, (term, index, elected) in zip(configs, [(1, 9, None), (2, 5, "c1"), (2, 6, "c2")], strict=True):
+        config.data_dir.mkdir(exist_ok=True)
+        ledger.state.leader = config.id
+        raft_folder.seed(config.data_dir / "raft", raft_folder._identity(config), ledger.dump(), term=term, index=index)
+        agreed = raft_folder.agreed_ledger(configs)
+        assert (agreed and agreed.state.leader) == elected
 
 
 @pytest.mark.thorough
