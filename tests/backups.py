@@ -5,11 +5,17 @@ import shutil
 import subprocess
 from contextlib import contextmanager
 
+import pytest
+
 from tests import databases
 from tests.prerequisites import program
 from tests.waiting import block_until
 
 _names = itertools.count()
+
+
+def thorough(*values):
+    return [pytest.param(each, marks=pytest.mark.thorough) for each in values]
 
 
 def sql(server, statement, database="postgres"):

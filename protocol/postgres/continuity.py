@@ -7,9 +7,8 @@ and knows how far the leader's beat had come. The first row of this table that f
 =================================================================  ===================  ==============
 what is found                                                      without a witness    with one
 =================================================================  ===================  ==============
-another server, database or table: a dump, or a template           `COPIED`             `COPIED`
+another server, database, table or row: a dump, a template         `COPIED`             `COPIED`
 the cluster was recovered since the witness has looked                                  `RECOVERED`
-the rows were loaded into the same table                           `COPIED`             if it misses a beat
 the witness misses a beat, or one has said so                      `OLDER`              `OLDER`
 a new timeline or a base backup, and commits waited for no standby `UNSURE`             `OLDER`
 the same, and they did wait                                        `UNSURE`             `SAME`
@@ -108,11 +107,9 @@ class Verdict(Enum):
 def verdict(now: Reading, seen: Seen | None) -> Verdict:
     """See the module. `seen` is None in a process that has just come."""
     mark, then, here = now.mark, now.mark.site, now.site
-    if (here.system, here.database, here.table) != (then.system, then.database, then.table):
+    if now.reloaded or (here.system, here.database, here.table) != (then.system, then.database, then.table):
         return Verdict.COPIED
     if seen is None:
-        if now.reloaded:
-            return Verdict.COPIED
         if now.has_branched or (here.started != then.started and now.address not in mark.addresses):
             return Verdict.UNSURE
         return Verdict.OLDER if mark.older else Verdict.SAME
@@ -120,7 +117,7 @@ def verdict(now: Reading, seen: Seen | None) -> Verdict:
         return Verdict.RECOVERED
     ends = {**dict(mark.ends), then.started: now.beat}
     if seen.recovered > mark.recovered or seen.beat > ends.get(seen.started, -1):
-        return Verdict.COPIED if now.reloaded else Verdict.OLDER
+        return Verdict.OLDER
     # Others may have had commits confirmed after the last beat that this witness has seen.
     return Verdict.OLDER if mark.older or (now.has_branched and not seen.synchronous) else Verdict.SAME
 

@@ -19,9 +19,11 @@ if TYPE_CHECKING:
 
 TABLE: Final = """
 CREATE TABLE cleancut_mark (
-  one boolean PRIMARY KEY DEFAULT true CHECK (one), mark text NOT NULL, written text NOT NULL DEFAULT pg_current_xact_id()::xid
-);"""
-"""``written`` equals the row's ``xmin`` unless a restore has loaded the row. Vacuum and freezing keep that."""
+  one boolean UNIQUE DEFAULT true CHECK (one), mark text NOT NULL, written text NOT NULL DEFAULT pg_current_xact_id()::xid
+);
+ALTER TABLE cleancut_mark REPLICA IDENTITY FULL;"""
+"""``written`` equals the row's ``xmin`` unless a restore has loaded the row. Vacuum and freezing keep that. pg_repack would not, but it
+passes over a table without a primary key."""
 _DATABASE: Final = "(SELECT oid::bigint FROM pg_database WHERE datname = current_database())"
 _STARTED: Final = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint"
 _SYNCHRONOUS: Final = (
@@ -119,7 +121,7 @@ class Witness:
             if found not in {Verdict.SAME, Verdict.OLDER}:
                 break
             mark = continuity.marked(now, older=found is Verdict.OLDER)
-            if not writes or (mark == now.mark and not now.reloaded):
+            if not writes or mark == now.mark:
                 break
             self._pool.run(MARK, mark=encode(mark), **unchanged)
         if found is Verdict.SAME:

@@ -28,6 +28,8 @@ T = TypeVar("T")
 WAY_OUT: Final = "free some space or inodes there, or mend the disk; it then goes on by itself"
 SERVER_AWAY: Final = "EHOSTDOWN"
 """The `StoreError.errno_name` of a database that may come back."""
+SERVER_OLDER: Final = "ESTALE"
+"""That of one that has come back without commits that it had confirmed."""
 _FULL: Final = frozenset({"ENOSPC", "EDQUOT"})
 _MAY_PASS: Final = _FULL | {"EIO", "EROFS", "EACCES"}
 _START_RETRY_SECONDS: Final = 1.0

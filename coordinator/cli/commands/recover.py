@@ -2,6 +2,7 @@
 
 The ledger of a program that runs alone is written into its folder. That of a cluster goes into the store, where each
 coordinator finds it at its next start (`coordinator.runtime.disasters.admission`). So the command runs once, on any machine.
+That of a cluster in a database goes into its rows (`coordinator.runtime.database.recovery`).
 """
 
 from __future__ import annotations
@@ -51,8 +52,29 @@ if TYPE_CHECKING:
     help="A folder of `cleancut backup`. What is missing in --dir and in the store comes back from it first.",
 )
 @click.option("--config", type=click.Path(path_type=Path), help="A coordinator's settings file, in place of --dir.")
+@click.option(
+    "--copy", is_flag=True, help="With --database: its original lives on. It will do no steps and deliver no outputs."
+)
+@click.option(
+    "--epochs-from", metavar="STORE", help="With --copy: the original's bucket, or a copy of it. It is only read."
+)
+@click.option("--force", is_flag=True, help="With --copy: although the database looks like the original.")
+@click.option(
+    "--roll-back",
+    is_flag=True,
+    help="With --database: go back to the newest epoch, as sinks demand if a rollback was lost.",
+)
 @looks_at_cluster
-def recover(session: Session, *, backup: Path | None, config: Path | None) -> None:
+def recover(
+    session: Session,
+    *,
+    backup: Path | None,
+    config: Path | None,
+    copy: bool,
+    epochs_from: str | None,
+    force: bool,
+    roll_back: bool,
+) -> None:
     """Make the coordinators' ledger anew from the store, with its savepoints, and go on from the newest whole epoch.
 
     This is for coordinators that have lost their data or have an older copy of it, and for a store that was lost or put back.
@@ -66,7 +88,74 @@ def recover(session: Session, *, backup: Path | None, config: Path | None) -> No
       cleancut recover --dir ./shop
     The store is lost, or everything:
       cleancut recover --from /backup/shop --dir ./shop
+    A cluster's database was put back from a dump:
+      cleancut recover --database postgresql://team@db/team
+    It was copied for staging:
+      cleancut recover --database postgresql://team@db/staging --copy
     """  # noqa: D301 - click wants the character itself
+    if (epochs_from or force) and not copy:
+        raise click.UsageError("--epochs-from and --force go with --copy")
+    if session.database_url and config is None:
+        if backup is not None:
+            raise click.UsageError("--from is for folders: put a database back with pg_restore, then leave --from out")
+        _recover_database(session, copy=copy, epochs_from=epochs_from, force=force, roll_back=roll_back)
+    elif copy or roll_back:
+        raise click.UsageError("--copy and --roll-back go with --database; `cleancut fork` copies other clusters")
+    else:
+        _recover_files(session, backup, config)
+
+
+def _recover_database(session: Session, *, copy: bool, epochs_from: str | None, force: bool, roll_back: bool) -> None:
+    from msgspec.structs import replace
+
+    from coordinator.runtime.database.recovery import recover_rows
+    from protocol.postgres.cluster import TABLES, demand_whole, read_unchecked
+    from protocol.postgres.continuity import Verdict, verdict
+    from protocol.postgres.pool import Pool
+    from protocol.postgres.witness import Witness
+    from protocol.storage import open_store
+    from protocol.storage.urls import shown
+
+    url = session.database_url
+    pool = Pool(url, setting="--database", tables=TABLES)
+    click.get_current_context().call_on_close(pool.close)
+    demand_whole(pool)
+    if (cluster := read_unchecked(pool)) is None:
+        raise Failure(Exit.NOT_FOUND, f"{pool.where} has no cluster", "put its dump back first, with pg_restore")
+    read = Witness(pool).read()
+    found = verdict(read.now, None)
+    in_use = Failure(Exit.REFUSED, f"workers run on {pool.where}", "check the URL, or stop them first", code="in-use")
+    if found is Verdict.SAME and cluster.leader:
+        raise in_use
+    if copy and found in {Verdict.SAME, Verdict.OLDER} and not (force or read.now.mark.dry_run):
+        problem = f"{pool.where} looks like the original, and --copy would put it in dry-run for good"
+        raise Failure(Exit.REFUSED, problem, "check the URL. If it is a copy all the same, add --force")
+    if copy and cluster.store:
+        if not epochs_from:
+            problem = f"the original keeps its epochs in {shown(cluster.store)}, which its copy must not share"
+            raise Failure(Exit.REFUSED, problem, "name that with --epochs-from: they are then copied into the database")
+        source = open_store(epochs_from, cluster.name, writable=False)
+        copy_epochs(source, open_target(session, source, url, cluster.name, repair=True), cluster.keys, repair=True)
+        cluster = replace(cluster, store="")
+    store = open_store(cluster.store or url, cluster.name)
+    with epoch_progress("reading") as progress:
+        made = recover_rows(
+            pool, cluster, store, read, at=time.time_ns(), copy=copy, roll_back=roll_back, progress=progress
+        )
+    if made is None:
+        raise in_use
+    _tell(session, made, None, [])
+    if (origin := made.ledger.state.origin) is not None and origin.dry_run:
+        note("it is a copy in dry-run: it does no steps, and delivers no outputs. Start its workers")
+    else:
+        note(
+            "input since the database's last commit is lost, and outputs since then may leave again. Start the workers"
+        )
+        if made.ledger.state.leap is not None:
+            note("if a sink refuses their incarnation, the lost time had a rollback: run this again with --roll-back")
+
+
+def _recover_files(session: Session, backup: Path | None, config: Path | None) -> None:
     from coordinator.config import load_config
     from coordinator.ledger.recovery import mark_gap
     from coordinator.runtime.disasters.backup_files import bring_back, files_of

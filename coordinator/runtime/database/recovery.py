@@ -19,6 +19,7 @@ from coordinator.runtime.disasters.recovery import make_anew
 from coordinator.runtime.disasters.traces import read_traces
 from protocol.epochs.digests import digest
 from protocol.epochs.documents import canonical_json
+from protocol.postgres.cluster import has_table
 from protocol.postgres.continuity import Mark
 from protocol.postgres.witness import MARK, Witness, encode
 from protocol.restore.forks import FORK_KEY, Fork, read_fork, signed_bytes
@@ -41,11 +42,16 @@ WITH marked AS ({MARK} AND (SELECT beat FROM cleancut_cluster FOR UPDATE) = %(ol
 commands AS (DELETE FROM cleancut_commands USING marked), seats AS (DELETE FROM cleancut_seats USING marked)
 UPDATE cleancut_cluster SET {", ".join(f"{name} = %({name})s" for name in Head._fields)}, dump = %(dump)s, store = %(store)s
 FROM marked RETURNING beat"""
+_ONE_GAP: Final = "UPDATE cleancut_ledgers SET gap = %(gap)s WHERE cluster = %(cluster)s AND (gap <> '' OR %(due)s)"
+"""A log that finds the same loss has opened a gap of its own, or will. Under one name, one command closes both."""
 
 
 def recover_if_older(pool: Pool, cluster: Cluster, store: ObjectStore, *, at: int) -> None:
-    """What a worker does before it takes part. It needs no person, since a witness has seen this database replace the original."""
-    while (read := Witness(pool).check(writes=True)).now.mark.older:
+    """What a worker does before it takes part. It needs no person, since a witness has seen this database replace the original.
+
+    If this attempt does not count, and no other has, the first look at the ledger makes the worker start again.
+    """
+    if (read := Witness(pool).check(writes=True)).now.mark.older:
         made = recover_rows(pool, cluster, store, read, at=at)
         if made is not None and (gap := made.ledger.state.gaps.open) is not None:
             log.warning(
@@ -64,6 +70,7 @@ def recover_rows(
     *,
     at: int,
     copy: bool = False,
+    roll_back: bool = False,
     progress: Progress = lambda *_: None,
 ) -> Recovered | None:
     """End all sessions, let the numbers leap, and open a gap. None: the rows have changed since `read`, and stay as they are.
@@ -75,13 +82,14 @@ def recover_rows(
         read: The mark, as the caller has judged it.
         at: Wall clock, ns.
         copy: The original lives on. This cluster is in dry-run from now on, and so needs no gap.
+        roll_back: Begin a new incarnation, above all that sinks may have seen in the lost time.
         progress: Called between epochs.
     """
     found, keys, now = LedgerRows(pool).look(None), cluster.keys, read.now
     own = ledger_of(found, cluster.name)
     # A bucket has gone on after the dump, and the logs do not reach its epochs.
     behind = bool(read_traces(store, keys, read_fork(store, keys)).unknown_to(own.state))
-    made = make_anew(store, keys, cluster.name, [own], progress, at=at, put_back=behind)
+    made = make_anew(store, keys, cluster.name, [own], progress, at=at, put_back=behind or roll_back)
     state = made.ledger.state
     forget_addresses(state)
     dry_run = state.origin is not None and state.origin.dry_run
@@ -95,7 +103,11 @@ def recover_rows(
     head = begun_anew(found.head, dump)._asdict()
     pool.run(RECOVER, mark=mark, old_beat=now.beat, dump=dump, store=cluster.store, **read.unchanged, **head)
     # The statement's own answer would not do: one whose answer was lost is sent again, and then finds another mark.
-    return made if Witness(pool).read().now.mark.recovered == state.session else None
+    if Witness(pool).read().now.mark.recovered != state.session:
+        return None
+    if state.gaps.open is not None and state.participants and has_table(pool, "cleancut_ledgers"):
+        pool.run(_ONE_GAP, gap=state.gaps.open.name, cluster=cluster.name, due=behind or now.mark.older)
+    return made
 
 
 def _put_in_dry_run(ledger: Ledger, cluster: Cluster, store: ObjectStore) -> None:

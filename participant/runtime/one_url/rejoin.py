@@ -20,6 +20,7 @@ from participant.runtime.calling.api_link import UNKNOWN_OUTCOME
 from participant.runtime.calling.caller import ONCE
 from participant.runtime.shared.lifetime import Lifetime
 from protocol.errors import FencedError, Refused, SnapshotError, StoreError
+from protocol.system.disk_space import SERVER_OLDER
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
@@ -78,7 +79,8 @@ class Rejoin:
     def _ends(self, error: SnapshotError | None) -> bool:
         if self.joining is not None:
             return True  # its start raises the error
-        if not isinstance(error, FencedError) or self._since is None:
+        is_ahead = isinstance(error, StoreError) and error.errno_name == SERVER_OLDER
+        if not (is_ahead or isinstance(error, FencedError)) or self._since is None:
             self._end(error)
             return False
         if self._leaving:

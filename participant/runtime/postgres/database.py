@@ -24,7 +24,7 @@ from participant.runtime.postgres.schema import SCHEMA, TABLES
 from protocol.data_format import DATA_FORMAT, too_new
 from protocol.errors import ConfigError, FencedError, StoreError
 from protocol.postgres.statements import STANDBY, UNSAFE, Frequent, loses_commits
-from protocol.system.disk_space import SERVER_AWAY, DiskSpace
+from protocol.system.disk_space import SERVER_AWAY, SERVER_OLDER, DiskSpace
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -279,6 +279,7 @@ class Database:
                 self.where,
                 f"the database has come back older: it had confirmed commit {self._commits} of this log, and has lost it. "
                 "Bring the server with the newest commits back before this participant starts again",
+                errno_name=SERVER_OLDER,
             )
         if version > DATA_FORMAT:
             raise StoreError("open", self.where, too_new("it", version))

@@ -1,6 +1,7 @@
 """One PostgreSQL server for the tests of a worker, and a schema in it for each test."""
 
 import itertools
+import os
 from contextlib import ExitStack, closing
 
 import pytest
@@ -18,10 +19,21 @@ def postgres():
 
 @pytest.fixture
 def log_url(postgres):
-    schema = f"test{next(_schemas)}"
+    """With TEST_DATABASE=role it is that of an ordinary role, and with TEST_DATABASE=pooler also of PgBouncer."""
+    from tests import databases
+
+    schema, way = f"test{next(_schemas)}", os.environ.get("TEST_DATABASE")
     with postgres.connect() as connection:
         connection.execute(f"CREATE SCHEMA {schema}")
-    return f"postgresql://postgres:hunter2@127.0.0.1:{postgres.port}/postgres?options=-csearch_path%3D{schema}"
+        if way:
+            connection.execute(f"CREATE ROLE {schema}; ALTER SCHEMA {schema} OWNER TO {schema}")
+            connection.execute(f"GRANT CREATE ON DATABASE postgres TO {schema}")
+    if way == "pooler":
+        with databases.pgbouncer(postgres, f"{schema}; SET ROLE {schema}") as url:
+            yield url.replace("@", ":hunter2@")
+    else:
+        role = f"-crole%3D{schema}%20" if way else ""
+        yield f"postgresql://postgres:hunter2@127.0.0.1:{postgres.port}/postgres?options={role}-csearch_path%3D{schema}"
 
 
 @pytest.fixture

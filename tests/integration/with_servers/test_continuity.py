@@ -2,6 +2,7 @@
 
 import os
 import signal
+import time
 from contextlib import ExitStack, closing
 
 import pytest
@@ -14,7 +15,7 @@ from protocol.postgres.cluster import TABLES, demand_whole, found_cluster, read_
 from protocol.postgres.pool import Pool
 from protocol.storage import open_store
 from tests import backups, databases
-from tests.backups import sql, url_of
+from tests.backups import sql, thorough, url_of
 from tests.waiting import block_until
 
 COPIED, UNSURE = "put back from a dump, or is a copy.*recover --database.*--copy", "no worker from before"
@@ -56,7 +57,7 @@ def newcomer(url):
 def gap_after_a_start(url):
     with closing(Pool(url)) as pool:
         cluster = read_cluster(pool)
-        recover_if_older(pool, cluster, open_store(url, cluster.name), at=2 * 10**18)
+        recover_if_older(pool, cluster, open_store(url, cluster.name), at=time.time_ns())
         return read_ledger(pool, cluster.name).state.gaps.open
 
 
@@ -70,7 +71,12 @@ def test_upkeep_and_restarts_raise_no_alarm(server):
         os.kill(int(pid.read_text().split()[0]), signal.SIGINT)
         block_until(lambda: not pid.exists())
 
-    upkeep = "VACUUM FULL", "VACUUM FREEZE", "CLUSTER cleancut_mark USING cleancut_mark_pkey", "REINDEX SCHEMA public"
+    upkeep = (
+        "VACUUM FULL",
+        "VACUUM FREEZE",
+        "CLUSTER cleancut_mark USING cleancut_mark_one_key",
+        "REINDEX SCHEMA public",
+    )
     for each in (*upkeep, server.crash, shut_down):
         if isinstance(each, str):
             sql(server, each, name)
@@ -82,9 +88,6 @@ def test_upkeep_and_restarts_raise_no_alarm(server):
         old.write()
     assert gap_after_a_start(url.replace("127.0.0.1", "localhost")) is None
     old.write()
-    sql(server, "ALTER TABLE cleancut_mark ALTER mark TYPE text USING mark || ''", name)  # new rows, as from pg_repack
-    old.write()
-    assert gap_after_a_start(url) is None
 
 
 @pytest.mark.parametrize("way", ["--clean", "--data-only", "new database"])
@@ -130,7 +133,7 @@ def test_nothing_begins_in_half_a_restore(server):
         demand_whole(pool)
 
 
-@pytest.mark.parametrize("until", ["", "noon"])
+@pytest.mark.parametrize("until", ["", *thorough("noon")])
 def test_a_base_backup_waits_for_a_witness(server, until):
     old = Coordinator(url := url_of(backups.new_database(server), server))
     with backups.base_backup(server) as backup:
@@ -145,6 +148,7 @@ def test_a_base_backup_waits_for_a_witness(server, until):
     assert gap_after_a_start(url)
 
 
+@pytest.mark.thorough
 def test_a_late_witness_notices_files_that_were_taken_for_a_restart(server):
     old = Coordinator(url := url_of(backups.new_database(server), server))
     with backups.base_backup(server) as backup:
@@ -163,7 +167,7 @@ def test_a_late_witness_notices_files_that_were_taken_for_a_restart(server):
     assert gap_after_a_start(url) == gap is not None, "one loss is recovered once"
 
 
-@pytest.mark.parametrize("standby_was", ["synchronous", "asynchronous", "let go"])
+@pytest.mark.parametrize("standby_was", ["synchronous", *thorough("asynchronous", "let go")])
 def test_only_a_synchronous_failover_leaves_no_gap(stack, standby_was):
     primary = stack.enter_context(databases.postgresql_server())
     name = backups.new_database(primary)

@@ -1,0 +1,216 @@
+"""Real workers on a database that was put back, copied, or has failed over. The bank's own file is the judge."""
+
+import itertools
+import json
+import select
+import socket
+import subprocess
+import sys
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from urllib.parse import urlsplit
+
+import pytest
+
+from tests import backups, databases
+from tests.backups import thorough, url_of
+from tests.shop_program import Order, Paid
+from tests.waiting import block_until
+from tests.workers import Workers
+
+TILLS = 4
+
+
+class Shop(Workers):
+    def start(self, count=1, **settings):
+        return super().start(count, program="tests.shop_program", **settings)
+
+    def command(self, *words, code=0):
+        done = subprocess.run(
+            [sys.executable, "-m", "cleancut", *words, "--database", self.url],
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == code, done.stderr
+        return done.stderr if code else done.stdout
+
+    def refusal(self, **settings):
+        (worker,) = self.start(wait=False, **settings)
+        assert worker.process.wait(60)
+        return worker.log.read_text()
+
+    def lines(self, name):
+        path = self.folder / name
+        return path.read_text().splitlines() if path.exists() else []
+
+    def has_done_each_once(self, orders):
+        assert Counter(int(line.split()[0]) for line in self.lines("bank")) == Counter(orders)
+        block_until(lambda: len(self.lines("receipts")) >= len(orders))
+        assert len(self.lines("receipts")) == len(orders)
+
+
+def order(worker, number, way="resolve"):
+    return worker.call(f"till/{number % TILLS}", Order(str(number), way), f"order-{number}")
+
+
+def paid(worker):
+    return sorted(int(name) for till in range(TILLS) for name in worker.call(f"till/{till}", Paid()))
+
+
+@contextmanager
+def load(worker):
+    """Gives the list of the orders that are answered."""
+    done, over = [], threading.Event()
+
+    def run():
+        for number in itertools.takewhile(lambda _: not over.is_set(), itertools.count()):
+            order(worker, number)
+            done.append(number)
+
+    with ThreadPoolExecutor() as threads:
+        running = threads.submit(run)
+        try:
+            more(done)
+            yield done
+            more(done)
+        finally:
+            over.set()
+            running.result()
+
+
+def more(done):
+    before = len(done)
+    block_until(lambda: len(done) > before + 2 * TILLS)
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as made:
+        yield made
+
+
+@pytest.fixture
+def shop_at(stack, tmp_path_factory):
+    return lambda url: stack.enter_context(closing(Shop(url, tmp_path_factory.mktemp("shop"))))
+
+
+@pytest.mark.parametrize("case", ["plain", *thorough("bucket", "survivors", "rollback")])
+def test_one_dump_under_load_is_a_whole_backup(postgres, shop_at, tmp_path, case):
+    shop = shop_at(url_of(backups.new_database(postgres), postgres))
+    first = shop.start(2, **({"store": str(tmp_path)} if case == "bucket" else {}))
+    shop.wait_spread(first)
+    with load(first[0]) as done:
+        before, dumped = list(done), backups.dump(shop.url)
+        if case in {"bucket", "rollback"}:
+            more(done)
+            shop.command("epoch", "trigger", "--name", "later")
+    if case == "rollback":
+        shop.command("epoch", "restore", "later", "--yes")
+    order(first[0], -1, "plain")
+    shop.has_done_each_once([-1, *done])
+    if case != "survivors":
+        for each in first:
+            each.kill()
+    backups.restore(shop.url, dumped, "--clean", "--single-transaction")
+    if case == "survivors":
+        assert all(each.process.wait(60) and "cleancut recover" in each.log.read_text() for each in first)
+
+    gap = json.loads(shop.command("recover", "--json", *["--roll-back"] * (case == "rollback")))["gap"]
+    (worker,) = shop.start()
+    block_until(lambda: set(before) <= set(paid(worker)) < set(done))
+    replies = [order(worker, number) for number in done]
+    assert (set(replies[: len(before)]), replies[-1]) == ({"charged"}, "found")
+    assert paid(worker) == done
+    worker.ask("till/3", Order("-1", "plain"), "order--1")
+    block_until(lambda: "till/3 is parked: `charge` may have been done before" in worker.log.read_text())
+    shop.api("/v1/gaps/close", {"gap": gap})
+    block_until(lambda: not shop.pool.run("SELECT gap FROM cleancut_ledgers")[0][0])
+    assert order(worker, -2) == "charged"
+    shop.has_done_each_once([-2, -1, *done])
+    assert (shop.ledger.state.incarnation == 1) == (case in {"plain", "survivors"})
+
+
+@pytest.mark.parametrize("store", ["table", *thorough("bucket")])
+def test_a_copy_charges_nobody_and_never_reaches_its_original(postgres, shop_at, stack, tmp_path, store):
+    shop, staging = (shop_at(url_of(backups.new_database(postgres), postgres)) for _ in range(2))
+    settings = {"store": str(tmp_path)} if store == "bucket" else {}
+    first = shop.start(2, **settings)
+    shop.wait_spread(first)
+    with load(first[0]) as done:
+        before, dumped = list(done), backups.dump(shop.url)
+    ports = {urlsplit(each).port for each in (*shop.cluster.urls, *(each.address for each in first))}
+    if settings:
+        assert "workers run on" in shop.command("recover", "--copy", code=6)
+    for each in first:
+        each.kill()
+    ears = [stack.enter_context(socket.create_server(("127.0.0.1", port))) for port in ports]
+
+    def bucket():
+        return {each: each.stat().st_mtime_ns for each in tmp_path.rglob("*")}
+
+    untouched = bucket()
+    backups.restore(staging.url, dumped)
+    assert "--copy" in staging.refusal(**settings)
+    if settings:
+        assert "--copy" in staging.command("status", code=2)
+        assert "--epochs-from" in staging.command("recover", "--copy", code=6)
+        block_until(lambda: not shop.cluster.leader)
+        assert "looks like the original" in shop.command("recover", "--copy", code=6)
+    staging.command("recover", "--copy", *(["--epochs-from", str(tmp_path)] if settings else []))
+    if settings:
+        assert "leave store= out" in staging.refusal(**settings)
+        assert "would share that" in staging.refusal(effects=f"redis://127.0.0.1:{min(ports)}")
+    (worker,) = staging.start(id="a-first-to-dial")
+    block_until(lambda: set(before) <= set(paid(worker)))
+    assert {order(worker, -place, way) for place, way in enumerate(("plain", "idempotent", "resolve"), 1)} == {"dry"}
+    assert worker.stop() == 0
+    assert staging.lines("bank") == staging.lines("receipts") == select.select(ears, [], [], 0)[0] == []
+    assert bucket() == untouched
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("case", ["synchronous", "lagging", "lagging, and nobody survives"])
+def test_a_failover_under_load_charges_nobody_twice(shop_at, stack, case):
+    primary = stack.enter_context(databases.postgresql_server())
+    name = backups.new_database(primary)
+    standby = stack.enter_context(databases.postgresql_server(standby_of=primary))
+    if case == "synchronous":
+        backups.make_synchronous(primary)
+    shop = shop_at(url_of(name, primary, standby))
+    workers = shop.start(2)
+    shop.wait_spread(workers)
+    sessions = shop.ledger.state.session
+    with load(workers[0]) as done:
+        if case == "synchronous":
+            primary.crash()
+        else:
+            backups.await_standby(primary, standby)
+        backups.promote(standby)
+        if case == "lagging":
+            more(done)
+            primary.crash()
+    if "nobody" in case:
+        for each in workers:
+            each.kill()
+    primary.crash()
+    if "nobody" in case:
+        workers = shop.start(wait=False)
+        block_until(lambda: "cleancut recover" in workers[0].log.read_text())
+        shop.command("recover")
+        workers[0].wait_member()
+    elif case == "lagging":
+        block_until(lambda: any("close-gap recover/" in each.log.read_text() for each in workers))
+        block_until(lambda: sum(each.live and not each.stands_in for each in shop.ledger.participants.all()) == 2)
+    replies = {order(workers[0], number) for number in done}
+    assert paid(workers[0]) == done
+    shop.has_done_each_once(done)
+    assert [each.process.poll() for each in workers] == [None] * len(workers)
+    state = shop.ledger.state
+    if case == "synchronous":
+        assert (replies, state.gaps.open, state.session, state.incarnation) == ({"charged"}, None, sessions, 1)
+    else:
+        assert state.gaps.open
+        assert replies == {"charged", "found"}

@@ -1,0 +1,16 @@
+"""The small world in which a database is put back, copied and promoted."""
+
+import pytest
+
+from simulations.small.restores import BUGS, Violation, sweep
+
+
+def test_no_loss_passes_in_silence_and_nothing_else_raises_an_alarm():
+    counts = sweep(range(100))
+    assert len(counts) == 14, "each fault, each refusal, commits and recoveries"
+
+
+@pytest.mark.parametrize("bug", BUGS)
+def test_a_planted_bug_is_caught(bug):
+    with pytest.raises(Violation):
+        sweep(range(500), bug)
