@@ -70,8 +70,6 @@ from blake3 import blake3
 
 from coordinator.ledger.commands import (
     COMMAND_VERSION,
-    FREE_NAMES,
-    SHARES,
     VERSIONS,
     AbortCommand,
     AdoptCommand,
@@ -122,6 +120,7 @@ from coordinator.ledger.participants import Participants
 from coordinator.ledger.records import (
     COMMITTED,
     FORMATS,
+    LEDGER_FORMAT,
     LOST,
     ClientRecord,
     EpochRecord,
@@ -236,8 +235,6 @@ class Ledger:
             if number <= client.floor:
                 return to_ascii_json(no("stale-id", f"command {number} of {client_name} was answered and forgotten"))
         result = self._fenced(command) or self._execute(command)
-        if command.v in {FREE_NAMES, SHARES} and result["ok"]:
-            self.state.free_names = True
         text = to_ascii_json(result)
         if not result["ok"] and result["code"] == "stale-term" and command.term < self.state.term:
             # This refusal is not remembered. Terms only grow, so the command is refused for ever, and a deposed leader costs no
@@ -278,7 +275,7 @@ class Ledger:
             savepoints=dict(sorted(self.state.savepoints.items())),
             keys=dict(sorted(self.state.keys.items())),
             rules=dict(sorted(self.state.rules.items())),
-            format=self.state.format_needed,
+            format=LEDGER_FORMAT,
         )
         clients = [
             (name, ClientRecord(floor=client.floor, results=dict(sorted(client.results.items()))))

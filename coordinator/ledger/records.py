@@ -22,41 +22,10 @@ from protocol.restore.ancestry import LeftOut
 from protocol.shards import NO_SHARDS, Shards, Stay
 from protocol.tokens import Grant
 
-LEDGER_FORMAT: Final = 1
-SAVEPOINTS_FORMAT: Final = 2
-IDENTITY_FORMAT: Final = 3
-"""Formats of a dump with savepoints, and of one with the cluster's identity. An older build would drop what it does not know.
-So it has to refuse the dump, and the format makes it do so."""
-HANDOVER_FORMAT: Final = 4
-"""The same for a dump with suspended agents."""
-FREE_NAMES_FORMAT: Final = 5
-"""The same for a cluster whose epochs an older build cannot read, because of its agents' names."""
-SHARDS_FORMAT: Final = 10
-"""The same for a cluster with agents on demand."""
-RETENTION_FORMAT: Final = 11
-"""The same for a dump with rules of retention or retired epochs."""
-KEYS_FORMAT: Final = 12
-"""The same for a dump with named tokens. An older build would forget their revocations."""
-RULES_FORMAT: Final = 13
-"""The same for a dump with users' rules. An older build would let outputs go that they hold."""
-GAPS_FORMAT: Final = 14
-"""The same for a dump with gaps, or with a `Leap`. An older build would repeat steps, or use an incarnation twice."""
-LEFT_OUT_FORMAT: Final = 15
-"""The same for a dump with input that is left out. An older build would have it handled."""
-FORMATS: Final = (
-    LEDGER_FORMAT,
-    SAVEPOINTS_FORMAT,
-    IDENTITY_FORMAT,
-    HANDOVER_FORMAT,
-    FREE_NAMES_FORMAT,
-    SHARDS_FORMAT,
-    RETENTION_FORMAT,
-    KEYS_FORMAT,
-    RULES_FORMAT,
-    GAPS_FORMAT,
-    LEFT_OUT_FORMAT,
-)
-"""Formats that this build reads."""
+LEDGER_FORMAT: Final = 15
+"""Of every dump that this build writes. Raise it with each new field: an older build would drop that, so it has to refuse the dump."""
+FORMATS: Final = (1, 2, 3, 4, 5, *range(10, LEDGER_FORMAT + 1))
+"""Formats that this build reads. An earlier one only lacks some fields."""
 
 # States of a session. `LIVE` ones hold their participant's id and agents against others.
 JOINING: Final = "joining"
@@ -553,8 +522,6 @@ class LedgerState(msgspec.Struct, kw_only=True):
     """The newest epoch at the last collection."""
     horizon: int = 0
     """See `protocol.control.messages.EpochCommitted.horizon`."""
-    free_names: bool = False
-    """An agent has had a name that older builds refuse (`protocol.ids.has_free_name`)."""
     sharded: tuple[str, ...] = ()
     """Kinds that have ever had shards."""
     renewed: Shards = NO_SHARDS
@@ -601,11 +568,6 @@ class LedgerState(msgspec.Struct, kw_only=True):
         return tuple(agent for part in self.suspended for agent in part.agents)
 
     @property
-    def hands_over(self) -> bool:
-        """Whether agents are suspended, or about to be."""
-        return bool(self.suspended) or any(each.hands_over and each.live for each in self.participants.values())
-
-    @property
     def policy_in_force(self) -> PolicySettings:
         """The policy; the defaults until somebody configures one."""
         return self.policy if self.policy is not None else PolicySettings()
@@ -619,29 +581,6 @@ class LedgerState(msgspec.Struct, kw_only=True):
     def retention_in_force(self) -> Retention:
         """The rules that count."""
         return self.retention or (DEFAULT if self.identity else KEEP_ALL)
-
-    @property
-    def format_needed(self) -> int:
-        """The lowest that holds all of this."""
-        if self.left_out:
-            return LEFT_OUT_FORMAT
-        if self.gaps != NO_GAPS or self.leap is not None:
-            return GAPS_FORMAT
-        if self.rules:
-            return RULES_FORMAT
-        if self.keys:
-            return KEYS_FORMAT
-        if self.retention is not None:
-            return RETENTION_FORMAT
-        if self.has_shards:
-            return SHARDS_FORMAT
-        if self.free_names:
-            return FREE_NAMES_FORMAT
-        if self.hands_over:
-            return HANDOVER_FORMAT
-        if self.identity or self.topology.dismissed:
-            return IDENTITY_FORMAT
-        return SAVEPOINTS_FORMAT if self.savepoints else LEDGER_FORMAT
 
     @property
     def rollback(self) -> RollbackRecord | None:

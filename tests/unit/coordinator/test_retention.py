@@ -68,7 +68,7 @@ def test_a_cluster_without_an_identity_loses_nothing_before_it_is_given_rules(wo
     assert ask(world)["code"] == "retention-off"
     assert len(ask(world, dry_run=True, rules=NONE)["epochs"]) == 128
     assert not world.counts["deletes"]
-    assert world.ledger.state.format_needed == 1
+    assert world.ledger.state.retention is None
 
 
 def test_the_rules_also_hold_for_epochs_that_the_ledger_has_forgotten(world):

@@ -4,7 +4,6 @@ import json
 
 from coordinator.cli.kinds import RENAME
 from coordinator.ledger import Ledger, RegisterCommand, encode_command, parse_result
-from coordinator.ledger.records import FREE_NAMES_FORMAT
 from tests.coordinator_world import RECOVERING, World
 from tests.unit.coordinator.leader.test_rollbacks import commit, recovered
 
@@ -35,7 +34,7 @@ def test_names_that_grow_when_escaped_are_registered_and_taken_over_in_parts():
     assert world.participants["a"].placed == ("worker/a", *long_ids(200))
     copy = Ledger(world.ledger.state.cluster)
     copy.load(world.ledger.dump())
-    assert (copy.dump(), copy.state.format) == (world.ledger.dump(), FREE_NAMES_FORMAT)
+    assert copy.dump() == world.ledger.dump()
 
 
 def test_a_restore_whose_names_fit_no_command_is_refused():

@@ -43,7 +43,6 @@ def test_the_commit_lets_the_member_go_and_a_snapshot_of_the_ledger_keeps_its_ag
         assert ledger.state.suspended_agents() == ("w/a",)
         assert [member.id for member in ledger.state.topology.members] == ["b"]
         assert not ledger.participants.topology_is_stale
-    assert '"format":4' in replica.dump(), "a build that would drop the agents must refuse it"
 
 
 def test_a_member_stays_for_another_epoch_if_messages_were_on_their_way_to_it():

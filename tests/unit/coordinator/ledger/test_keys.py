@@ -4,7 +4,6 @@ import pytest
 
 from coordinator.ledger import LeadCommand, Ledger, encode_command, parse_result
 from coordinator.ledger.commands import GrantCommand, RevokeCommand
-from coordinator.ledger.records import KEYS_FORMAT
 from protocol.errors import ConfigError
 from protocol.keys import ClusterKeys
 from protocol.tokens import KINDS_MAX, LIFE_MS_MAX, grant_of, new_grant, token_of
@@ -72,7 +71,7 @@ def test_a_revocation_outlasts_a_snapshot_a_wrong_clock_and_a_new_token_of_the_n
     assert log.do(GrantCommand, 1_003, grant=(later := grant(issued=5_001, role="viewer"))) == "ok"
     copy = Ledger("shop")
     copy.load(log.ledger.dump())
-    assert (copy.digest(), copy.state.format) == (log.ledger.digest(), KEYS_FORMAT)
+    assert copy.digest() == log.ledger.digest()
     assert [each.why_void(copy.keys.revoked, 5_500) for each in (ahead, later)] == ["was revoked", ""]
     assert later.why_void(copy.keys.revoked, later.ends) == "has ended"
 

@@ -757,7 +757,7 @@ def test_dump_is_ascii_and_the_same_each_time():
         lambda d: d[:-2],
         lambda d: "[]",
         lambda d: d.replace('"cluster":"shop"', '"cluster":"other"'),
-        lambda d: d.replace('"format":1', '"format":99'),
+        lambda d: d.replace('"format":', '"format":9'),
         lambda d: d.replace('"epoch":3', '"epoch":"x"', 1),
         lambda d: "\ud800",
     ],
@@ -906,7 +906,6 @@ def test_a_cluster_gets_its_identity_before_anything_happens_and_keeps_it():
     assert log.do(IdentifyCommand, identity="1e" * 16)["outcome"] == "duplicate"
     log.register("p1")
     assert log.ledger.lineage.ancestry.identity == log.ledger.state.identity == IDENTITY
-    assert '"format":3' in log.ledger.dump(), "a build that would drop it must refuse it"
     copy = Ledger("shop")
     copy.load(log.ledger.dump())
     assert copy.lineage.ancestry.identity == IDENTITY
@@ -917,7 +916,6 @@ def test_a_cluster_that_was_begun_without_an_identity_is_known_by_its_name_for_g
     refused = log.do(IdentifyCommand, identity=IDENTITY)
     assert refused["code"] == "not-new"
     assert log.ledger.lineage.ancestry.identity == ""
-    assert '"format":1' in log.ledger.dump()
 
 
 @pytest.mark.parametrize("identity", ["", "0f", "0F" * 16, "shop" * 8, IDENTITY + "\n"])

@@ -4,7 +4,6 @@ import pytest
 
 from coordinator.ledger import LeaveCommand
 from coordinator.ledger.commands import CloseGapCommand
-from coordinator.ledger.records import GAPS_FORMAT
 from coordinator.ledger.recovery import Evidence, mark_gap, recover
 from protocol.epochs.ledger_copy import Numbers
 from protocol.members import StreamEnd
@@ -28,7 +27,7 @@ def test_members_go_on_from_their_logs_and_only_a_later_rollback_leaps():
     assert [each.id for each in log.ledger.participants.lost_members()] == ["a", "b"]
     assert come_back(log, "a")["session"] > 10**8
     come_back(log, "b", session=2, line=2, streams=())
-    assert (log.ledger.participants.lost_members(), state.incarnation, state.format_needed) == ((), 1, GAPS_FORMAT)
+    assert (log.ledger.participants.lost_members(), state.incarnation) == ((), 1)
     assert not log.ledger.lineage.ancestry.replies_unknown
     assert roll_back(log)["code"] == "incarnation-changed", "the lost ledger may have used 2"
     assert roll_back(log, incarnation=state.next_incarnation)["ok"]

@@ -8,6 +8,7 @@ import pytest
 
 from coordinator.ledger import LeadCommand, LeaveCommand, Ledger, PinCommand, UnpinCommand, encode_command, parse_result
 from coordinator.ledger.commands import COMMAND_VERSION, LATER_KINDS, VERSIONS
+from coordinator.ledger.records import LEDGER_FORMAT
 from protocol.errors import RecoveryError
 from protocol.limits import EPOCH_HISTORY_MAX, SAVEPOINTS_MAX
 from tests.unit.coordinator.ledger.test_ledger import MANIFEST, OTHER, SNAPSHOT, Log, cluster, found, sealed
@@ -252,13 +253,19 @@ def test_build_that_does_not_know_savepoints_stops_before_the_entry_instead_of_d
     assert VERSIONS["lead"] == VERSIONS["commit"] == COMMAND_VERSION
 
 
-def test_dump_that_an_older_build_would_read_wrongly_says_so_and_any_other_does_not():
+@pytest.mark.parametrize("earlier", [1, 2, 3, 4, 5, 10, 11, 12, 13, 14])
+def test_a_dump_of_each_earlier_format_is_read_and_written_in_the_newest(earlier):
+    newest = committed().ledger.dump()
+    document = json.loads(newest)
+    assert document["state"]["format"] == LEDGER_FORMAT
+    document["state"] |= {"format": earlier, "free_names": True}
+    copy = Ledger("shop")
+    copy.load(json.dumps(document))
+    assert copy.dump() == newest
+
+
+def test_a_dump_without_savepoints_is_read_and_one_of_an_unknown_format_is_refused():
     log = committed()
-    assert '"format":1' in log.ledger.dump()
-    pin(log, 1, "x")
-    assert '"format":2' in log.ledger.dump()
-    unpin(log, "x")
-    assert '"format":1' in log.ledger.dump()
     document = json.loads(log.ledger.dump())
     del document["state"]["savepoints"]
     older = Ledger("shop")
