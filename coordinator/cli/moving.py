@@ -210,7 +210,7 @@ class Move:
         if left := [each.id for each in ledger.participants.listed() if not (each.shared_log or each.agentless)]:
             yield f"the logs of {listed(left)} have not come along, so the steps that only they had are not known"
         if copies := [str(path) for path in old.logs if is_known_copy(path)]:
-            yield f"{listed(copies)}: this is a copy. Whatever the original has done since may be done again; never start it"
+            yield f"{listed(copies)}: this is a copy. Whatever the original has done since may be done again. Never start the original"
 
 
 def _key_changes(copy: LedgerCopy) -> int:

@@ -106,6 +106,8 @@ def _copy(old: LocalFolder, new: DatabaseFolder, identity: LogIdentity) -> dict[
             beside.remove(BASE_NAME)
         new.database.commit(steps=files.extent(PartName.EFFECTS).next - 1)  # the coordinators know this number
     new.remove([name for name in new.names("") if name != MOVING_NAME])
+    if BASE_NAME not in beside:
+        new.replace(BASE_NAME, b"damaged")  # without a base, a stand-in would take it for a log that has never begun
     try:
         for file in (each for pattern in beside for each in old.path.glob(pattern)):
             new.replace(file.relative_to(old.path).as_posix(), file.read_bytes())

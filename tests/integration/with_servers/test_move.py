@@ -22,6 +22,9 @@ from coordinator.config import load_config
 from coordinator.ledger import Ledger
 from coordinator.runtime.disasters import raft_folder
 from coordinator.runtime.service import _open_store
+from participant.logs.parts import PartName
+from participant.logs.segment import CorruptLog
+from participant.runtime.disk.log_files import LogFiles
 from participant.runtime.offline import fleet_move
 from protocol.errors import ConfigError, Refused
 from protocol.postgres.cluster import found_cluster
@@ -113,6 +116,8 @@ def shop(workers, tmp_path, ask):
 
     def begin(*, epoch=True, **settings):
         (old,) = workers.start(program=PROGRAM, database="", folder=str(folder), **settings)
+        if not epoch:
+            ask("policy", "set", "--kind", "manual", "--dir", folder)
         assert old.call("shop/ann", Buy("a"), "first") == ["paid a"]
         if epoch:
             ask("epoch", "trigger", "--name", "golden", "--dir", folder)
@@ -124,6 +129,7 @@ def shop(workers, tmp_path, ask):
         return old
 
     def finish(*, epoch=True, goes_back=False):
+        assert bool(workers.ledger.state.committed) == epoch
         (new,) = workers.start(program=PROGRAM)
         assert new.call("till/main", Buy("")) == 105
         assert new.call("shop/ann", Buy("a"), "first") == ["paid a"]
@@ -174,6 +180,19 @@ def test_a_program_without_an_epoch_keeps_the_state_that_its_agents_began_with(s
     shop.begin(epoch=False).kill()
     run(move, *shop.words)
     shop.finish(epoch=False)
+
+
+@pytest.mark.thorough
+def test_damaged_turns_do_not_pass_for_a_log_that_has_never_begun(shop, monkeypatch):
+    def damaged(files, part, after, read=LogFiles.read):
+        if part is PartName.TURNS:
+            raise CorruptLog("turns", 0, "a checksum is wrong")
+        return read(files, part, after)
+
+    shop.begin(epoch=False).kill()
+    monkeypatch.setattr(LogFiles, "read", damaged)
+    run(move, *shop.words)
+    shop.finish(epoch=False, goes_back=True)
 
 
 @pytest.mark.thorough
