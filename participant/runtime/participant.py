@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, nullcontext
-from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, Never, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, Never, Self, TypeVar, overload
 
 from participant.agents import defined_again
 from participant.agents.agent import Agent
@@ -30,29 +28,21 @@ from participant.runtime.base.own_loop import OwnLoop, on_own_loop
 from participant.runtime.base.plain_log import keep_logs_plain
 from participant.runtime.base.signals import SIGNALS
 from participant.runtime.base.trace import input_headers
-from participant.runtime.build import Resources, open_resources
 from participant.runtime.calling.api_link import UNKNOWN_OUTCOME
 from participant.runtime.calling.going_back import GoingBack
 from participant.runtime.calling.quiet import look_from, until_quiet
 from participant.runtime.calling.stream import Stream
 from participant.runtime.connection.client import Control
 from participant.runtime.control.durability import (
-    SecondStart,
     again_after_a_second_start,
-    clusters_durability,
-    has_log_of_turns,
 )
 from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.disk.processes import NOTED
-from participant.runtime.driver import Driver
-from participant.runtime.one_folder import open_folder
+from participant.runtime.life import LEAVE_SECONDS, Life
 from participant.runtime.one_folder.open_folder import OpenFolder
 from participant.runtime.one_folder.settings import NamedFolder
 from participant.runtime.operators.failures import Decided, dead_lettered, stop_reason
 from participant.runtime.outside.input_log import Taken
-from participant.runtime.outside.measures import measures
-from participant.runtime.shared.event_stream import EventStream
-from participant.runtime.shared.lifetime import Lifetime
 from participant.runtime.shared.observer import Observer
 from participant.runtime.shared.program import Program
 from participant.runtime.steps.settlement import (
@@ -66,8 +56,8 @@ from participant.runtime.steps.settlement import (
 )
 from participant.sinks.base import Sink
 from protocol.control.embedded import ApiPort
-from protocol.errors import ConfigError, Overloaded, Refused, SnapshotError
-from protocol.ids import ParticipantId, agent_id
+from protocol.errors import ConfigError, Overloaded, Refused
+from protocol.ids import agent_id
 from protocol.limits import (
     CONCURRENT_EPOCHS_MAX,
     DECISION_SECONDS,
@@ -79,24 +69,17 @@ from protocol.limits import (
 )
 from protocol.ports import ObjectStore, Transport
 from protocol.settings import bare
-from protocol.system.disk_space import start_with_room
 
 if TYPE_CHECKING:
-    from contextlib import AbstractAsyncContextManager
     from types import TracebackType
 
     from participant.runtime.one_url.open_database import OpenDatabase
-    from participant.runtime.one_url.rejoin import Rejoin
     from participant.runtime.steps.runner import StepRunner
-
-log = logging.getLogger("cleancut.participant")
-
-LEAVE_SECONDS: Final = 30.0
 
 T = TypeVar("T")
 
 
-class Participant(GoingBack):
+class Participant(Life, GoingBack):
     """A process's agents as a member of a cluster; an async context manager.
 
     ::
@@ -261,9 +244,10 @@ class Participant(GoingBack):
             "own_checkpoints": own_checkpoints,
             "allow_lost_input": allow_lost_input,
         }
-        self._open_folder: OpenFolder | None = None
+        own_folder: OpenFolder | None = None
         port = ApiPort.of(http, http_hosts, allow_plain=allow_plain_http) if http else None
-        self._open_database: OpenDatabase | None = None
+        own_database: OpenDatabase | None = None
+        moved = None
         given = [name for name, value in settings.items() if value]
         # Tests that bring their own connections never go to the database of their environment.
         if database or (database is None and control is None and bare(os.environ.get("CLEANCUT_DATABASE", ""))):
@@ -274,24 +258,22 @@ class Participant(GoingBack):
         elif isinstance(folder, str | os.PathLike):
             named, folder = NamedFolder(folder), None
             settings = named.complete(settings)
-            self._open_folder = OpenFolder(named, named=bool(id), port=port)
+            own_folder = OpenFolder(named, named=bool(id), port=port)
         elif not id and not cluster:
             raise ConfigError(
                 "folder",
                 "missing: give folder='./shop', database='postgresql://...', or id, cluster and the other settings",
             )
-        if port is not None and "database" not in settings and not (self._open_folder and self._open_folder.alone):
+        if port is not None and "database" not in settings and not (own_folder and own_folder.alone):
             raise ConfigError("http", "is for a program that runs alone; in a cluster the coordinators offer the API")
-        if log and self._open_folder is not None and self._open_folder.alone:
+        if log and own_folder is not None and own_folder.alone:
             raise ConfigError("log", "is for a cluster; a program that runs alone keeps its log in its folder")
-        self.config = ParticipantConfig(**settings | {"durability": settings["durability"] or "epoch"})
-        if self.config.database:
+        config = ParticipantConfig(**settings | {"durability": settings["durability"] or "epoch"})
+        if config.database:
             from participant.runtime.one_url import open_database
 
-            self._open_database = open_database.OpenDatabase(self.config, named=given, port=port, moved=moved)
-        self._names_durability = bool(durability)
-        self.id: ParticipantId = self.config.participant_id
-        self._program = Program(
+            own_database = open_database.OpenDatabase(config, named=given, port=port, moved=moved)
+        program = Program(
             agents,
             messages=messages,
             takes=takes,
@@ -299,33 +281,22 @@ class Participant(GoingBack):
             sinks=sinks,
             hooks=hooks,
             rules=rules,
-            allow_cloudpickle=self.config.allow_cloudpickle,
+            allow_cloudpickle=config.allow_cloudpickle,
         )
-        self._program.check_durability(self.config.durability)
-        self._control = control
-        self._wire = wire
-        self._clock = clock
-        self._folder = folder
-        self._boot_id = boot_id
-        self._own_loop: OwnLoop | None = None
-        self._observer = observer
-        self._lifetime = Lifetime(self.id)
-        self._events = EventStream()
-        self._entered = False
-        self._closed = False
-        self._signalled = False
-        """It has begun to leave, and its process ends. If that took too long, its end does not try again."""
-        self._given_up: Callable[[], bool] = lambda: False
-        """Whether a signal has come, for a start that waits on a full disk."""
-        self._paused = False
-        """Its agents are loaded, and run no turn (``cleancut check``)."""
-        self._serves = False
-        """`run` starts this participant, so nobody waits to see its agents."""
-        self._driver: Driver | None = None
-        self._second_start: SecondStart | None = None
-        self._rejoin: Rejoin | None = None
-        self._earlier: Driver | None = None
-        """See `participant.runtime.earlier_program`. It comes and goes before `_driver`."""
+        program.check_durability(config.durability)
+        super().__init__(
+            config,
+            program,
+            own_folder=own_folder,
+            own_database=own_database,
+            names_durability=bool(durability),
+            control=control,
+            wire=wire,
+            clock=clock,
+            folder=folder,
+            boot_id=boot_id,
+            observer=observer,
+        )
 
     async def __aenter__(self) -> Self:
         """Open the ports and the store. Connecting goes on in the background; agents run once this is a member.
@@ -358,120 +329,6 @@ class Participant(GoingBack):
             SIGNALS.started(self, self._terminate)
         return self
 
-    @property
-    def _is_real(self) -> bool:
-        return self._control is None and self._clock is None
-
-    async def _open(self) -> Resources:
-        pair = None if self._open_folder is None else self._open_folder.connections(self.config)
-        control, wire = pair or (self._control, self._wire)
-        if self._open_database is not None:
-            control = self._open_database.control(self.config)
-        opening = partial(
-            open_resources,
-            self.config,
-            self._program.sinks,
-            control=control,
-            wire=wire,
-            clock=self._clock,
-            folder=self._folder,
-            identity=lambda: (self._earlier or self._running()).core.cluster_identity(),  # noqa: PLW0108 - made later
-        )
-        return await start_with_room(asyncio.sleep, opening, self._given_up)
-
-    async def _start(self) -> None:
-        folder, database = self._open_folder, self._open_database
-        if database is not None:
-            from participant.runtime.one_url import rejoin
-
-            self.config = await database.open(self._given_up)
-            self.id = self.config.participant_id
-            self._rejoin = self._rejoin or rejoin.Rejoin(self._lifetime, self._events, self._start_again)
-        if folder is not None:
-            await folder.open(self.config, self._program, self._given_up)
-        resources, alone = await self._open(), folder is not None and folder.alone
-        if database is not None:
-            await database.describe(self._program, resources.folder)
-        if not self._names_durability and self._is_real and database is None:
-            told = await clusters_durability(self.config, resources, self._given_up)
-            self.config = self.config if told == self.config.durability else replace(self.config, durability=told)
-            self._program.check_durability(told)
-            # What the program has given as an object cannot be opened twice.
-            opens_again = self._wire is None and self._folder is None and isinstance(self.config.effects, str)
-            if opens_again and not alone and resources.folder is not None and not await has_log_of_turns(resources):
-                self._second_start = SecondStart(self._start_anew)
-        if self._is_real and self._wire is None and self.config.durability == "turn":
-            from participant.runtime.earlier_program import earlier_driver, hand_over_logged_agents
-
-            before = None if folder is None else folder.declared_before
-            self._earlier = await earlier_driver(self.config, self._program, resources, before)
-            if self._earlier is not None:
-                self._earlier.admission.alone = alone
-                await hand_over_logged_agents(self._earlier)
-                self._earlier, resources = None, await self._open()
-        driver = await self._start_driver(resources, self._second_start)
-        if folder is not None:
-            await folder.started(driver, wait=not self._serves)
-            if driver.steps is not None:
-                await driver.steps.questions.wait_checked()
-
-    async def _start_driver(self, resources: Resources, second_start: SecondStart | None = None) -> Driver:
-        driver = self._driver = Driver(
-            self.config,
-            self._program,
-            resources,
-            boot_id=self._boot_id,
-            lifetime=self._lifetime if self._rejoin is None else self._rejoin.new_lifetime(self.id),
-            events=self._events,
-            observer=self._observer,
-        )
-        driver.admission.alone = self._open_folder is not None and self._open_folder.alone
-        driver.scheduler.paused = self._paused
-        if self._rejoin is not None:
-            self._rejoin.adopt(driver)
-        driver.coordinators.other_durability = None if second_start is None else second_start.begin
-        self._program.hooks.incarnation = lambda: driver.machine.incarnation
-        driver.host_api.measure = lambda: measures(
-            driver.statistics(), driver.roster.hosts, driver.scheduler, driver.steps
-        )
-        if self._open_database is not None and self._open_database.coordinator is not None:
-            self._open_database.coordinator.add_metrics(driver.host_api.measure)
-        if resources.shared_log is not None:
-            from participant.runtime.stand_in import StandIns
-
-            await StandIns(driver, resources).begin()
-        await driver.start(self._given_up)
-        if self._rejoin is not None:
-            self._rejoin.started()
-        return driver
-
-    async def _start_again(self) -> None:
-        """See `Rejoin`."""
-        assert self._open_database is not None, "only a worker joins again"
-        await self._open_database.close()
-        self._boot_id = secrets.token_hex(16) + NOTED
-        await self._start()
-
-    def _leaving(self) -> AbstractAsyncContextManager[None]:
-        return nullcontext() if self._rejoin is None else self._rejoin.leaving()
-
-    async def _start_anew(self) -> None:
-        """See `SecondStart`."""
-        first, other = self._running(), "epoch" if self.config.durability == "turn" else "turn"
-        log.info("%s takes the cluster's durability, %s", self.id, other)
-        try:
-            await first.give_way(
-                Refused("not-started", f"{self.id} has started anew with durability {other}: try again")
-            )
-            self._program.check_durability(other)
-            self.config = replace(self.config, durability=other)
-            await self._start_driver(await self._open())
-        except SnapshotError as error:
-            self._running().end(error)
-            self._lifetime.failure, self._lifetime.closed = error, True
-            self._lifetime.ended.set()
-            self._events.end()
-
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
@@ -497,52 +354,6 @@ class Participant(GoingBack):
         """Stop without leaving. The cluster, or the next start, then recovers as after a crash."""
         await self._close(leave=False)
 
-    async def _close(self, *, leave: bool = True) -> None:
-        if self._second_start is not None:
-            self._running().coordinators.other_durability = None
-            await self._second_start.wait()
-        driver = self._running()
-        if self._closed:
-            return
-        self._closed = True
-        try:
-            if leave and not self._signalled:
-                await self._end_in_order(driver)
-            await driver.input.finish()
-        finally:
-            await self._release()
-
-    async def _end_in_order(self, driver: Driver) -> None:
-        if self._open_folder is not None and self._open_folder.alone:
-            await self._open_folder.leave(driver)
-        elif not self._is_real or driver.machine.topology is None or self._lifetime.ended.is_set():
-            return
-        elif not (self.config.local or self.config.log):
-            # Programs without local files count on the rollback, and wait for `Restored` at their next start.
-            if not self._program.agentless:
-                log.warning(
-                    "%s has no local files, so it stops as in a crash: call leave() first, or give local=", self.id
-                )
-        else:
-            try:
-                await self._leave_if_there(open_folder.LEAVE_SECONDS, drain=False)
-            except TimeoutError as error:
-                log.warning("%s", error)
-            except SnapshotError:
-                pass  # it is the participant's end, which `Lifetime.check` raises
-
-    async def _release(self) -> None:
-        defined_again.ends(self)
-        try:
-            async with self._leaving():
-                if self._driver is not None:
-                    await self._driver.close()
-        finally:
-            if self._open_folder is not None:
-                await self._open_folder.close()
-            if self._open_database is not None:
-                await self._open_database.close()
-
     async def run(self, *, timeout: float = LEAVE_SECONDS) -> None:
         """Serve until SIGTERM or SIGINT, then `leave`: ``asyncio.run(participant.run())``.
 
@@ -561,25 +372,6 @@ class Participant(GoingBack):
             async with nullcontext() if self._entered else self:
                 await self._lifetime.wait_or_end(stop)
                 await self._leave_if_there(timeout)
-
-    async def _leave_if_there(self, seconds: float, *, drain: bool = True) -> None:
-        async with self._leaving():
-            if self.session and not self._lifetime.ended.is_set():
-                self._signalled = True
-                driver = self._running()
-                driver.heartbeats.say_ending()
-                await driver.departure.hand_over(seconds=seconds, drain=drain, last=True)
-
-    async def _terminate(self) -> None:
-        try:
-            await self._leave_if_there(LEAVE_SECONDS)
-        finally:
-            await self._close()
-
-    def _running(self) -> Driver:
-        if self._driver is None:
-            raise Refused("not-started", f"participant {self.id} has not been started: use it inside `async with`")
-        return self._driver
 
     # --- what happens -------------------------------------------------------------------------------------------------
 

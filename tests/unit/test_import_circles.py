@@ -79,7 +79,7 @@ def test_participant_and_coordinator_load_each_other_only_in_these_places(graph)
 
 def test_only_those_who_start_a_participants_driver_import_it(graph):
     assert graph.find_modules_that_directly_import("participant.runtime.driver") == {
-        "participant.runtime.participant",
+        "participant.runtime.life",
         "participant.runtime.stand_in",
         "participant.runtime.earlier_program",
         "participant.runtime.one_folder.open_folder",
