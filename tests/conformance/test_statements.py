@@ -331,6 +331,8 @@ def places_that_send():
     """Each call in the product that is given the text of a statement, or of a part of one."""
     found = []
     for path in Path(participant.__file__).parent.rglob("*.py"):
+        if path.parent.name == "offline":
+            continue  # commands never meet the rows in memory; their tests have a real server
         text, inside = path.read_text(encoding="utf-8"), path.parent.name == "postgres"
         for node in ast.walk(ast.parse(text)) if path.name != "connection.py" and "database" in text else ():
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.args:

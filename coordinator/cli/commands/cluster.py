@@ -48,7 +48,9 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
     if any(field(each, "name") == "recovery" for each in problems):
         # The cause stands above. Scripts look for STOPPED.
         recovery = recovery.partition(":")[0]
+    running = _participants_line(counts, field(document, "participants_expected"))
     if session.stopped_local is not None:
+        running = "none runs"
         recovery = _recovery_line(field(document, "recovery"))
         problems = []
         alerts = "not known; see `cleancut dead-letters list` and `cleancut effects list --in-doubt`"
@@ -73,7 +75,7 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
         ("restart", next((in_words(each, alone=alone) for each in items(document, "restarts")), None)),
         ("takeover", None if alone else _takeover_line(field(document, "takeover"))),
         ("topology", field(document, "topology")),
-        ("participants", _participants_line(counts, field(document, "participants_expected"))),
+        ("participants", running),
         ("replaced", listed([field(each, "id") for each in items(document, "participants_replaced")]) or None),
         ("alerts", runnable(alerts)),
         ("waiting", _waiting_line(field(document, "waiting"))),

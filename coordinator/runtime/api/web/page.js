@@ -113,7 +113,7 @@ function Shell({ leave }) {
     <header class="top"><${Search} /><a class="verdict ${tone}" href="#/" aria-label=${verdict}><i class="dot" /><span class="wide">${verdict}</span></a></header>
     <main ref=${main} tabindex="-1">
       ${status.error && status.data && html`<${Note} tone="bad"><strong><${Said} text=${status.error.message} /></strong> What is shown may be old. The page keeps trying.<//>`}
-      ${stopped && view.path !== "" && html`<${Note}>${stopped === "cluster" ? "No coordinator answers" : "The program does not run"}, so this is read from its files. Start it to answer or decide.<//>`}
+      ${stopped && view.path !== "" && html`<${Note}>${stopped === "cluster" ? "No coordinator answers" : "The program does not run"}, so this is read from its ${stopped === "database" ? "database" : "files"}. Start it to answer or decide.<//>`}
       ${origin && html`<${Note}>This is a fork of ${origin.cluster}, from its epoch ${origin.epoch}.<//>`}
       <${Loaded} from=${me.data && status.data ? { data: true } : { error: status.error ?? me.error }}>${() => html`
         <${Guarded} key=${place}><${view.View} ...${named} query=${query} /><//>`}<//>
