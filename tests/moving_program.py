@@ -41,7 +41,7 @@ class Shop(Agent, kind="shop"):
 
 
 class Till(Counter, kind="till"):
-    """No log has the state that it begins with."""
+    """A stand-in does not know the argument that it begins with."""
 
     change = value(int, default=0)
 

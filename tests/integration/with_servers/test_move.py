@@ -116,8 +116,6 @@ def shop(workers, tmp_path, ask):
 
     def begin(*, epoch=True, **settings):
         (old,) = workers.start(program=PROGRAM, database="", folder=str(folder), **settings)
-        if not epoch:
-            ask("policy", "set", "--kind", "manual", "--dir", folder)
         assert old.call("shop/ann", Buy("a"), "first") == ["paid a"]
         if epoch:
             ask("epoch", "trigger", "--name", "golden", "--dir", folder)
@@ -176,20 +174,14 @@ def test_a_killed_program_moves_however_often_the_move_is_killed(shop, workers, 
 
 
 @pytest.mark.thorough
-def test_a_program_without_an_epoch_keeps_the_state_that_its_agents_began_with(shop):
-    shop.begin(epoch=False).kill()
-    run(move, *shop.words)
-    shop.finish(epoch=False)
-
-
-@pytest.mark.thorough
-def test_damaged_turns_do_not_pass_for_a_log_that_has_never_begun(shop, monkeypatch):
+def test_damaged_turns_and_no_epoch_lead_back_to_the_programs_first_state(shop, cli, monkeypatch):  # noqa: F811
     def damaged(files, part, after, read=LogFiles.read):
         if part is PartName.TURNS:
             raise CorruptLog("turns", 0, "a checksum is wrong")
         return read(files, part, after)
 
-    shop.begin(epoch=False).kill()
+    with coordinators(shop.folder, 1, cli):
+        shop.begin(epoch=False, durability="turn").kill()
     monkeypatch.setattr(LogFiles, "read", damaged)
     run(move, *shop.words)
     shop.finish(epoch=False, goes_back=True)
@@ -218,7 +210,7 @@ def coordinators(folder, count, cli):  # noqa: F811
     with ExitStack() as stack:
         for file in folder.glob("*.toml"):
             file.write_text(
-                f'lease_ms = 60000\n{file.read_text()}\n[policy]\ndurability = "turn"\nkeep_history_ms = "1d"\n'
+                f'lease_ms = 60000\n{file.read_text()}\n[policy]\nkind = "manual"\ndurability = "turn"\nkeep_history_ms = "1d"\n'
             )
             command = [sys.executable, "-m", "coordinator.cli", "coordinator", "--config", file]
             stack.callback(stack.enter_context(subprocess.Popen(command, preexec_fn=_die_with_parent)).kill)  # noqa: PLW1509

@@ -173,14 +173,3 @@ def test_a_url_is_shown_without_its_password(given, expected):
 
 def test_a_folder_may_have_a_name_like_a_keyword():
     assert [folder_of(each) for each in ("env=prod", "host=a/store")] == ["env=prod", "host=a/store"]
-
-
-def test_the_doctor_tells_a_table_that_is_too_large_from_one_that_is_not_vacuumed(store, monkeypatch):
-    monkeypatch.setattr(table, "BUCKET_DUE_BYTES", 2 * MIB)
-    monkeypatch.setattr(table, "SLACK_BYTES", MIB)
-    store.put("a", bytes(2 * MIB))
-    assert store.judged_size()[0]
-    store.put("b", bytes(MIB // 2))
-    assert "cleancut store move" in store.judged_size()[2]
-    store.delete("a")
-    assert "hold the vacuum up" in store.judged_size()[2]

@@ -11,6 +11,7 @@ import pytest
 from cleancut import Agent, Context, Participant, handler, value
 from coordinator.cli.root import run
 from protocol.limits import MIB
+from protocol.storage import connect, table
 from tests import databases
 from tests.waiting import block_until
 from tests.worker_program import Add, serve
@@ -54,6 +55,19 @@ def test_the_table_does_not_grow_with_what_was_written(tmp_path):
         print("MiB after each round:", sizes)
         assert workers.ledger.state.committed_count >= _ROUNDS * _EPOCHS * 0.9
         assert max(sizes) < 3 * _EPOCHS
+
+
+def test_the_doctor_tells_a_table_that_is_too_large_from_one_that_is_not_vacuumed(log_url, monkeypatch):
+    store = connect(log_url, "shop", writable=True)
+    store._pool.run("ALTER TABLE cleancut_objects SET (autovacuum_enabled = off)")
+    monkeypatch.setattr(table, "BUCKET_DUE_BYTES", 2 * MIB)
+    monkeypatch.setattr(table, "SLACK_BYTES", MIB)
+    store.put("a", bytes(2 * MIB))
+    assert store.judged_size()[0]
+    store.put("b", bytes(MIB // 2))
+    assert "cleancut store move" in store.judged_size()[2]
+    store.delete("a")
+    assert "hold the vacuum up" in store.judged_size()[2]
 
 
 if __name__ == "__main__":
