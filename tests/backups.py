@@ -36,8 +36,8 @@ def url_of(database, *servers):
     return f"postgresql://team@{','.join(f'127.0.0.1:{each.port}' for each in servers)}/{database}"
 
 
-def dump(url):
-    return subprocess.run([program("pg_dump"), "-Fc", url], check=True, stdout=subprocess.PIPE).stdout
+def dump(url, *options):
+    return subprocess.run([program("pg_dump"), "-Fc", *options, url], check=True, stdout=subprocess.PIPE).stdout
 
 
 def restore(url, dumped, *options):

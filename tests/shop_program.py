@@ -12,11 +12,19 @@ from cleancut import Agent, Context, DidNotHappen, DryRun, Participant, handler,
 from cleancut.sinks import FileSink
 from tests.worker_program import serve
 
+TILLS = 4
+"""Each books orders of all, so that messages are on their way between workers."""
+
 
 @dataclass
 class Order:
     name: str
     way: str = "resolve"
+
+
+@dataclass
+class Booked:
+    name: str
 
 
 @dataclass
@@ -45,8 +53,12 @@ class Till(Agent, kind="till"):
             outcome = await ctx.step(charge, order.name, **options)
         except DryRun:
             return "dry"
-        self.paid += (order.name,)
+        ctx.send(f"till/{int(order.name) // TILLS % TILLS}", Booked(order.name))
         return outcome
+
+    @handler
+    def on_booked(self, ctx: Context, booked: Booked) -> None:
+        self.paid += (booked.name,)
 
     @handler
     def on_paid(self, ctx: Context, paid: Paid) -> list[str]:

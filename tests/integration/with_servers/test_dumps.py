@@ -12,15 +12,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from urllib.parse import urlsplit
 
+import psycopg
 import pytest
 
 from tests import backups, databases
 from tests.backups import thorough, url_of
-from tests.shop_program import Order, Paid
+from tests.shop_program import TILLS, Order, Paid
 from tests.waiting import block_until
 from tests.workers import Workers
-
-TILLS = 4
 
 
 class Shop(Workers):
@@ -86,6 +85,14 @@ def more(done):
     block_until(lambda: len(done) > before + 2 * TILLS)
 
 
+def dump_while_one_joins(shop):
+    shop.start(wait=False)
+    with psycopg.connect(shop.url) as connection:
+        connection.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
+        block_until(lambda: len(shop.ledger.state.participants) == 3)
+        return backups.dump(shop.url, f"--snapshot={connection.execute('SELECT pg_export_snapshot()').fetchone()[0]}")
+
+
 @pytest.fixture
 def stack():
     with ExitStack() as made:
@@ -97,13 +104,14 @@ def shop_at(stack, tmp_path_factory):
     return lambda url: stack.enter_context(closing(Shop(url, tmp_path_factory.mktemp("shop"))))
 
 
-@pytest.mark.parametrize("case", ["plain", *thorough("bucket", "survivors", "rollback")])
+@pytest.mark.parametrize("case", ["plain", *thorough("bucket", "survivors", "rollback", "deploy")])
 def test_one_dump_under_load_is_a_whole_backup(postgres, shop_at, tmp_path, case):
     shop = shop_at(url_of(backups.new_database(postgres), postgres))
     first = shop.start(2, **({"store": str(tmp_path)} if case == "bucket" else {}))
     shop.wait_spread(first)
     with load(first[0]) as done:
-        before, dumped = list(done), backups.dump(shop.url)
+        before = list(done)
+        dumped = dump_while_one_joins(shop) if case == "deploy" else backups.dump(shop.url)
         if case in {"bucket", "rollback"}:
             more(done)
             shop.command("epoch", "trigger", "--name", "later")
@@ -112,7 +120,7 @@ def test_one_dump_under_load_is_a_whole_backup(postgres, shop_at, tmp_path, case
     order(first[0], -1, "plain")
     shop.has_done_each_once([-1, *done])
     if case != "survivors":
-        for each in first:
+        for each in shop.all:
             each.kill()
     backups.restore(shop.url, dumped, "--clean", "--single-transaction")
     if case == "survivors":
@@ -123,14 +131,14 @@ def test_one_dump_under_load_is_a_whole_backup(postgres, shop_at, tmp_path, case
     block_until(lambda: set(before) <= set(paid(worker)) < set(done))
     replies = [order(worker, number) for number in done]
     assert (set(replies[: len(before)]), replies[-1]) == ({"charged"}, "found")
-    assert paid(worker) == done
+    block_until(lambda: paid(worker) == done)
     worker.ask("till/3", Order("-1", "plain"), "order--1")
     block_until(lambda: "till/3 is parked: `charge` may have been done before" in worker.log.read_text())
     shop.api("/v1/gaps/close", {"gap": gap})
     block_until(lambda: not shop.pool.run("SELECT gap FROM cleancut_ledgers")[0][0])
     assert order(worker, -2) == "charged"
     shop.has_done_each_once([-2, -1, *done])
-    assert (shop.ledger.state.incarnation == 1) == (case in {"plain", "survivors"})
+    assert case == "deploy" or (shop.ledger.state.incarnation == 1) == (case in {"plain", "survivors"})
 
 
 @pytest.mark.parametrize("store", ["table", *thorough("bucket")])
@@ -163,6 +171,7 @@ def test_a_copy_charges_nobody_and_never_reaches_its_original(postgres, shop_at,
     if settings:
         assert "leave store= out" in staging.refusal(**settings)
         assert "would share that" in staging.refusal(effects=f"redis://127.0.0.1:{min(ports)}")
+    assert "127.0.0.1" not in staging.ledger.dump() + str(staging.cluster.urls)
     (worker,) = staging.start(id="a-first-to-dial")
     block_until(lambda: set(before) <= set(paid(worker)))
     assert {order(worker, -place, way) for place, way in enumerate(("plain", "idempotent", "resolve"), 1)} == {"dry"}
@@ -205,7 +214,7 @@ def test_a_failover_under_load_charges_nobody_twice(shop_at, stack, case):
         block_until(lambda: any("close-gap recover/" in each.log.read_text() for each in workers))
         block_until(lambda: sum(each.live and not each.stands_in for each in shop.ledger.participants.all()) == 2)
     replies = {order(workers[0], number) for number in done}
-    assert paid(workers[0]) == done
+    block_until(lambda: paid(workers[0]) == done)
     shop.has_done_each_once(done)
     assert [each.process.poll() for each in workers] == [None] * len(workers)
     state = shop.ledger.state
