@@ -19,7 +19,16 @@ def postgres():
 
 @pytest.fixture
 def log_url(postgres):
-    """With TEST_DATABASE=role it is that of an ordinary role, and with TEST_DATABASE=pooler also of PgBouncer."""
+    yield from _new_schema(postgres)
+
+
+@pytest.fixture
+def other_url(postgres):
+    yield from _new_schema(postgres)
+
+
+def _new_schema(postgres):
+    """With TEST_DATABASE=role its URL is that of an ordinary role, and with TEST_DATABASE=pooler also of PgBouncer."""
     from tests import databases
 
     schema, way = f"test{next(_schemas)}", os.environ.get("TEST_DATABASE")
@@ -27,7 +36,6 @@ def log_url(postgres):
         connection.execute(f"CREATE SCHEMA {schema}")
         if way:
             connection.execute(f"CREATE ROLE {schema}; ALTER SCHEMA {schema} OWNER TO {schema}")
-            connection.execute(f"GRANT CREATE ON DATABASE postgres TO {schema}")
     if way == "pooler":
         with databases.pgbouncer(postgres, f"{schema}; SET ROLE {schema}") as url:
             yield url.replace("@", ":hunter2@")

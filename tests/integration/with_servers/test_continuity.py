@@ -149,6 +149,18 @@ def test_a_base_backup_waits_for_a_witness(server, until):
 
 
 @pytest.mark.thorough
+def test_a_pooler_hides_no_server_that_has_come_back_older(server):
+    with databases.pgbouncer(server, "public") as url:
+        old = Coordinator(url)
+        with backups.base_backup(server) as backup:
+            old.write()
+            backups.put_files_back(server, backup)
+        with pytest.raises(FencedError):
+            old.look()
+        assert gap_after_a_start(url)
+
+
+@pytest.mark.thorough
 def test_a_late_witness_notices_files_that_were_taken_for_a_restart(server):
     old = Coordinator(url := url_of(backups.new_database(server), server))
     with backups.base_backup(server) as backup:

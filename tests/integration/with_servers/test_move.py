@@ -101,12 +101,6 @@ def ask(cli):  # noqa: F811
 
 
 @pytest.fixture
-def other_url(log_url, workers):
-    workers.pool.run(f"CREATE SCHEMA {log_url.rpartition('%3D')[2]}_other")
-    return f"{log_url}_other"
-
-
-@pytest.fixture
 def shop(workers, tmp_path, ask):
     """Leaves work of each kind in the folder's cluster, and finishes it in the database."""
     folder = tmp_path / "shop"
