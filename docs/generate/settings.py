@@ -41,7 +41,7 @@ A variable's name is `CLEANCUT_POLICY_` and the setting in capitals.
 PARTICIPANT: Final = """
 ## Participant
 
-Arguments of `cleancut.Participant`, after the agents. With `folder`, no other one is required. A participant reads no variable.
+Arguments of `cleancut.Participant`, after the agents. With `folder` or `database`, no other one is required. Only `database` has a variable.
 
 """
 VALUES: Final = """
