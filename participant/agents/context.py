@@ -31,7 +31,7 @@ from participant.agents.schedules import (
     next_time,
     read_schedule,
 )
-from participant.agents.steps.options import ask_call, step_call
+from participant.agents.steps.options import ask_call, limit_ns, step_call
 from participant.agents.steps.rules import (
     BY_PLACE,
     DEFAULT_LIMIT,
@@ -44,7 +44,6 @@ from participant.agents.steps.rules import (
     OnDiverged,
     TurnSteps,
     WithSteps,
-    nanoseconds,
     refuse_in_step,
 )
 from participant.agents.steps.signatures import with_checked_arguments
@@ -412,7 +411,7 @@ class Context:
         message: object,
         *,
         answer: type[T],
-        timeout: float | None = CALL_SECONDS,
+        timeout: float | str | timedelta | None = CALL_SECONDS,
         diverged: Literal["refuse", "replay", "anew"] = "refuse",
     ) -> Awaitable[T]: ...
     @overload
@@ -422,7 +421,7 @@ class Context:
         message: object,
         *,
         answer: object = None,
-        timeout: float | None = CALL_SECONDS,
+        timeout: float | str | timedelta | None = CALL_SECONDS,
         diverged: Literal["refuse", "replay", "anew"] = "refuse",
     ) -> Awaitable[Any]: ...
     @_from_anywhere
@@ -432,7 +431,7 @@ class Context:
         message: object,
         *,
         answer: object = None,
-        timeout: float | None = CALL_SECONDS,
+        timeout: float | str | timedelta | None = CALL_SECONDS,
         diverged: Literal["refuse", "replay", "anew"] = "refuse",
     ) -> Awaitable[Any]:
         """Send a message to another agent, and await what its handler returns.
@@ -445,7 +444,7 @@ class Context:
             message: As for `send`.
             answer: The type of the answer. It is needed only if this process has neither the other agent's class, nor
                 the answer's class in the module of the message or of this agent.
-            timeout: Seconds; None: no limit.
+            timeout: Seconds, a `timedelta`, or a text such as ``"2h"``; None: no limit.
             diverged: What happens if the turn runs again, and has another message or target at this place. ``refuse``
                 fails the turn. ``replay`` takes the answer to the earlier message. ``anew`` sends the new one, too.
 
@@ -464,7 +463,7 @@ class Context:
         refuse_in_step(host.id, "a call")
         if diverged not in {"refuse", "replay", "anew"}:
             raise ValueError(f"call: diverged is {diverged!r}; it must be refuse, replay or anew")
-        settings = CallSettings(answer, None if timeout is None else nanoseconds(timeout, "call"), diverged)
+        settings = CallSettings(answer, None if timeout is None else limit_ns(timeout, "call"), diverged)
         if host.check_target is not None:
             host.check_target(host.id, known, message)
         self.calls = self.calls or TurnSteps()
@@ -653,7 +652,7 @@ class Context:
                 any other one refuses. ``again`` runs a `repeatable` function again, which finds its inner steps.
             timeout: Seconds after which a call of the function or of `resolve` is given up with `TimeoutError`. Nobody
                 knows then whether the step happened. It is resolved, repeated, or in doubt, as if the function had
-                raised. Default: 15 minutes; None: no limit.
+                raised. It may also be a `timedelta`, or a text such as ``"2h"``. Default: 15 minutes; None: no limit.
             keywords: More arguments of the function. An argument with the name of a setting above needs
                 `functools.partial`; only ``key``, ``timeout``, ``repeatable`` and a ``codec`` that is no `Codec` are
                 passed on to a function that has such an argument itself, or ``**keywords``. The others are passed on
@@ -699,7 +698,7 @@ class Context:
         *,
         answer: type[T],
         key: object = BY_PLACE,
-        timeout: float | None = None,
+        timeout: float | str | timedelta | None = None,
         intent: object = EVERYTHING,
         diverged: OnDiverged = "refuse",
     ) -> Awaitable[T]: ...
@@ -710,7 +709,7 @@ class Context:
         *,
         answer: object = Any,
         key: object = BY_PLACE,
-        timeout: float | None = None,
+        timeout: float | str | timedelta | None = None,
         intent: object = EVERYTHING,
         diverged: OnDiverged = "refuse",
     ) -> Awaitable[Any]: ...
@@ -721,7 +720,7 @@ class Context:
         *,
         answer: Any = Any,
         key: object = BY_PLACE,
-        timeout: float | None = None,
+        timeout: float | str | timedelta | None = None,
         intent: object = EVERYTHING,
         diverged: OnDiverged = "refuse",
     ) -> Awaitable[Any]:
@@ -734,7 +733,7 @@ class Context:
             question: Plain data: a sentence, or a map with more.
             answer: The type that an answer must have.
             key: What this question is about, if you know it; as for `step`.
-            timeout: Seconds until the question expires; None: never.
+            timeout: The time until the question expires, written as for `sleep`; None: never.
             intent: What must be the same when the turn runs again; default: the question.
             diverged: What happens when the intent is not the same, as for `step`. A question that nobody has answered
                 yet is withdrawn instead, and asked in its new form with a new token.

@@ -3,6 +3,8 @@
 A keyword may be both an option of the step and a parameter of its function.
 ``key``, ``timeout``, ``repeatable`` and ``codec`` go to a function that can take them. The others go to the step, unless
 the function cannot be called without them. Where the author may have meant the other one, the log says so, once.
+
+A new option must be of the first sort, because programs may already pass a keyword of its name to their functions.
 """
 
 from __future__ import annotations
@@ -12,11 +14,13 @@ import inspect
 import logging
 import typing
 from collections.abc import Callable
+from datetime import timedelta
 from inspect import Parameter
 from types import MappingProxyType, MethodType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.agents.failures.policies import Retry
+from participant.agents.schedules import NS_PER_SECOND, duration_ns
 from participant.agents.steps.arguments import compared, encoded_intent, encoded_key, tells
 from participant.agents.steps.codec import Codec
 from participant.agents.steps.owners import owner_of
@@ -52,10 +56,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant.steps")
 
-OPTIONS: Final = (
-    *("key", "timeout", "repeatable", "codec"),
-    *("name", "retry", "resolve", "idempotent", "intent", "diverged"),
-)
+_FUNCTION_FIRST: Final = ("key", "timeout", "repeatable", "codec")
+OPTIONS: Final = (*_FUNCTION_FIRST, "name", "retry", "resolve", "idempotent", "intent", "diverged")
 _ANY_NUMBER: Final = 1 << 30
 
 
@@ -83,7 +85,7 @@ def taken_by(parameters: Mapping[str, Parameter], bound: Container[str]) -> dict
 
 def goes_to_function(function: str, option: str, taken: Taken) -> bool:
     """Whether the function gets an option that was given, and that it could take."""
-    if option in OPTIONS[:4]:
+    if option in _FUNCTION_FIRST:
         if option in {"key", "repeatable"} and not taken.named:
             _say(function, option, "goes to the function's **keywords, and is no option of the step. To give it to the step, "
                  "wrap the function in one without **keywords")  # fmt: skip
@@ -100,6 +102,13 @@ def _say(function: str, option: str, what: str) -> None:
 
 
 # --- making calls -----------------------------------------------------------------------------------------------------
+
+
+def limit_ns(timeout: object, what: str) -> int:
+    """The time limit of a step, a question or a call. It is written like the delay of a timer. Raises `ValueError`."""
+    if isinstance(timeout, str | timedelta):
+        timeout = duration_ns(f"{what}: timeout", timeout) / NS_PER_SECOND
+    return nanoseconds(timeout, what)
 
 
 def step_call(
@@ -185,7 +194,7 @@ def step_call(
             f"step {shown_name}: a call that raised may have been done. To have it tried again, say idempotent=True (the other "
             "side does a token's thing only once), repeatable=True (a second call does no harm), or give resolve=... to ask whether it was"
         )
-    limit = None if timeout is DEFAULT_LIMIT or timeout is None else nanoseconds(timeout, f"step {shown_name}")
+    limit = None if timeout is DEFAULT_LIMIT or timeout is None else limit_ns(timeout, f"step {shown_name}")
     known_by = b"" if key is BY_PLACE else encoded_key(agent, f"step {shown_name}", key)
     counts: Any = (arguments, keywords) if intent is EVERYTHING else intent
     declared = encoded_intent(agent, shown_name, counts)
@@ -233,7 +242,7 @@ def ask_call(
     question: object,
     *,
     answer: Any,  # noqa: ANN401 - a type form
-    timeout: float | None,
+    timeout: float | str | timedelta | None,
     intent: object,
     diverged: OnDiverged,
     key: object = BY_PLACE,
@@ -249,7 +258,7 @@ def ask_call(
         LimitExceeded: Too long, or too many in one turn.
     """
     refuse_in_step(agent, "a question")
-    limit = None if timeout is None else nanoseconds(timeout, "ask")
+    limit = None if timeout is None else limit_ns(timeout, "ask")
     if diverged not in {"refuse", "replay", "ask"}:
         raise ValueError(f"ask: diverged is {diverged!r}; it must be refuse, replay or ask")
     schema = Schema(answer)

@@ -556,7 +556,9 @@ def is_async(function: Callable[..., Any]) -> bool:
 
 def nanoseconds(timeout: object, what: str) -> int:
     """A timeout in seconds, checked."""
-    if not isinstance(timeout, int | float) or not 0 < timeout <= TIMEOUT_SECONDS_MAX:
+    if not isinstance(timeout, int | float):
+        raise ValueError(f"{what}: the timeout is {timeout!r}; give a number of seconds")  # noqa: TRY004 - one error for all bad limits
+    if not 0 < timeout <= TIMEOUT_SECONDS_MAX:
         raise ValueError(
             f"{what}: the timeout is {timeout!r} seconds; it must be above 0 and at most {TIMEOUT_SECONDS_MAX}"
         )

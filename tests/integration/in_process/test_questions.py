@@ -1,6 +1,7 @@
 """Questions: a turn that waits for somebody outside, through cuts, crashes and rollbacks."""
 
 import asyncio
+from datetime import timedelta
 from typing import Any, ClassVar
 
 import msgspec
@@ -393,3 +394,26 @@ async def test_questions_that_make_no_sense_are_refused():
         assert "LimitExceeded" in reasons[1]
         assert "Unsavable" in reasons[2]
         assert "a question inside of step inside" in reasons[3]
+
+
+@pytest.mark.parametrize("limit", ["2m", timedelta(minutes=2)])
+async def test_time_limits_are_written_like_the_delays_of_timers(limit):
+    ended = []
+
+    async def look() -> None:
+        pass
+
+    class Hasty(Agent, kind="hasty"):
+        @handler
+        async def on_publish(self, ctx: Context, message: Publish) -> None:
+            await ctx.step(look, timeout=limit)
+            waits = ctx.ask("Now?", timeout=limit), ctx.call("editor/a", message, timeout=limit)
+            ended.extend(type(each).__name__ for each in await asyncio.gather(*waits, return_exceptions=True))
+
+    Editor.timeout = None
+    async with Cluster(Hasty("a"), Editor("a")) as made:
+        await made.send("hasty/a", Publish("x"))
+        await made.advance(118)
+        assert not ended
+        await made.advance(4)
+        assert ended == ["QuestionExpired", "CallTimeout"]

@@ -230,7 +230,7 @@ def test_questions_are_checked_like_steps():
     assert ask_call("a/b", TurnSteps(), "other words", **{**settings, "intent": "ship"}).intent == (
         ask_call("a/b", TurnSteps(), "ship it?", **{**settings, "intent": "ship"}).intent
     )
-    for timeout in (0, -1, float("inf"), float("nan")):
+    for timeout in (0, -1, float("inf"), float("nan"), "0s", "-2h", "soon", "", [1]):
         with pytest.raises(ValueError, match="timeout"):
             ask_call("a/b", calls, "?", **{**settings, "timeout": timeout})
     with pytest.raises(ValueError, match="diverged"):
