@@ -106,9 +106,11 @@ def retry_alerts(hosts: Sequence[AgentHost]) -> Iterator[Alert]:
         if host.parked is not None or not (host.wait_until or host.retries or host.mailbox):
             continue
         failed = [(each.message, each.reason) for each in host.retrying()]
-        # The alert must last while the next attempt runs, which may take as long as a time-out.
-        if host.mailbox and host.mailbox[0][0].attempts and not host.wait_until and not host.dead:
-            failed.append((host.mailbox[0][0], "the next attempt is running"))
+        # The alert must last while the next attempt runs, which may take as long as a time-out. But an attempt that has
+        # come to a question may rightly wait for days, and is listed with the questions.
+        if host.mailbox and (head := host.mailbox[0][0]).attempts and not host.wait_until and not host.dead:
+            asks = any(each.message_id == head.turn_id for each in host.questions.values())
+            failed += [] if asks else [(head, "the next attempt is running")]
         if not failed:
             continue
         message, reason = failed[0]

@@ -6,6 +6,8 @@ import asyncio
 import json
 import sys
 
+import pytest
+
 from participant import Agent, Context, DeadLetter, Retry, Stop, handler
 from participant.agents.failures.policies import Backoff
 from participant.runtime.shared.alerts import retry_alerts
@@ -136,3 +138,27 @@ async def test_the_alert_of_a_retry_lasts_while_the_next_attempt_runs():
         await cluster.send("watched/a", Note(""))
         await cluster.advance(1)
     assert seen == [[], ["retrying"]]
+
+
+@pytest.mark.parametrize("commits", [False, True])
+async def test_an_attempt_that_waits_for_a_person_is_no_alert(commits):
+    hosts = []
+
+    class Asking(Agent, kind="asking"):
+        @handler
+        async def on_note(self, ctx: Context, note: Note) -> None:
+            hosts[:] = [ctx.host]
+            if commits and not ctx.committed:
+                await ctx.commit()
+            if ctx.attempt > 1:
+                await ctx.ask("Go on?")
+            raise TimeoutError
+
+    async with Cluster(Asking("a")) as cluster:
+        await cluster.send("asking/a", Note(""))
+        await cluster.advance(1)
+        (question,) = cluster.questions()
+        assert not [*retry_alerts(hosts)]
+        await cluster.answer(question.token, "yes")
+        await cluster.idle()
+        assert [alert.kind for alert in retry_alerts(hosts)] == ["retrying"]
