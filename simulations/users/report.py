@@ -93,12 +93,15 @@ class Reported:
         again, _ = run_plan(self._plan, self._what)
         lines = [
             f"seed {self._what.options.seed}: {in_words(outcome)} is broken ({outcome.kind}): {outcome.text}",
-            _described(self._what).partition("\n")[0],
             f"faults that fired: {', '.join(f'{kind} {count}' for kind, count in outcome.fired.items()) or 'none'}",
-            "last events (virtual ms, who, what, details):",
-            *(line[:200] for line in outcome.last),
         ]
         if again.digest != outcome.digest:
+            # Otherwise the last command below prints these. They are the protocol's, and would bury the test's own failure.
+            lines += [
+                _described(self._what).partition("\n")[0],
+                "last events (virtual ms, who, what, details):",
+                *(line[:200] for line in outcome.last),
+            ]
             lines.append(
                 "NOT REPRODUCIBLE: the same seed ran differently a second time. The agents depend on something that no seed "
                 "decides: the time of day, uuid4, os.urandom, the order of a set, a global that an earlier run changed."

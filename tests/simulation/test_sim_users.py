@@ -207,9 +207,8 @@ def test_a_bug_of_a_users_agent_is_found_and_the_printed_command_runs_it_again(t
     assert first.returncode == 1, first.stdout + first.stderr
     said = re.search(r"seed (\d+): money_is_conserved is broken \(safety\): (.*)", first.stdout)
     assert said is not None, first.stdout
-    assert "options: seed=" in first.stdout
     assert "faults that fired: " in first.stdout
-    assert "last events" in first.stdout
+    assert "last events" not in first.stdout
     assert "NOT REPRODUCIBLE" not in first.stdout
     command = re.search(r"(SIM_SEED=\d+ pytest \S+)$", first.stdout, re.MULTILINE)
     assert command is not None, first.stdout
@@ -217,6 +216,7 @@ def test_a_bug_of_a_users_agent_is_found_and_the_printed_command_runs_it_again(t
     again = shell(command[1])
     assert again.returncode == 1
     assert said[0] in again.stdout
+    assert "options: seed=" in again.stdout
     assert "ConnectionError: try again" in again.stdout, "the whole trace is printed"
     assert len(again.stdout) > len(first.stdout)
 

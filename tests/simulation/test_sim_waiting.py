@@ -75,7 +75,7 @@ def test_a_handler_that_waits_for_an_event_that_nobody_sets_is_named_with_the_li
     assert "in asks: await the_answer()" in said
     assert "in the_answer: await asyncio.Event().wait()" in said
     assert "in wait: await fut" in said
-    assert "neighbour" not in said.split("options: ")[0]
+    assert "neighbour" not in said.split("faults that fired: ")[0]
 
 
 @pytest.mark.thorough
