@@ -71,7 +71,9 @@ class Domino:
     async def _view(self, agent: str) -> View | None:
         if agent not in self._views and agent not in self._silent:
             if len(self._views) + len(self._silent) >= UNDO_AGENTS_MAX:
-                raise Refused("tied", f"this has reached more than {UNDO_AGENTS_MAX} agents: go back with alone")
+                raise Refused(
+                    "tied", f"this has reached more than {UNDO_AGENTS_MAX} agents: to change only one, give alone=True"
+                )
             try:
                 self._views[agent] = read_answer(await self._ask(agent, self._look), View)
             except (SnapshotError, TimeoutError) as error:
@@ -130,7 +132,12 @@ class Domino:
         if view.busy and agent != self._root and not ends:
             self._tie(agent, sent, f"{got} is busy with a {view.busy}", passing=True)
         elif not found and sent.failed_at <= view.dropped:
-            self._tie(agent, sent, f"{got} has not handled it yet, or does not keep it any more", passing=True)
+            self._tie(
+                agent,
+                sent,
+                f"{got} has not handled it yet, or does not keep it any more, as after a new state_version",
+                passing=True,
+            )
         return found
 
     def _tie_senders(self) -> None:

@@ -91,7 +91,7 @@ class _Order:
             if pause is None or not all(each.passing for each in ties):
                 break
             await self._ctx.sleep(pause)
-        raise Refused("tied", f"nothing has changed: {why}. With alone, only {self._host.id} goes")
+        raise Refused("tied", f"nothing has changed: {why}. To change only {self._host.id}, give alone=True")
 
     def _is_outdated(self, stamp: bytes) -> bool:
         # The stamp does not show all that has held a move up. Hooks leave it as it is, and after a rollback a plan may name

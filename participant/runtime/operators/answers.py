@@ -392,4 +392,4 @@ def _value(schema: Schema | None, text: bytes, what: str) -> object:
         # type has left.
         return plain if schema.is_encoding_of(msgspec.msgpack.encode(plain), value) else value
     except Exception as error:  # noqa: BLE001 - a class's own __post_init__ or validation may raise anything
-        raise Refused("bad-value", misfit(error, what)) from None
+        raise Refused("bad-value", misfit(error, what, schema)) from None

@@ -52,8 +52,8 @@ def json_schema(schema: Schema) -> dict[str, Any] | None:
         return None
 
 
-def misfit(error: Exception, what: str) -> str:
-    """A sentence such as "Amount must be a number such as 1.10." `what` names the whole value."""
+def misfit(error: Exception, what: str, schema: Schema) -> str:
+    """A sentence such as "Amount must be a number such as 1.10." `what` names the whole value, and `schema` is its type."""
     problem, at, where = str(error).rpartition(" - at `$")
     problem, path = (problem, re.findall(r"[^.\[\]`]+", where)) if at else (where, [])
     cause: Any = error.__cause__ or error
@@ -64,9 +64,25 @@ def misfit(error: Exception, what: str) -> str:
         path, says = [*path, field[2]], "is missing" if field[1].startswith("missing") else "is not asked for"
     else:
         says = _of_msgspec(problem)
+    if not path and (fields := _fields(schema)):
+        says = says.replace(_SUCH_AS["object"], f"an object with {fields}")
     parts = [f"item {int(each) + 1}" if re.fullmatch("[0-9]{1,9}", each) else each.replace("_", " ") for each in path]
     name = " of ".join(reversed(parts)) or f"the {what}"
     return f"{name[0].upper()}{name[1:]} {says.rstrip('.')}."
+
+
+def _fields(schema: Schema) -> str:
+    """Such as ``"ok" and "note"``, if the type is a class, or a union with one class. Otherwise it is empty."""
+    whole = json_schema(schema) or {}
+    members = (
+        whole.get("$defs", {}).get(each.get("$ref", "").rpartition("/")[2], each)
+        for each in whole.get("anyOf", [whole])
+    )
+    classes = [each["properties"] for each in members if each.get("properties")]
+    if len(classes) != 1:
+        return ""
+    *others, last = (f'"{name}"' for name in classes[0])
+    return f"{', '.join(others)} and {last}" if others else last
 
 
 def _of_msgspec(problem: str) -> str:
@@ -84,7 +100,7 @@ def _of_msgspec(problem: str) -> str:
 
 
 def _of_pydantic(sort: str, problem: str) -> str:
-    name, _, how = sort.replace("string", "str").partition("_")
+    name, _, how = sort.replace("string", "str").replace("model", "object").partition("_")
     if name in _SUCH_AS and how.endswith(("parsing", "type", "from_float")):
         return f"must be {_SUCH_AS[name]}"
     if problem.startswith("Input should "):
