@@ -131,6 +131,7 @@ def shop(workers, tmp_path, ask):
         workers.api(f"/v1/questions/{question['token']}/answer", {"answer": "!"})
         assert new.call("shop/bob", Buy("asks"), "open") == ["paid asks!"]
         there = ("--database", workers.url)
+        block_until(lambda: "shop/cy is parked" in new.log.read_text())  # until then the step counts as under way
         (step,) = block_until(lambda: ask("effects", "list", "--in-doubt", *there)["effects"])
         ask("effects", "settle", step["token"], "--result", '"settled"', *there)
         assert new.call("shop/cy", Buy("hangs"), "cut") == ["settled"]
