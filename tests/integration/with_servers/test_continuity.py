@@ -122,6 +122,14 @@ def test_copies_are_noticed_and_their_original_goes_on(server):
     assert gap_after_a_start(url) is None
 
 
+def test_a_role_that_may_not_read_the_servers_identifier_is_told_the_grant(server):
+    sql(server, "REVOKE EXECUTE ON FUNCTION pg_control_system FROM public", name := backups.new_database(server))
+    with pytest.raises(StoreError, match="GRANT EXECUTE") as told:
+        Coordinator(url_of(name, server))
+    sql(server, told.value.reason.partition(" run ")[2], name)
+    Coordinator(url_of(name, server)).write()
+
+
 def test_nothing_begins_in_half_a_restore(server):
     dumped = backups.dump(Coordinator(url_of(backups.new_database(server), server)).url)
     with closing(Pool(url := url_of(backups.new_database(server), server))) as pool:

@@ -181,7 +181,7 @@ def test_a_mistake_is_named_without_the_password(workers, said):
     for wrong in ("", "hunter2", f"DATABASE_URL={url}"):
         assert "is no postgresql://" in said("status --database", 2, [wrong])
     misspelt = url.replace("/postgres?", "/shpo?").replace("/team", "/shpo")
-    assert '"shpo" does not exist' in said("status --database", 6, [misspelt])
+    assert ("bouncer" if url.endswith("/team") else '"shpo" does not exist') in said("status --database", 6, [misspelt])
     with BlockingClient(database=misspelt) as team, pytest.raises(ConfigError, match="shpo"):
         order(team, "a", "1")
     for command, rest in (("backup", "there"), ("coordinators remove", "c1"), ("keys separate", "")):
