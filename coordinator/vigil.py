@@ -15,6 +15,9 @@ if TYPE_CHECKING:
     from coordinator.election import Head
 
 _GAP_NS: Final = 2 * LEAD_BEAT_NS
+"""A longer time between two rounds means that the database has hung."""
+_BUSY_NS: Final = LEAD_NS * 3 // 5
+"""A watchdog speaks more often than this. An older word may be from before the leader's end."""
 
 
 class Vigil:
@@ -38,7 +41,7 @@ class Vigil:
     def busy(self, worker: str, now: int) -> None:
         """A watchdog says that its worker's process runs, and is held."""
         if worker == self._holder:
-            self._busy_until = now + LEAD_NS
+            self._busy_until = now + _BUSY_NS
 
     def take(self) -> LeaderLapsed | None:
         """What this coordinator's machine is to learn, once it leads."""

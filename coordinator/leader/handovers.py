@@ -73,7 +73,9 @@ class Handovers:
         """The same for shards."""
         self._undeclared = Undeclared(self._context)
         self._attempts: dict[int, _Attempt] = {}
-        """By the member's session. A member has one at a time, and so has a part."""
+        """By the member's session. A member has one at a time, and so has a part, unless it `_is_divisible`."""
+        self._first: dict[int, SuspendedPart] = {}
+        """Each part as this leader has first seen it."""
         self._failures: dict[tuple[int, int], tuple[Instant, str]] = {}
         """Sessions of part and member -> when it is tried again, and why it failed."""
         self._since: dict[tuple[int, int], Instant] = {}
@@ -245,7 +247,11 @@ class Handovers:
         loading = {attempt.order.part.key for attempt in self._attempts.values()}
         not_ready = frozenset(self._context.leases.not_ready())
         self._awaited.clear()
+        self._first = {part.key: self._first.get(part.key, part) for part in state.suspended}
         for part in state.suspended:
+            if self._is_divisible(part):
+                self._divide(part, members, not_ready, now)
+                continue
             host = None if part.key in loading else next(self._hosts(part, members, now), None)
             if host is None or host[0].session in self._attempts:
                 continue
@@ -257,6 +263,27 @@ class Handovers:
         instants = [Instant(since + takeover_ns) for since in self._since.values()]
         instants += [at for at, _ in self._failures.values()]
         self._planned, self._plan_at = state.membership, min((at for at in instants if at > now), default=None)
+
+    def _is_divisible(self, part: SuspendedPart) -> bool:
+        """Whether members may load shards of a part side by side, so that a takeover does not grow with the fleet.
+
+        The first ones that are resumed take all messages along whose senders are not in the part (`kept_with`).
+        """
+        opened = bool(part.release) or part != self._first[part.key]
+        return self._context.in_database and opened and not part.agents and not part.bound
+
+    def _divide(
+        self, part: SuspendedPart, members: list[ParticipantRecord], not_ready: frozenset[int], now: Instant
+    ) -> None:
+        able = self._not_failed(part, members, now)
+        free = part.shards - Shards.union(attempt.order.shards for attempt in self._attempts.values())
+        for record in able:
+            if record.session not in self._attempts and (share := share_of_shards(free, record, able)):
+                free -= share
+                if record.session in not_ready:
+                    self._awaited.add(record.session)
+                else:
+                    self._order(part, record, share, now, adopt=False)
 
     def _hosts(
         self, part: SuspendedPart, members: list[ParticipantRecord], now: Instant

@@ -502,7 +502,9 @@ class Leader:
                 self._handovers.look_again()
             case ("resume", session):
                 self._handovers.ended(int(session))
-                if result["ok"] and result["former"] != result["participant"]:
+                # The next agents would have to wait for an epoch, and workers share their effect ledger.
+                more_follow = self._context.in_database and bool(self._ledger.state.suspended)
+                if result["ok"] and result["former"] != result["participant"] and not more_follow:
                     # A rollback to an earlier epoch would need the effect ledger of their former host.
                     self._requested = self._requested or "agents have moved"
             case ("reports", *_):
