@@ -126,8 +126,12 @@ statements: $(STAMP) ## which share of the product's statements the seeds run, b
 	@$(PY) -m tests.statements $(STATEMENT_SEEDS)
 
 .PHONY: chaos
-chaos: $(STAMP) ## real processes killed, frozen and doubled for two minutes (CHAOS_ARGS="--seconds 3600 --seed 7"; as root, --hosts lets the network fail)
+chaos: $(STAMP) ## real processes killed, frozen and doubled for two minutes; as root, then a fleet on one database for ten (CHAOS_ARGS=--help)
 	@$(PY) -m simulations.chaos $(CHAOS_ARGS)
+ifeq ($(CHAOS_ARGS),)
+	@if [ "$$(id -u)" = 0 ]; then $(MAKE) -s debian; $(PY) -m simulations.chaos --database; \
+	else echo "The fleet on one database is left out. As root: make chaos CHAOS_ARGS=--database" >&2; fi
+endif
 
 # atheris has a folder of its own, since it is not built for every system that the lock file serves.
 FUZZ ?= $(VENV)/fuzz

@@ -9,7 +9,7 @@ from typing import get_args
 import pytest
 
 from simulations.real.chaos import SECONDS
-from simulations.real.chaos.faults import NetworkKind
+from simulations.real.chaos.faults import NetworkKind, OneUrlKind, fleet_faults
 from tests.e2e.real_cluster import ROOT
 from tests.prerequisites import need_namespaces, program
 
@@ -50,6 +50,23 @@ def test_whatever_the_network_between_hosts_does_nothing_happens_twice_and_the_v
     assert set(document["totals"]) == {document["total_expected"]}
     ledger = [json.loads(line) for line in (tmp_path / "d" / "bank.jsonl").read_text().splitlines()]
     assert len(ledger) == len({charge["order"] for charge in ledger}) == document["charges"] > 0
+
+
+@pytest.mark.thorough
+def test_workers_of_one_database_outlast_a_failover_in_which_one_of_them_vanishes(tmp_path):
+    need_namespaces()
+    program("initdb")
+    seed = next(n for n in range(999) if next(fleet_faults(n, 2, get_args(OneUrlKind))).kind == "vanish-and-failover")
+    done = subprocess.run(
+        [sys.executable, "-m", "simulations.chaos", "--database", "--seconds", "1", "--seed", str(seed), "--participants", "2", "--dir", str(tmp_path / "d"), "--json"],
+        capture_output=True, text=True, timeout=SECONDS + 280, check=False, cwd=ROOT,
+    )  # fmt: skip
+    document = json.loads(done.stdout) if done.stdout.strip() else {}
+    assert done.returncode == 0, (document.get("problems"), done.stderr)
+    assert (document["faults"], document["rollbacks"]) == ({"vanish-and-failover": 1}, 0)
+    assert "selected new timeline ID: 2" in (tmp_path / "d" / "logs" / "postgres.log").read_text()
+    ledger = [json.loads(line) for line in (tmp_path / "d" / "bank.jsonl").read_text().splitlines()]
+    assert len(ledger) == len({charge["order"] for charge in ledger}) == document["inputs"] > document["replies"] > 0
 
 
 def test_a_fleet_with_its_log_in_postgresql_loses_no_input_changes_no_reply_and_charges_once(tmp_path):

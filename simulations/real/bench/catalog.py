@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 NAMES: Final = (
     *("call-http", "call-folder", "call-postgres", "solo-start", "load", "syncs", "bucket", "sleepers", "workspace"),
-    *("turn-path", "path-overhead", "latency-in-epoch"),
+    *("one-url", "turn-path", "path-overhead", "latency-in-epoch"),
     *("capture-stall", "capture-memory", "incremental", "idle-epoch", "epoch-bulk"),
     *("kill-to-work", "recover-all", "recover-one"),
 )

@@ -14,14 +14,18 @@ import msgspec
 
 from protocol.errors import ConfigError, StoreError
 from protocol.storage.urls import folder_of
-from simulations.real.chaos import SECONDS, fleet
+from simulations.real.chaos import SECONDS, fleet, one_url
 from simulations.real.chaos.network import Network
 from simulations.real.chaos.outcome import Outcome
 from simulations.real.chaos.run import host_names, run
 
 
 @click.command()
-@click.option("--seconds", type=click.FloatRange(1, 86_400), default=SECONDS, show_default=True, help="Of failures.")
+@click.option(
+    "--seconds",
+    type=click.FloatRange(1, 86_400),
+    help=f"Of failures [{SECONDS:g}; with --database, {one_url.SECONDS:g}].",
+)
 @click.option("--seed", type=int, default=None, help="Of the failures. Without it: another one each time; it is said.")
 @click.option("--participants", type=click.IntRange(2, 16), default=4, show_default=True, help="Participant processes.")
 @click.option(
@@ -51,11 +55,16 @@ from simulations.real.chaos.run import host_names, run
     show_default=True,
     help="Where participants keep their logs. postgres, with --hosts, starts a server, and lets hosts vanish for good.",
 )
+@click.option(
+    "--database",
+    is_flag=True,
+    help="Run workers with database= on such hosts. They vanish, stand still and are deployed, and their PostgreSQL fails over.",
+)
 @click.option("--durability", type=click.Choice(["epoch", "turn"]), help="Of the cluster [epoch; with postgres, turn].")
 @click.option("--json", "as_json", is_flag=True, help="One JSON document at the end, nothing else on standard output.")
 def main(
     *,
-    seconds: float,
+    seconds: float | None,
     seed: int | None,
     participants: int,
     transport: str,
@@ -63,6 +72,7 @@ def main(
     store: str | None,
     hosts: bool,
     log: str,
+    database: bool,
     durability: str | None,
     as_json: bool,
 ) -> None:
@@ -70,6 +80,11 @@ def main(
 
     Exit code 4: something was lost or done twice, or with --hosts, a failure was not told.
     """
+    if database and (store or durability == "epoch"):
+        raise click.UsageError(
+            "the workers of --database have the default settings: leave --store and --durability out"
+        )
+    hosts, seconds = hosts or database, seconds or (one_url.SECONDS if database else SECONDS)
     if hosts and (transport == "mqtt" or "://" in (store or "").removeprefix("file://")):
         raise click.UsageError(
             "the hosts of --hosts reach no broker and no server: use websocket, and a folder as store"
@@ -77,7 +92,8 @@ def main(
     if log == "postgres" and not hosts:
         raise click.UsageError("--log postgres needs --hosts")
     try:
-        network = Network(fleet.COORDINATORS if log == "postgres" else host_names(participants)) if hosts else None
+        names = () if database else fleet.COORDINATORS if log == "postgres" else host_names(participants)
+        network = Network(names) if hosts else None
     except ConfigError as error:
         raise click.ClickException(str(error)) from None
     made = folder is None
@@ -92,7 +108,7 @@ def main(
     folder = folder.resolve()
 
     async def work() -> Outcome:
-        if network is None or log == "disk":
+        if network is None or (log == "disk" and not database):
             return await run(
                 folder,
                 seed=seed,
@@ -104,9 +120,10 @@ def main(
                 network=network,
                 say=say,
             )
-        outcome = Outcome(seed=seed, participants=participants, coordinators=3, transport=transport)
+        outcome = Outcome(seed=seed, participants=participants, coordinators=0 if database else 3, transport=transport)
         epochs = Path.cwd() / (folder_of(store or str(folder / "store")) or "")
-        await fleet.Fleet(folder, network, outcome, say).run(seconds, str(epochs), durability or "turn")
+        kind = one_url.OneUrl if database else fleet.Fleet
+        await kind(folder, network, outcome, say).run(seconds, str(epochs), durability or "turn")
         return outcome
 
     try:

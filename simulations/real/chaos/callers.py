@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import time
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
@@ -67,13 +68,17 @@ class Callers:
         self._client = client
         self._asked_again = 0
         self._ending = False
+        self._waiting: dict[int, float] = {}
+        self._longest = 0.0
         self._tasks = [asyncio.create_task(self._buy(seed, number)) for number in range(CALLERS)]
 
     async def _buy(self, seed: int, caller: int) -> None:
         draws = stream(seed, f"caller-{caller}")
         for number in itertools.takewhile(lambda _: not self._ending, itertools.count()):
             order, customer = f"order-{caller}-{number}", f"customer/{caller}-{number // ORDERS_OF_A_CUSTOMER}"
+            self._waiting[caller] = time.monotonic()
             await self._post(order, customer, call=draws.below(2) == 0)
+            self._longest = max(self._longest, time.monotonic() - self._waiting.pop(caller))
             await asyncio.sleep(draws.between(*PAUSE_MS) / 1000)
 
     async def _post(self, order: str, customer: str, *, call: bool) -> None:
@@ -86,6 +91,11 @@ class Callers:
             self.records.acknowledged[order] = customer
         except SnapshotError as error:
             self.records.errors[order] = f"{type(error).__name__}: {error}"
+
+    def longest_wait(self) -> float:
+        """The most seconds for which a caller has waited since the last time, or is still waiting."""
+        longest, self._longest = self._longest, 0.0
+        return max([longest, *(time.monotonic() - since for since in self._waiting.values())])
 
     async def ask_again(self) -> None:
         """Repeat each call since the last time with its token. Plain input is never repeated, which would hide its loss."""

@@ -107,6 +107,10 @@ def network_rounds(seed: int, participants: int) -> Iterator[list[NetworkFault]]
 
 
 FleetKind = Literal["vanish", "vanish-twice", "vanish-and-leader", "vanish-and-database", "cut-off", "database"]
+OneUrlKind = Literal[
+    "vanish", "vanish-leader", "vanish-twice", "vanish-all", "kill", "kill-leader", "pause", "pause-leader", "cut-off",
+    "cut-off-leader", "failover", "vanish-and-failover",
+]  # fmt: skip
 SECOND_BLOW_MS: Final = (200, 6_000)
 """Times until the second of two failures, and for which the database is away: before, during and after a takeover."""
 
@@ -117,17 +121,17 @@ class FleetFault:
 
     pause: float
     """Seconds since all have worked again."""
-    kind: FleetKind
+    kind: str
     participants: tuple[int, ...]
     """Two positions in the list of workers."""
     seconds: float
 
 
-def fleet_faults(seed: int, participants: int) -> Iterator[FleetFault]:
+def fleet_faults(seed: int, participants: int, kinds: tuple[str, ...] = get_args(FleetKind)) -> Iterator[FleetFault]:
     """Yield failures without end, in rounds that have every kind once."""
     draws = stream(seed, "fleet")
     while True:
-        for kind in shuffled(draws, get_args(FleetKind)):
+        for kind in shuffled(draws, kinds):
             yield FleetFault(
                 pause=draws.between(*PAUSE_MS) / 1000,
                 kind=kind,

@@ -15,7 +15,7 @@ import signal
 import ssl
 import sys
 from contextlib import AsyncExitStack, suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, get_args
 
 import aiohttp
 
@@ -23,7 +23,7 @@ from participant import Client
 from protocol.errors import SnapshotError
 from simulations.real.chaos import database
 from simulations.real.chaos.callers import Callers
-from simulations.real.chaos.faults import fleet_faults
+from simulations.real.chaos.faults import FleetKind, fleet_faults
 from simulations.real.chaos.looking import ANSWER_SECONDS, POLL_SECONDS
 from simulations.real.chaos.network import ROUTER
 from simulations.real.demo import charges, children
@@ -54,10 +54,12 @@ class Fleet:
         say: Called with sentences about what happens.
     """
 
+    kinds: tuple[str, ...] = get_args(FleetKind)
+    may_go_back = True
+
     def __init__(self, folder: Path, network: Network, outcome: Outcome, say: Callable[[str], None]) -> None:
         self._folder, self._network, self._outcome, self._say = folder, network, outcome, say
         self._keys = folder / "cluster"
-        self._urls = [f"https://{network.addresses[name]}:7400" for name in COORDINATORS]
         self._clock = asyncio.get_running_loop().time
         self._begun = self._clock()
         self._stack = AsyncExitStack()
@@ -74,7 +76,7 @@ class Fleet:
                 callers = await self._set_up(store, durability)
                 self._say(f"{outcome.participants} workers work; {seconds:.0f} s of failures by seed {outcome.seed}")
                 self._begun = self._clock()
-                for fault in fleet_faults(outcome.seed, outcome.participants):
+                for fault in fleet_faults(outcome.seed, outcome.participants, self.kinds):
                     await asyncio.sleep(fault.pause)
                     await self._do(fault)
                     outcome.faults[fault.kind] = outcome.faults.get(fault.kind, 0) + 1
@@ -91,12 +93,15 @@ class Fleet:
                 outcome.charges_duplicated, outcome.charges_lost = len(found.duplicated), len(found.lost)
                 outcome.epochs_committed = (await self._get("status"))["epochs"]["committed"]
                 outcome.rollbacks = len((await self._get("incarnations"))["rollbacks"])
+                if outcome.rollbacks and not self.may_go_back:
+                    outcome.problems.append(f"{outcome.rollbacks} rollbacks, and no failure here needs one")
         except SnapshotError as error:
             outcome.problems.append(f"{type(error).__name__}: {error}")
         outcome.consistent = outcome.replies > 0 and not outcome.problems
 
     async def _set_up(self, store: str, durability: str) -> Callers:
         (self._folder / "logs").mkdir()
+        self._urls = [f"https://{self._network.addresses[name]}:7400" for name in COORDINATORS]
         self._database = await self._stack.enter_async_context(database.database(self._folder))
         self._bank = await charges.start_bank(self._folder, ROUTER)
         self._stack.push_async_callback(self._bank.child.stop)
@@ -149,13 +154,13 @@ class Fleet:
             await asyncio.sleep(fault.seconds)
             leader = self._coordinators[(await self._get("status"))["leader"]]
             self._tell(f"SIGKILL to {leader.name}, the leader")
-            await _kill(leader)
+            await kill(leader)
             await leader.start_again()
 
     async def _vanish(self, child: children.Child) -> None:
         self._tell(f"{child.name} vanishes with its disk")
         await asyncio.to_thread(self._network.unplug, child.name)
-        await _kill(child)
+        await kill(child)
         shutil.rmtree(self._folder / child.name, ignore_errors=True)
         self._outcome.participant_kills += 1
 
@@ -179,16 +184,23 @@ class Fleet:
     async def _fill_up(self, *, first: bool = False) -> None:
         """Let new hosts join, each with an id that nobody has had."""
         while len(self._workers) < self._outcome.participants:
-            name = f"worker-{len(self._network.addresses) - len(COORDINATORS) + 1}"
+            name = f"worker-{len(self._network.addresses) - len(self._coordinators) + 1}"
             await asyncio.to_thread(self._network.add, name)
-            places = (str(self._folder / "worker-keys"), str(self._folder / name), database.URL, self._bank.url)
+            places = (*self._settings(name), self._bank.url)
             version = self._versions[name] = self._outcome.version
-            self._workers[name] = await self._start(name, "simulations.real.chaos.worker", name, *places, str(version))
+            self._workers[name] = await self._start(name, "simulations.real.chaos.worker", *places, str(version))
         await self._until_all_work(epoch=not first)
+
+    def _settings(self, name: str) -> tuple[str, ...]:
+        """A worker's id, keys, disk and database."""
+        return name, str(self._folder / "worker-keys"), str(self._folder / name), database.URL
+
+    def _host_of(self, member: dict[str, Any]) -> str:
+        return str(member["id"])
 
     async def _until_all_work(self, *, epoch: bool = True) -> None:
         def members(now: dict[str, Any]) -> bool:
-            return {each["id"] for each in now["members"]} == self._workers.keys()
+            return sorted(map(self._host_of, now["members"])) == sorted(self._workers)
 
         await self._until(f"the members are {', '.join(self._workers)}", "topology", members)
         if epoch:
@@ -208,20 +220,27 @@ class Fleet:
         """A fresh answer of any coordinator."""
         limit = self._clock() + WAIT_SECONDS
         while self._clock() < limit:
-            for child in (*self._workers.values(), *self._coordinators.values()):
-                if not child.running:
-                    raise ClusterFailed(f"{child.name} ended by itself with {child.returncode}: {child.last_lines(3)}")
-            for url in self._urls:
+            self._demand_running()
+            for url, how in await self._entrances():
                 with suppress(TimeoutError, aiohttp.ClientError):
-                    async with self._session.get(f"{url}/v1/{route}?fresh=1", raise_for_status=True) as response:
+                    async with self._session.get(f"{url}/v1/{route}?fresh=1", raise_for_status=True, **how) as response:
                         return dict(await response.json())
             await asyncio.sleep(POLL_SECONDS)
         raise ClusterFailed(f"no coordinator has answered for {WAIT_SECONDS:.0f} s")
 
+    async def _entrances(self) -> list[tuple[str, dict[str, Any]]]:
+        """Where the API is, each with the options of a request."""
+        return [(url, {}) for url in self._urls]
+
+    def _demand_running(self) -> None:
+        for child in (*self._workers.values(), *self._coordinators.values()):
+            if not child.running:
+                raise ClusterFailed(f"{child.name} ended by itself with {child.returncode}: {child.last_lines(3)}")
+
     async def _start(self, host: str, module: str, *words: str) -> children.Child:
         command = [*self._network.on(host), sys.executable, "-m", module, *words]
         child = await children.start(host, command, log=self._folder / "logs" / f"{host}.log")
-        self._stack.push_async_callback(_kill, child)
+        self._stack.push_async_callback(kill, child)
         return child
 
     async def _command(self, *words: str) -> str:
@@ -236,6 +255,7 @@ class Fleet:
         self._say(f"{self._clock() - self._begun:7.2f}  {line}")
 
 
-async def _kill(child: children.Child) -> None:
+async def kill(child: children.Child) -> None:
+    """SIGKILL, and wait for the end."""
     child.kill()
     await child.wait()

@@ -46,6 +46,7 @@ class Network:
         for name in names:
             self.add(name)
         self._run("nft", ["table ip faults { chain between { type filter hook forward priority 0; }; }"])
+        self._run("nft", ["table ip faults { chain own { type filter hook output priority 0; }; }"])
 
     def add(self, name: str) -> None:
         """Make one more host."""
@@ -78,9 +79,13 @@ class Network:
         self.drop(these, those)
         self.drop(those, these)
 
+    def silence(self, port: int) -> None:
+        """No packet leaves this port of the router any more, as if its server's machine had vanished."""
+        self._run("nft", [f"add rule ip faults own tcp sport {port} drop"])
+
     def heal(self) -> None:
         """Drop nothing any more."""
-        self._run("nft", ["flush chain ip faults between"])
+        self._run("nft", ["flush table ip faults"])
 
     def _run(self, program: str, lines: list[str], *, on: str = "") -> None:
         words = [*(self.on(on) if on else ()), self._programs[program], "-batch" if program == "ip" else "-f", "-"]

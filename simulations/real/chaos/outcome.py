@@ -24,5 +24,7 @@ class Outcome(bank.Result, kw_only=True):
     """With a log in PostgreSQL: acknowledged inputs."""
     replies: int = 0
     """Those of them that were calls."""
+    longest_waits: dict[str, list[float]] = msgspec.field(default_factory=dict)
+    """With ``--database``: by the kind of failure, the seconds for which the slowest caller has waited each time."""
     version: int = 1
     """With a log in PostgreSQL: the newest state version that was deployed."""

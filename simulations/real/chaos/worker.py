@@ -77,18 +77,13 @@ def release(version: int) -> type[Customer]:
 
 
 def main(name: str, keys: str, disk: str, database: str, bank: str, version: str) -> None:
-    """Work until SIGTERM."""
+    """Work until SIGTERM. Without keys, the database has everything."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s")
     client, kind = BankClient(bank), release(int(version))
-    worker = Participant(
-        hosts={kind: lambda customer: kind(customer, client)},
-        id=name,
-        folder=keys,
-        local=disk,
-        log=database,
-        listen="0.0.0.0:7600",
-        idle_after="10s",
-    )
+    place: dict[str, Any] = {"database": database}
+    if keys:
+        place = {"id": name, "folder": keys, "local": disk, "log": database, "listen": "0.0.0.0:7600"}
+    worker = Participant(hosts={kind: lambda customer: kind(customer, client)}, idle_after="10s", **place)
     asyncio.run(worker.run())
 
 

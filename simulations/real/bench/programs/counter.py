@@ -1,8 +1,13 @@
-"""Hosts one kind of counters, and calls them as `orders` says. Arguments: the kind, the folder, the durability, and perhaps the log."""
+"""Hosts one kind of counters, and calls them as `orders` says. Arguments: the kind, the folder, the durability, and perhaps the log.
+
+Without a folder, the log's database has everything.
+"""
 
 import asyncio
+import os
 import sys
 from dataclasses import dataclass
+from typing import Any
 
 from participant import Agent, Context, Participant, handler, value
 
@@ -56,9 +61,10 @@ class Front(Agent, kind="front"):
 async def main(kind: str, folder: str, durability: str, log: str = "") -> None:
     """Run until the input ends."""
     hosted = {"counter": Counter, "middle": Middle, "front": Front}[kind]
-    async with Participant(
-        hosts=[hosted], id=kind, folder=folder, durability="turn" if durability == "turn" else "epoch", log=log
-    ) as host:
+    place: dict[str, Any] = {"id": kind, "folder": folder, "log": log}
+    if not folder:
+        place = {"id": f"{kind}-{os.getpid()}", "database": log}
+    async with Participant(hosts=[hosted], durability="turn" if durability == "turn" else "epoch", **place) as host:
         await host.wait_member()
         await serve(lambda key, steps, token: host.call(f"{kind}/{key}", Add(steps), token=token, answer=int))
 
