@@ -654,7 +654,7 @@ class Participant(Life, GoingBack):
                 )
                 return
             own.demand("ingest_nowait")
-        if self._rejoin is not None and self._rejoin.joining is not None:
+        if self._rejoin is not None and self._rejoin.is_away:
             raise Overloaded(f"{self.id} was replaced, and is joining again: try again, or use ingest, which waits")
         gate.take_volatile(agent, message, carried)
 

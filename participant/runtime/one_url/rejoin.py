@@ -57,9 +57,9 @@ class Rejoin:
         self._backoff = Backoff(first=0.05, most=_PAUSE_SECONDS_MAX)
         self._since: float | None = None
         """When the driver had started; None: it has not."""
-        self._leaving = 0
+        self._leaving = self._replaced = 0
         self._cleared: Driver | None = None
-        self.joining: asyncio.Task[None] | None = None
+        self._joining: asyncio.Task[None] | None = None
 
     def new_lifetime(self, worker: str) -> Lifetime:
         """For the next driver."""
@@ -77,7 +77,7 @@ class Rejoin:
         self._since = self._clock()
 
     def _ends(self, error: SnapshotError | None) -> bool:
-        if self.joining is not None:
+        if self._joining is not None:
             return True  # its start raises the error
         is_ahead = isinstance(error, StoreError) and error.errno_name == SERVER_OLDER
         if not (is_ahead or isinstance(error, FencedError)) or self._since is None:
@@ -90,9 +90,10 @@ class Rejoin:
         log.warning("%s was replaced, and joins again under another id: %s", self.driver.id, error)
         if self._clock() - self._since > _PAUSE_SECONDS_MAX:
             self._backoff.reset()
+        self._replaced += 1
         self._lifetime.member.clear()
         self._events.tell(Lost(reason=f"{self.driver.id} was replaced, and joins again: {error}"))
-        self.joining = asyncio.create_task(self._join(), name="join again", context=self._context.copy())
+        self._joining = asyncio.create_task(self._join(), name="join again", context=self._context.copy())
         return True
 
     def _end(self, error: SnapshotError | None) -> None:
@@ -114,7 +115,7 @@ class Rejoin:
             log.exception("this worker cannot join again")
             self._end(error if isinstance(error, SnapshotError) else Refused("internal", repr(error)))
         finally:
-            self.joining = None
+            self._joining = None
 
     async def _clear(self) -> None:
         """Close the last driver, and leave agents and sinks as the program has made them."""
@@ -133,10 +134,10 @@ class Rejoin:
         """The worker does not join again meanwhile. If it is replaced, or was, it has left."""
         self._leaving += 1
         try:
-            if (joining := self.joining) is not None:
+            if (joining := self._joining) is not None:
                 joining.cancel()
                 await asyncio.wait({joining})
-                self.joining = None
+                self._joining = None
                 self._end(None)
                 self.driver.end(None)
             with suppress(FencedError):
@@ -146,30 +147,29 @@ class Rejoin:
 
     # --- what the program asks ----------------------------------------------------------------------------------------
 
-    async def joined(self) -> Driver:
-        """The driver, once it is not being replaced. Raises the error that has ended the participant."""
-        while self.joining is not None:
-            await asyncio.wait({self.joining})
-        self._lifetime.check()
-        return self.driver
+    @property
+    def is_away(self) -> bool:
+        """Whether the worker was replaced, and is no member again yet."""
+        lifetime = self._lifetime
+        return self._replaced > 0 and not lifetime.member.is_set() and not lifetime.ended.is_set()
 
     async def again(self, what: str, work: Callable[[float | None], Awaitable[T]], seconds: float | None) -> T:
         """Do something that may be done twice, until one driver has seen it through. `work` gets the seconds that are left."""
         began, left = self._clock(), seconds
         while True:
-            if self.joining is not None:
+            while self.is_away:
                 try:
                     async with asyncio.timeout_at(None if seconds is None else began + seconds):
-                        await self.joined()
+                        await self._lifetime.wait(self._lifetime.member)
                 except TimeoutError:
                     text = f"{what} has no answer after {seconds:g} s: this worker was replaced, and is joining again"
                     raise (CallTimeout(text) if what == "call" else Refused(UNKNOWN_OUTCOME, text)) from None
                 left = None if seconds is None else max(0.001, round(began + seconds - self._clock(), 3))
-            before = self._since
+            before = self._replaced
             try:
                 return await work(left)
             except SnapshotError:
-                if self.joining is None and self._since == before:
+                if self._replaced == before:
                     raise
 
     async def ask(self, method: Callable[..., Awaitable[Any]], *arguments: object, **settings: Any) -> Any:  # noqa: ANN401 - the method's own

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant.turns")
 
-_WRITE_SECONDS: Final = 2.0
+_WRITE_SECONDS: Final = 0.75
 """A turn waits so long for a write. While the database is away, marks are late, and the event loop goes on."""
 _LINGER_SECONDS: Final = 0.005
 """Most waits are over at once, such as that for a free lock. They cost no write."""

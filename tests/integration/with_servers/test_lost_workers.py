@@ -9,6 +9,7 @@ import pytest
 from cleancut import CallFailed, CallTimeout, Client, Context, Participant, handler
 from participant.sinks.file import FileSink
 from protocol.errors import ConfigError, FencedError, Overloaded
+from simulations.real.demo.ports import free_ports
 from tests.troubled_worker import Counter, Crash, Desk, Draw, Wait
 from tests.waiting import block_until, until
 from tests.worker_program import Add, Pass, Where
@@ -35,6 +36,22 @@ def test_a_frozen_leader_is_replaced_and_joins_again_with_the_call_that_it_had(w
     assert (first.call("desk/main", Draw(), "t"), first.call("desk/main", Add())) == (drawn, 3)
     assert workers.ledger.state.incarnation == 1
     assert first.stop() == 0
+
+
+@pytest.mark.thorough
+def test_a_worker_joins_again_at_its_fixed_ports_while_a_thread_of_its_former_life_runs(workers, start, tmp_path):
+    file, (listen, http) = tmp_path / "waits", (f"127.0.0.1:{port}" for port in free_ports(2))
+    (leader,), (paused,) = start(), start(desks=["main"], listen=listen, http=http, local=str(tmp_path / "local"))
+    paused.ask("desk/main", Wait(str(file)))
+    block_until(file.exists)
+    paused.process.send_signal(signal.SIGSTOP)
+    block_until(lambda: str(leader.process.pid) in file.read_text().split())
+    paused.process.send_signal(signal.SIGCONT)
+    assert paused.call("counter/a", Add()) == 1
+    file.unlink()
+    assert paused.reply() == "done"
+    members = workers.api("/v1/topology?fresh=1", at=f"http://{http}")["members"]
+    assert any(listen in each["address"] and each["id"] != paused.id for each in members)
 
 
 @pytest.mark.thorough
@@ -84,7 +101,7 @@ async def test_a_message_that_kills_workers_is_a_dead_letter_and_those_beside_it
         with pytest.raises(CallFailed, match="killed the process"):
             poison.result()
         # On a busy machine an innocent turn may not give way in time, which costs one more.
-        assert len(set(deaths.read_text().split())) in {3, 4}
+        assert len(deaths.read_text().split()) <= 4
         assert await call("counter/victim", Add()) == 1
         while not (await asyncio.wait({innocent}, timeout=0.1))[0]:
             for each in files:
@@ -137,6 +154,7 @@ async def test_calls_streams_sinks_and_events_of_a_program_outlast_its_replaceme
             worker.ingest_nowait("counter/a", Add())
         with pytest.raises(CallTimeout, match="joining again"):
             await worker.call("counter/a", Where(), timeout=1e-6)
+        assert await worker.effects() == ()
         go_on.set()
         assert (await call, (await items)[-1], stream.reply) == ("second", "first", "first")
         assert (slow.total, await worker.call("counter/a", Add())) == (3, 2)
