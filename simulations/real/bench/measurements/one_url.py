@@ -14,7 +14,7 @@ import asyncio
 import signal
 import sys
 import time
-from contextlib import closing
+from contextlib import asynccontextmanager, closing
 from functools import partial
 from importlib.util import find_spec
 from itertools import product
@@ -32,6 +32,8 @@ from simulations.real.bench.running import python_program
 from simulations.real.bench.systems import Systems, systems
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
     from simulations.real.bench.running import Program
 
 NAME = "one-url"
@@ -51,17 +53,20 @@ async def run(settings: Settings) -> list[Row]:
         return []
     async with systems() as each:
         rows = await _beside_a_coordinator(each, await each.postgres(server), settings)
+    async with _fleet(server, settings) as fleet:
+        for size in settings.pick([2], [1, 2, 4, 16], [1, 2, 4, 16]):
+            rows += await fleet.under_load(size)
+    # A fleet of their own, since agents write more for a while after a takeover.
+    async with _fleet(server, settings) as fleet:
+        return rows + await fleet.takeovers()
+
+
+@asynccontextmanager
+async def _fleet(server: str, settings: Settings) -> AsyncIterator[_Fleet]:
     async with systems() as each:
         with closing(Pool(url := await each.postgres(server))) as pool:
             async with Client(database=url) as client:
-                fleet = _Fleet(each, url, pool, client, settings)
-                sizes = settings.pick([2], [1, 2, 4, 16], [1, 2, 4, 16])
-                for size in sizes[:2]:
-                    rows += await fleet.under_load(size)
-                takeovers = await fleet.takeovers()
-                for size in sizes[2:]:
-                    rows += await fleet.under_load(size)
-    return rows + takeovers
+                yield _Fleet(each, url, pool, client, settings)
 
 
 async def _beside_a_coordinator(each: Systems, url: str, settings: Settings) -> list[Row]:
