@@ -2,6 +2,7 @@
 
 Both let the lease run out. After an outage all workers need time to come back. But if the database has answered all along, the
 leader's worker has been silent for a whole lease already, and the others find the next leader at once.
+A leader that is only busy may share an overloaded machine with them. Then takeovers would add to the load, so all get their time.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class Vigil:
         if head.term != self._term:
             # The first round may end a little after the look from which the lease is counted.
             watched = ours and self._holder and now - self._answers_since >= LEAD_NS - LEAD_BEAT_NS
-            self._lapsed = LeaderLapsed(silent=self._holder if now >= self._busy_until else "") if watched else None
+            self._lapsed = LeaderLapsed(silent=self._holder) if watched and now >= self._busy_until else None
         self._holder, self._term, self._answered_at = "" if ours else head.holder.rpartition(".")[0], head.term, now
 
     def busy(self, worker: str, now: int) -> None:

@@ -216,6 +216,8 @@ LEDGER_ROWS_AT_ONCE_MAX: Final = 32
 """Commands in one commit, which also has to renew the lease in time."""
 SEAT_NS: Final = 5_000_000_000
 """So often a worker says in the database where its API is. After three times as long it is not listed any more."""
+LEADERS_SEATS_MAX: Final = 32
+"""The leader knows so many other workers. Any of them may lead next, and must have heard from its watchdog if it is only busy."""
 SEATS_TOLD_MAX: Final = 4
 """Addresses of workers that are told besides the leader's. One that answers is enough."""
 

@@ -98,8 +98,11 @@ class Shards(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
 
     def numbers(self, kind: str) -> list[int]:
         """The shards of a kind, ascending."""
-        mask = self.bits.get(kind, 0)
-        return [number for number in range(mask.bit_length()) if mask >> number & 1]
+        mask, found = self.bits.get(kind, 0), []
+        while mask:  # each topology asks this for each member, which has few of them
+            found.append(number := mask.bit_length() - 1)
+            mask ^= 1 << number
+        return found[::-1]
 
     def first(self, kind: str, count: int) -> Shards:
         """At most so many shards of a kind."""

@@ -166,7 +166,7 @@ class LeaderLapsed(Plain, frozen=True, kw_only=True):
     """The last leader has let its lease run out while the database answered (`coordinator.vigil`)."""
 
     silent: str
-    """The participant in its process; "": that is only busy."""
+    """The participant in its process."""
 
 
 class CutAssembled(Plain, frozen=True, kw_only=True):

@@ -478,7 +478,7 @@ class Members:
         records = self._context.ledger.state.participants
         for lease in [each for each in self._context.leases.all() if not each.met]:
             lease.grace_ns = 0
-            if silent and silent in {lease.participant, records[lease.participant].stands_in}:
+            if silent in {lease.participant, records[lease.participant].stands_in}:
                 self._mark_lost(lease, "its process has led, and has not renewed its lease in the database", now)
 
     def broken(self, message: StreamBroken, now: Instant) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from coordinator.election import Head
 from coordinator.runtime.database import rows
 from protocol.data_format import DATA_FORMAT
-from protocol.limits import SEAT_NS, SEATS_TOLD_MAX
+from protocol.limits import LEADERS_SEATS_MAX, SEAT_NS, SEATS_TOLD_MAX
 from simulations.storage.tables import UnknownStatement
 
 if TYPE_CHECKING:
@@ -32,7 +32,8 @@ class LedgerTables:
     def execute(self, statement: str, values: Values, now: int) -> Rows:
         """The rows of a statement at this time of the server. Raises `UnknownStatement`."""
         fresh = {name: seat for name, seat in self.seats.items() if seat[0] > now - 3 * SEAT_NS}
-        told = [url for _, url in sorted(fresh.values(), reverse=True)[:SEATS_TOLD_MAX]]
+        most = LEADERS_SEATS_MAX if statement is rows.WRITE else SEATS_TOLD_MAX
+        told = [url for _, url in sorted(fresh.values(), reverse=True)[:most]]
         match statement:
             case rows.LOOK:
                 whole = values["after"] is None

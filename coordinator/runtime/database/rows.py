@@ -10,7 +10,7 @@ from coordinator.ledger import Ledger
 from coordinator.ledger.results import understood
 from protocol.data_format import DATA_FORMAT, too_new
 from protocol.errors import ConfigError, FencedError, RecoveryError, StoreError
-from protocol.postgres.cluster import SEAT_IS_FRESH, SEATS
+from protocol.postgres.cluster import LEADERS_SEATS, SEAT_IS_FRESH, SEATS
 from protocol.postgres.statements import UNSAFE, loses_commits
 from protocol.postgres.witness import STAMP, Witness
 from protocol.system.disk_space import SERVER_AWAY
@@ -37,7 +37,7 @@ WITH allowed AS (
   INSERT INTO cleancut_commands
   SELECT %(old_last)s + place, entry FROM allowed, unnest(%(entries)s::text[]) WITH ORDINALITY AS given (entry, place)
 ), forgotten AS (DELETE FROM cleancut_commands WHERE EXISTS (SELECT FROM allowed) AND number <= %(forget)s)
-SELECT EXISTS (SELECT FROM allowed), {UNSAFE}, {SEATS}, {STAMP}"""
+SELECT EXISTS (SELECT FROM allowed), {UNSAFE}, {LEADERS_SEATS}, {STAMP}"""
 SIT: Final = f"""
 WITH gone AS (
   DELETE FROM cleancut_seats WHERE id IN (SELECT id FROM cleancut_seats WHERE id <> %(id)s AND NOT {SEAT_IS_FRESH} FOR UPDATE SKIP LOCKED)

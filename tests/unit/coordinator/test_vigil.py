@@ -26,7 +26,7 @@ def verdict(rounds=range(10), fails=(), busy=(), holder="old.1", winner="we.1"):
     [
         ({}, "old"),
         ({"fails": [2], "busy": [2]}, "old"),
-        ({"busy": [8]}, ""),
+        ({"busy": [8]}, None),
         ({"fails": [8]}, None),
         ({"rounds": [0, 1, 9]}, None),
         ({"rounds": range(7)}, None),
