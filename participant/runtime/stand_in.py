@@ -15,7 +15,7 @@ import logging
 import secrets
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from participant.runtime.build import open_resources
 from participant.runtime.disk.processes import NOTED
@@ -26,7 +26,7 @@ from participant.runtime.shared.lifetime import Lifetime
 from participant.runtime.turn_log import unbegun
 from participant.state.encoding.serializers import allow_own_pickle
 from protocol.control.messages import NewMember, StandInFailed
-from protocol.errors import ConfigError, FencedError, RecoveryError, SnapshotError
+from protocol.errors import ConfigError, RecoveryError, SnapshotError
 from protocol.limits import REASON_CHARS_MAX
 
 if TYPE_CHECKING:
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from participant.machine.outbox import Receipt
     from participant.runtime.build import Resources
     from participant.runtime.disk.folder import LocalFolder
+    from participant.runtime.postgres.folder import DatabaseFolder
     from participant.runtime.shared.observer import Observer
     from participant.runtime.shared.program import Program
     from participant.sinks.base import SinkOutput
@@ -145,13 +146,12 @@ async def stand_in(
 
 async def _begin_as_it_did(order: StandIn, config: ParticipantConfig, program: Program, resources: Resources) -> None:
     """Check that the log is the lost session's, and give the declared agents the state that they began with there."""
-    folder = resources.folder
-    assert folder is not None, "the log is shared"
-    data, writer = await asyncio.to_thread(folder.get, BEGINNING_NAME), await asyncio.to_thread(folder.highest)
+    folder = cast("DatabaseFolder", resources.folder)
+    folder.session_max = max(order.lost + bool(order.new), order.newest)
+    data = await asyncio.to_thread(folder.get, BEGINNING_NAME)
     if data is None:
         raise ConfigError("log", f"this database, or its schema, has no log of {order.participant}")
-    if writer is not None and writer.session > max(order.lost + bool(order.new), order.newest):
-        raise FencedError(f"{order.participant} is back")
+    await asyncio.to_thread(folder.highest)
     _begin_with(Beginning.decode(data), config, program, resources)
 
 

@@ -22,7 +22,7 @@ from participant.runtime.disk.folder import OWNER_NAME, Elsewhere, LocalFolder, 
 from participant.runtime.postgres.database import LEFT_NAME, Database
 from participant.runtime.postgres.gone_logs import Left, delete_spent
 from participant.runtime.postgres.log_rows import LogRows
-from protocol.errors import ConfigError, StoreError
+from protocol.errors import ConfigError, FencedError, StoreError
 from protocol.system.files import FolderFiles
 from protocol.system.folder import LOG_NAME, OLD_LOG_NAMES
 
@@ -63,6 +63,9 @@ class DatabaseFolder(LocalFolder):
     """
 
     in_database = True
+    session_max: int | None = None
+    """For a stand-in. A writer with a later session is the participant itself, which may come back at any moment of the
+    stand-in's start. `highest` then raises `FencedError`, so that the log is not taken from it."""
 
     def __init__(
         self,
@@ -165,7 +168,10 @@ class DatabaseFolder(LocalFolder):
         self.remove([without])
 
     def highest(self) -> Life | None:
-        return self.database.highest()
+        life, most = self.database.highest(), self.session_max
+        if life is not None and most is not None and life.session > most and not self.database.taken_over:
+            raise FencedError(f"{self.path.name} is back")
+        return life
 
     def take_over(self, life: Life) -> None:
         self.database.take_over(life)
