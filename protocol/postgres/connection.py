@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import weakref
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -70,6 +71,9 @@ class Connection:
     def open(self) -> None:
         """Connect. Raises `ConfigError` if the schema that the URL names is not the one that statements would use."""
         self._open = psycopg.connect(autocommit=True, prepare_threshold=None, **self._options)
+        # A start that is cancelled never gets what its thread has opened, and so cannot close it.
+        self._dropped = weakref.finalize(self, _close_own, self._open, os.getpid())
+        self._dropped.atexit = False  # a thread may still use it then
         self._role = _quoted(self._open.info.user)
         if self._schema and self.execute("SELECT current_schema()", {}) != [(self._schema,)]:
             self.close()
@@ -98,6 +102,7 @@ class Connection:
         connection, self._open = self._open, None
         self._prepared.clear()
         if connection is not None:
+            self._dropped.detach()
             connection.close()
 
     def explain(self, error: Exception) -> tuple[str, bool, bool]:
@@ -113,6 +118,11 @@ class Connection:
         # An error of a connection has no code. One in another language is waited for, and logged.
         is_away = may_pass and _WRONG_SETTING.search(text) is None
         return " ".join((text.replace(password, "***") if password else text).split()), may_pass, is_away
+
+
+def _close_own(connection: psycopg.Connection[Any], owner: int) -> None:
+    if os.getpid() == owner:  # a forked child would end its parent's session
+        connection.close()
 
 
 def _options_of(text: str, setting: str) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from coordinator.runtime.database import rows as statements
 from coordinator.runtime.database.rows import LedgerRows
 from protocol.errors import ConfigError, FencedError, RecoveryError
 from protocol.postgres.cluster import found_cluster
+from protocol.postgres.connection import Connection
 from protocol.postgres.pool import Pool
 from simulations.storage.ledger_tables import LedgerTables
 
@@ -127,3 +128,11 @@ def test_rows_that_somebody_else_has_changed_are_refused(pool, change, error, wo
     pool.run(change)
     with pytest.raises(error, match=words):
         rows.look(None)
+
+
+def test_a_connection_that_a_cancelled_start_has_dropped_is_closed(log_url):
+    connection = Connection(log_url)
+    connection.open()
+    inner = connection._open
+    del connection
+    assert inner.closed
