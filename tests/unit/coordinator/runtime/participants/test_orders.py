@@ -43,6 +43,7 @@ def test_a_restore_has_the_bytes_of_the_plain_encoding():
         suspended=(SuspendedPart(participant="q", session=2, epoch=4, started_at=1, snapshot="b3:1", agents=("a/d",)),),
         ages={4: 10},
         stays=(Stay("q", 4, Shards()),),
+        note=True,
     )
     for field in msgspec.structs.fields(Restore):
         assert getattr(message, field.name) != field.default, f"{field.name} is not looked at"
