@@ -215,6 +215,11 @@ class ContextHost(Protocol):
         """The agent whose turn it is."""
         ...
 
+    @property
+    def files(self) -> object:
+        """The agent's workspaces, or None."""
+        ...
+
     def forget_refused(self) -> str:
         """Why the running turn cannot end the agent; "": it can."""
         ...

@@ -725,9 +725,9 @@ class AgentHost:
         return DeadLettered(agent=self.id, message=envelope, data=data, reason=reason, attempts=0, at=now, steps=steps)
 
 
-def files_of(context: Context) -> AgentFiles | None:
-    """The workspaces of the agent whose turn it is."""
-    return cast("AgentHost", context.host).files
+def files_of(context: Context) -> AgentFiles:
+    """The workspaces of the agent whose turn it is, which must have some."""
+    return cast("AgentFiles", context.host.files)
 
 
 def _no_message(_body: bytes) -> None:

@@ -126,8 +126,8 @@ class StepCaller:
         entry = ledger.new_entry(step.agent, context, call, token)
         entry.reason = do.doubt if do.for_a_person else ""
         self._claiming[entry.claim_id] = None
-        if (files := files_of(context)) is not None:
-            files.desk.claims(call)
+        if context.host.files is not None:
+            files_of(context).desk.claims(call)
         lease = None if call.idempotent else self._lease
         try:
             if lease is not None and not lease.use() and await ledger.ask(lambda: ledger.backend.entry(token)) is None:
@@ -203,8 +203,9 @@ class StepCaller:
         def make(function: Callable[..., Any]) -> Awaitable[Any]:
             return self._limited(call, function, call.arguments, *rest)
 
-        files = files_of(context)
-        return make(function) if files is None else files.desk.call(context, call, token, function, make)
+        if context.host.files is None:
+            return make(function)
+        return files_of(context).desk.call(context, call, token, function, make)
 
     async def call_again(self, context: Context, call: StepCall, token: str) -> None:
         """Run the function of a step that has its result, for the calls that it makes. The recorded result stands."""
@@ -243,7 +244,7 @@ class StepCaller:
                 with self._hooked(context, call, token, attempt, source.usage), around as inner, source:
                     function, keywords = self._own(call.function, call, context, token), self._keywords(call, token)
                     try:
-                        if files_of(context) is None:
+                        if context.host.files is None:
                             value = await self._limited(call, function, call.arguments, keywords, check, inner)
                         else:
                             value = await self._with_files(context, call, token, function, keywords, check, inner)

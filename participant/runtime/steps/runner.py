@@ -151,7 +151,7 @@ class StepRunner(Part):
 
     def step(self, context: Context, calls: TurnSteps, call: Call) -> Awaitable[Any]:
         """Do a step or ask a question, or return its recorded end."""
-        run, files = run_of(context), files_of(context)
+        run, files = run_of(context), None if context.host.files is None else files_of(context)
         if files is not None:
             files.desk.respell(call)
         begun = run.begin(call)
