@@ -80,7 +80,7 @@ class LocalControl:
             self._closed(number, Refused(message.code, message.sentence))
             return
         if isinstance(message, Registered):
-            self._beat_later()
+            self._beat_in(0)  # until the first one, `cleancut doctor` cannot say that all is well
         self._listener.control_received(message)
 
     def _closed(self, number: int, error: SnapshotError) -> None:
@@ -88,12 +88,12 @@ class LocalControl:
             self._hang_up()
             self._listener.control_ended(error)
 
-    def _beat_later(self) -> None:
-        self._next_beat = asyncio.get_running_loop().call_later(HEARTBEAT_NS / 1e9, self._beat)
+    def _beat_in(self, ns: int) -> None:
+        self._next_beat = asyncio.get_running_loop().call_later(ns / 1e9, self._beat)
 
     def _beat(self) -> None:
         """There is no lease to renew, but heartbeats also carry what `cleancut status` shows."""
-        self._beat_later()
+        self._beat_in(HEARTBEAT_NS)
         beat = None if self._listener is None else self._listener.heartbeat_message()
         if beat is not None:
             self.send(beat)
