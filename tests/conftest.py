@@ -81,6 +81,13 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _no_garbage_of_other_files() -> None:
+    """Visiting what earlier files have left takes seconds, which a participant reports as a blocked event loop."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config, log):
     """With `-n`, tests/scheduling.py says who runs what."""
