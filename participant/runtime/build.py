@@ -187,6 +187,10 @@ def _look_into_database(
         )
     except ImportError as error:
         raise ConfigError("log", f"needs psycopg: pip install 'cleancut[postgres]' ({error})") from None
+    except ConfigError as error:
+        if config.database and error.setting == "log":
+            raise ConfigError("database", error.problem) from None
+        raise
     try:
         folder.database.demand_ours(earlier_owners(folder))
     except BaseException:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from participant import sinks
 from participant.hidden import demand_package
 from participant.runtime.base.plain_log import PLACES
 from participant.runtime.base.threads import in_thread
@@ -39,6 +41,8 @@ if TYPE_CHECKING:
     from participant.runtime.shared.program import Program
     from protocol.control.embedded import ApiPort, RunningWorker
     from protocol.postgres.cluster import Cluster
+
+log = logging.getLogger("cleancut.participant")
 
 _COORDINATOR: Final = "coordinator.runtime.database.worker"
 """Loaded by name when it is needed, because the two packages do not import each other."""
@@ -158,8 +162,9 @@ class OpenDatabase:
         return found_cluster(pool, self._config.cluster, store)
 
     async def describe(self, program: Program, beside_the_log: LocalFolder | None) -> None:
-        """Leave what commands need to know of the code while no worker runs."""
+        """Leave what commands need to know of the code while no worker runs, and warn of what does not suit a fleet."""
         assert beside_the_log is not None, "a worker has a log"
+        _warn_of_files(program)
         data = msgspec.json.encode(describe_program(program, self._config.id))
         with suppress(StoreError):  # they then show no values of open turns
             await in_thread(beside_the_log.replace, PROGRAM_NAME, data)
@@ -175,3 +180,14 @@ class OpenDatabase:
         if coordinator is not None:
             PLACES.remove(("--database", self._config.database))
             await coordinator.close()
+
+
+def _warn_of_files(program: Program) -> None:
+    for sink in program.sinks:
+        if isinstance(sink, sinks.FileSink):
+            log.warning(
+                "the sink %s writes to %s. Unless all workers share that file, its outputs are lost with this disk, and "
+                "may be written again on another one. Use a SqlSink or an HttpSink",
+                sink.name,
+                sink.path,
+            )

@@ -9,6 +9,7 @@ import aiohttp
 import pytest
 
 from cleancut import ConfigError, Participant
+from cleancut.sinks import FileSink
 from participant.runtime.transports.websocket.transport import WebSocketTransport
 from protocol.postgres.cluster import found_cluster, read_cluster
 from protocol.postgres.pool import Pool
@@ -136,3 +137,17 @@ async def test_a_start_that_fails_keeps_no_lease(log_url, workers, setting):
         with pytest.raises(ConfigError, match=setting):
             await Participant(hosts=[Counter], database=log_url, **{setting: address}).__aenter__()
     await until(lambda: not workers.cluster.leader)
+
+
+async def test_a_sink_on_the_workers_disk_is_warned_of(log_url, tmp_path, caplog):
+    async with Participant(hosts=[Counter], database=log_url, sinks=[FileSink("receipts", tmp_path / "out.jsonl")]):
+        assert f"the sink receipts writes to {tmp_path}/out.jsonl. Unless all workers share" in caplog.text
+
+
+async def test_a_log_that_cannot_be_used_names_the_setting_that_the_program_has_given(log_url):
+    async with Participant(hosts=[Counter], database=log_url) as worker:
+        await worker.call("counter/a", Add())
+    with closing(Pool(log_url)) as pool:
+        pool.run("UPDATE cleancut_logs SET format = 999")
+    with pytest.raises(ConfigError, match=r"^database: .*999"):
+        await Participant(hosts=[Counter], database=log_url).__aenter__()
