@@ -18,6 +18,9 @@ if TYPE_CHECKING:
     from protocol.restore.plan import RestorePlan
 
 UNKNOWN_HINT: Final = "`cleancut task list` has the tokens; an input that the epoch has already needs an earlier epoch"
+_OVERTAKEN: Final = (
+    "Input at another one may overtake it. If that matters, leave it out, and send it again with new tokens"
+)
 
 
 def short(token: str) -> str:
@@ -77,4 +80,8 @@ class Choice(NamedTuple):
             listed=tuple(first),
             unknown=() if notes else absent,
         )
+        again = sorted(name for name, log in logs.items() if isinstance(log, str) or log.count > log.left_out)
+        if not self.everything and (len(again) > 1 or notes):
+            shown = ", ".join(again[:3]) + " and others" * (len(again) > 3)
+            notes.insert(0, f"the later input of {shown} keeps its order only within each participant. {_OVERTAKEN}")
         return replace(plan, inputs=inputs, notes=(*plan.notes, *notes))

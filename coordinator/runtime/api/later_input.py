@@ -30,6 +30,16 @@ def read_choice(body: Mapping[str, object]) -> Choice:
         raise ApiError(400, "bad-leave-out", f"this cannot be left out: {error}") from None
 
 
+def run_since(service: RunningCoordinator, epoch: int) -> list[ParticipantRecord]:
+    """The participants that may have taken input after an epoch."""
+    base = service.ledger.state.epochs.get(epoch)
+    return [
+        each
+        for each in service.ledger.participants.all()
+        if each.live or each.state == LOST or base is None or each.ended_at >= base.started_at
+    ]
+
+
 async def with_later_input(service: RunningCoordinator, plan: RestorePlan, choice: Choice) -> RestorePlan:
     """The plan with the input after its epoch. Only the leader can ask."""
     state, hub = service.ledger.state, service.driver.hub
@@ -49,11 +59,6 @@ async def with_later_input(service: RunningCoordinator, plan: RestorePlan, choic
             return error.message
         return answer.inputs if isinstance(answer, Inspected) else "it answered something else"
 
-    base = state.epochs.get(plan.epoch)
-    since = [
-        each
-        for each in service.ledger.participants.all()
-        if each.live or each.state == LOST or base is None or each.ended_at >= base.started_at
-    ]
+    since = run_since(service, plan.epoch)
     answers = await asyncio.gather(*map(ask, since))
     return choice.preview(plan, {each.id: answer for each, answer in zip(since, answers, strict=True)})

@@ -15,7 +15,7 @@ import msgspec
 
 from coordinator.ledger.records import EpochRecord
 from coordinator.ledger.shards import placed_shards
-from coordinator.runtime.api.later_input import INPUT_SECONDS_MAX, read_choice, with_later_input
+from coordinator.runtime.api.later_input import INPUT_SECONDS_MAX, read_choice, run_since, with_later_input
 from coordinator.runtime.api.operations import read_renames
 from coordinator.runtime.http.errors import ApiError, json_answer, read_object
 from protocol.control.messages import Inspect, Inspected
@@ -149,7 +149,9 @@ class RestoreChecks:
         plan = _without_suspended(
             msgspec.structs.replace(plan, unread=unread), stay - gathered.here.keys(), samples=samples
         )
-        if choice or body.get("inputs"):
+        # The input of a host that has gone comes again late, through a stand-in. Nobody should learn that afterwards.
+        gone = any(each.shared_log and not each.live for each in run_since(service, record.epoch))
+        if choice or gone or body.get("inputs"):
             plan = await with_later_input(service, plan, choice)
         return json_answer(
             plan.document(allow_unclaimed=body.get("allow_unclaimed", False), brief=body.get("brief", False))

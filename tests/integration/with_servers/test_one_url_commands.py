@@ -191,3 +191,15 @@ def test_a_mistake_is_named_without_the_password(workers, said):
 def test_a_printed_command_has_no_password():
     urls = ["postgres://ann:pw@db/shop?schema=a", "host=db password=pw", " 'postgresql://db/shop?password=pw'"]
     assert shlex.split(shell_words(urls)) == ["postgres://ann@db/shop?schema=a", "host=db", "postgresql://db/shop"]
+
+
+@pytest.mark.thorough
+def test_the_preview_of_a_restore_across_a_deploy_warns_of_the_order_of_input(workers, said):
+    (old,) = workers.start(program=DESK)
+    epoch = said("epoch trigger --json")["epoch"]
+    old.call("desk/a", Order("tea"))
+    assert "overtake" not in said(f"epoch restore {epoch} --check")
+    assert old.stop() == 0
+    (new,) = workers.start(program=DESK)
+    new.call("desk/a", Order("tea"))
+    assert "may overtake it" in " ".join(said(f"epoch restore {epoch} --check").split())

@@ -13,7 +13,7 @@ from protocol.headers import LEFT_OUT, checked_headers
 from protocol.limits import LEAVE_OUT_TOKENS_MAX, MESSAGE_BYTES_MAX
 from protocol.restore.ancestry import LeftOut
 from protocol.restore.leaving_out import Choice
-from protocol.restore.plan import RestorePlan
+from protocol.restore.plan import LaterInputs, RestorePlan
 
 
 def message(token="", version=1, body=b""):
@@ -51,6 +51,17 @@ def test_the_preview_finds_what_is_named_among_more_than_it_lists():
     assert (*(each.token for each in inputs.listed if each.left_out), *inputs.unknown) == choice.tokens
     unsure = choice.preview(plan, {"a": found, "b": "it does not run"})
     assert (unsure.problems(), "m2000" in unsure.notes[-1]) == ((), True)
+
+
+def test_the_preview_says_when_input_may_come_again_in_another_order():
+    def warns(choice, **logs):
+        return any("may overtake it" in note for note in choice.preview(RestorePlan(epoch=1, agents=()), logs).notes)
+
+    some, none = LaterInputs(count=2), LaterInputs(count=1, left_out=1)
+    assert warns(Choice(), a=some, b=some)
+    assert warns(Choice(), a=none, b="it does not run")
+    assert not warns(Choice(), a=some, b=none)
+    assert not warns(Choice(everything=True), a=none, b="it does not run")
 
 
 def test_an_order_to_cancel_holds_and_the_largest_input_still_fits_a_channel():
