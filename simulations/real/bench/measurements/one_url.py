@@ -70,7 +70,8 @@ async def _fleet(server: str, settings: Settings) -> AsyncIterator[_Fleet]:
 
 
 async def _beside_a_coordinator(each: Systems, url: str, settings: Settings) -> list[Row]:
-    seconds, clients, cycles = settings.pick((0.0, 4, 1), (0.4, 64, 7), (2.0, 64, 15))
+    # Many short cycles, since the time of a sync drifts by more than the tenth that is to be told apart.
+    seconds, clients, cycles = settings.pick((0.0, 4, 1), (0.15, 64, 41), (0.3, 64, 101))
     with closing(Pool(url)) as pool:
         await asyncio.to_thread(pool.run, "CREATE SCHEMA raft")
     cluster = await each.cluster({"durability": "turn"})
