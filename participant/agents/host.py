@@ -552,6 +552,7 @@ class AgentHost:
         outputs: Iterable[Output] = (),
         journal: Iterable[FinishedStep] = (),
         questions: Iterable[OpenQuestion] = (),
+        unsure: bool = False,
         dead: bool = False,
         stop_cause: StopCause | None = None,
         letters: Iterable[Letter] = (),
@@ -574,6 +575,7 @@ class AgentHost:
                 which numbers them anew.
             journal: Finished steps of messages that were not handled yet.
             questions: Open questions of these messages. They go on with the time that was left.
+            unsure: They may have been answered since the cut, so they are not listed until the ledger has told.
             dead: The agent had been stopped by its failure policy.
             stop_cause: Why.
             letters: Its dead letters, oldest first.
@@ -604,7 +606,7 @@ class AgentHost:
         self.past = past
         if self.files is not None:
             self.files.load(files)
-        self._load_journal(journal, questions, now)
+        self._load_journal(journal, questions, now, unsure=unsure)
         self.dead = dead
         self.stop_cause = stop_cause
         self.letters = Letters(letters)
@@ -648,7 +650,9 @@ class AgentHost:
         """Whether its state still waits for a migration, in the first message of its mailbox."""
         return bool(self.mailbox) and self.mailbox[0][0].type == MIGRATION_TYPE
 
-    def _load_journal(self, journal: Iterable[FinishedStep], questions: Iterable[OpenQuestion], now: int) -> None:
+    def _load_journal(
+        self, journal: Iterable[FinishedStep], questions: Iterable[OpenQuestion], now: int, *, unsure: bool
+    ) -> None:
         self.journals = {}
         for step in journal:
             self.journals.setdefault(step.message_id, {})[step.position] = step
@@ -662,6 +666,7 @@ class AgentHost:
                 deadline=None if saved.left_ns < 0 else now + saved.left_ns,
                 answer=None,
                 at=now,
+                unsure=unsure,
             )
 
     def frozen_journal(self, now: int) -> tuple[tuple[FinishedStep, ...], tuple[OpenQuestion, ...]]:

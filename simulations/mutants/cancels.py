@@ -69,8 +69,8 @@ def mark_not_restored(patcher: Patcher) -> None:
     """An epoch does not give the marks of cancelled messages back."""
 
     def make(load: Callable[..., None]) -> Callable[..., None]:
-        def planted(self: AgentHost, steps: Any, questions: Any, now: int) -> None:  # noqa: ANN401 - the method's own
-            load(self, [step for step in steps if step.kind != CANCEL], questions, now)
+        def planted(self: AgentHost, steps: Any, questions: Any, now: int, *, unsure: bool) -> None:  # noqa: ANN401 - the method's own
+            load(self, [step for step in steps if step.kind != CANCEL], questions, now, unsure=unsure)
 
         return planted
 

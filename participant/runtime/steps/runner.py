@@ -241,18 +241,19 @@ class StepRunner(Part):
         self._heard.clear()
         if ancestry is None or not self.extras.has_places:
             self.spawn(self._reopen())
-            return
-        fence = self._fence()
-        history = Descent(ancestry)
-        if self.logged is not None:
-            history = Descent(ancestry, fence.participant, fence.session, base, self.logged, line)
-        self._places.learning = self._begun(self._learn(history, self._places.rolled_back(shards)))
+        else:
+            fence = self._fence()
+            history = Descent(ancestry)
+            if self.logged is not None:
+                history = Descent(ancestry, fence.participant, fence.session, base, self.logged, line)
+            self._places.learning = self._begun(self._learn(history, self._places.rolled_back(shards)))
         self.questions.check(self._hosts)
 
     def resumed(
         self, hosts: Sequence[AgentHost], ancestry: Ancestry, *, logged: bool, shards: Shards = NO_SHARDS
     ) -> None:
         """Suspended agents have come here. They may not have repeated all turns yet that a crash had undone."""
+        self.questions.check(hosts)
         if not self.extras.has_places or (ancestry.incarnation == 1 and not logged):
             return
         history = Descent(ancestry, self._fence().participant if logged else "")

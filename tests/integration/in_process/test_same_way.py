@@ -826,7 +826,11 @@ async def test_a_question_that_was_answered_after_the_cut_is_never_listed_again(
         asking = await cluster.epoch()
         await answer_all(cluster)
         gate.clear()
-        await cluster.restore(asking)
+        restoring = asyncio.create_task(cluster.restore(asking))
+        while not restoring.done():  # also between the loading of the agent and its first turn
+            assert cluster.questions() == ()
+            await asyncio.sleep(0)
+        await restoring
         assert cluster.questions() == ()
         await until(lambda: not cluster.participants["p1"]._driver.scheduler.troubled()[0].questions)
         gate.set()
