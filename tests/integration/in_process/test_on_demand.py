@@ -148,6 +148,26 @@ async def test_timers_questions_dead_letters_and_tokens_move_with_their_shard(wo
     await until(lambda: sorted(world.notes().get(LOW, ())) == [0, 2, 3])
 
 
+async def test_a_question_that_has_moved_is_listed_and_answered_before_new_code_asks_it_again(world):
+    effects, gate = MemoryEffects(), asyncio.Event()
+
+    class Slow(Customer, kind="customer"):
+        @handler
+        async def on_note(self, ctx: Context, note: Note) -> int:
+            await gate.wait()
+            return await super().on_note(ctx, note)
+
+    first = await world.host("a", effects=effects)
+    await first.ingest(LOW, Note(1, "ask"))
+    (asked,) = await until(first.questions)
+    second = await world.host("b", hosts=(Slow,), effects=effects)
+    await world.balanced()
+    assert [each.token for each in await until(second.questions)] == [asked.token]
+    await second.answer(asked.token, value=True)
+    gate.set()
+    await world.have({LOW: [1]})
+
+
 async def test_a_shard_that_needs_its_hosts_own_effect_ledger_stays_and_waits_for_it(world):
     first = await world.host("a")
     await first.call(LOW, Note(1, "keyed"))

@@ -838,6 +838,28 @@ async def test_a_question_that_was_answered_after_the_cut_is_never_listed_again(
         assert cluster["clerk/main"].results == ["True"]
 
 
+async def test_a_restart_from_the_log_never_lists_a_question_that_was_answered_before_the_crash(tmp_path):
+    gate = asyncio.Event()
+
+    async def body(_agent, ctx, _go):
+        answer = await ctx.ask("Ship?")
+        await gate.wait()
+        return answer
+
+    async with waiting_turn(tmp_path, body, "from the log") as (cluster, _):
+        await cluster.epoch()
+        await cluster.answer(cluster.questions()[0].token, True)
+        await cluster.crash("p1")
+        resuming = asyncio.create_task(cluster.resume())
+        while not resuming.done():
+            assert cluster.questions() == ()
+            await asyncio.sleep(0)
+        await resuming
+        gate.set()
+        await cluster.idle()
+        assert cluster["clerk/main"].results == ["True"]
+
+
 # --- 6: a model's answer stands ---------------------------------------------------------------------------------------
 
 
