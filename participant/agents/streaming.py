@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 
 import msgspec
 
-from participant.agents.calls.answer_types import encode_answer
+from participant.agents.calls.answer_types import encode_answer, schema_of
 from protocol.errors import Unsavable
 from protocol.limits import STREAM_BYTES_MAX, STREAM_ITEM_BYTES_MAX
 from protocol.plain import Plain
@@ -165,7 +165,8 @@ def encode_item(item: object, agent: str) -> tuple[str, bytes]:
         Unsavable: It would not come back as it is.
     """
     if isinstance(item, Words):
-        return WORDS + item.speaker, encode_item(str(item), agent)[1]
+        value = schema_of(str).encode(str(item), agent, "streamed item")
+        return WORDS + item.speaker, value if len(value) <= STREAM_ITEM_BYTES_MAX else b""
     try:
         name, value = encode_answer(item, str if type(item) is str else Any, agent)
     except Unsavable as error:
@@ -254,6 +255,8 @@ class Buffer:
 
     def after(self, last_id: str) -> list[Event]:
         """The next events for a listener. Together they are no larger than one item may be."""
+        if last_id == event_id(self._edition, self._dropped + len(self._kept)):
+            return []
         edition, number = place_of(last_id)
         events = []
         if edition != self._edition and number:

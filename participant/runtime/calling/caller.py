@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from participant.agents.streaming import Event
+    from participant.runtime.base.news import News
     from participant.runtime.connection.client import Control
     from participant.runtime.outside.host_api import HostApi
     from participant.runtime.outside.input_gate import InputGate
@@ -219,13 +220,13 @@ class OutsideCaller(Part):
         return Feed(Remote(self._link, agent), token)
 
     async def read_stream(
-        self, agent: str, feed: Feed, request: bytes, after: str, seconds: float
+        self, agent: str, feed: Feed, request: bytes, after: str, seconds: float, news: News
     ) -> list[Event] | None:
         """The next events of a call's stream, wherever it is. None: the agent's host was not reached."""
         if self._is_here(agent) or not isinstance(self._control, ControlClient) or self._core.lifetime.ended.is_set():
             feed.close()
-            return await self._streams.read(agent, request, after, seconds)
-        return await feed.read(request, after, seconds)
+            return await self._streams.read(agent, request, after, seconds, news)
+        return await feed.read(request, after, seconds, news)
 
     async def _is_elsewhere(self, agent: str) -> bool:
         agent_id(agent)

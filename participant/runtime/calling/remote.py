@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote
 
 from participant.agents.streaming import Event
+from participant.runtime.base.news import News
 from participant.runtime.calling.api_link import WAIT_SECONDS
 from participant.runtime.outside.input_log import Taken, TakenInVain
 from participant.runtime.outside.replies import Outcome
@@ -140,8 +141,9 @@ class Feed:
         self._following: asyncio.Task[Outcome] | None = None
         self._begun = asyncio.Event()
         self._after = ""
+        self._news = News()
 
-    async def read(self, request: bytes, after: str, seconds: float) -> list[Event] | None:
+    async def read(self, request: bytes, after: str, seconds: float, news: News) -> list[Event] | None:
         """See `Stream`. The wait may be cancelled, and nothing is lost."""
         if self._following is None or after != self._after:
             self.close()  # some items may have been read in another way
@@ -149,14 +151,16 @@ class Feed:
             self._following = asyncio.create_task(self._follow(request, after), name="stream of an agent elsewhere")
             self._following.add_done_callback(lambda task: task.cancelled() or task.exception())
             self._begun.set()
-        if not seconds and self._following.done() and self._batches.empty():
-            return []
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds or _LAST_READ_SECONDS):
-                events = await self._batches.get()
-            self._after = events[-1].id
-            return events
-        return None
+        if self._batches.empty():
+            if not seconds and self._following.done():
+                return []
+            self._news = news
+            await news.wait(seconds or _LAST_READ_SECONDS)
+        if self._batches.empty():
+            return None
+        events = self._batches.get_nowait()
+        self._after = events[-1].id
+        return events
 
     async def reply(self) -> Outcome:
         """As `Remote.reply`, while somebody calls `read`."""
@@ -190,6 +194,7 @@ class Feed:
                             last = events.pop()
                         if events:
                             await self._batches.put(events)
+                            self._news.tell()
                             after = events[-1].id
             except (Overloaded, Refused) as error:
                 outcome = await remote.after_refusal(error)

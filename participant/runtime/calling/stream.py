@@ -11,6 +11,7 @@ from participant.agents.calls.answer_types import as_defined_now, schema_of
 from participant.agents.calls.answers import value_of
 from participant.agents.calls.errors import CallTimeout
 from participant.agents.streaming import STREAMED_TYPES, WORDS, Event, Missed, Restarted, Words
+from participant.runtime.base.news import News
 from participant.state.warn_once import warn_once
 from protocol.calls import Answer
 from protocol.errors import LocalProtocolError, UndecodableMessage
@@ -37,13 +38,13 @@ class Stream:
         message: object,
         *,
         call: Callable[[Callable[[bytes], None]], Awaitable[Any]],
-        read: Callable[[bytes, str, float], Awaitable[list[Event] | None]],
+        read: Callable[[bytes, str, float, News], Awaitable[list[Event] | None]],
         close: Callable[[], None],
         item: object = None,
         after: str = "",
     ) -> None:
-        # `call` tells the id of its message when that is taken. `read` gets this id, the last event's, and seconds to
-        # wait; it returns None, after a pause, if the agent's host was not reached.
+        # `call` tells the id of its message when that is taken. `read` gets this id, the last event's, seconds to wait,
+        # and what ends that wait. It returns None, after a pause, if the agent's host was not reached.
         place_of(after)
         if item is not None:
             schema_of(item)
@@ -83,19 +84,13 @@ class Stream:
         taken: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         call = asyncio.ensure_future(self._call(taken.set_result))
         call.add_done_callback(lambda _: call.cancelled() or call.exception())  # the listener may have gone
-        reading: asyncio.Future[list[Event] | None] | None = None
+        call.add_done_callback((news := News()).tell)
         try:
             await asyncio.wait({call, taken}, return_when=asyncio.FIRST_COMPLETED)
             in_vain = 0
             while taken.done() and not (call.done() and isinstance(call.exception(), CallTimeout)):
                 ended = call.done()
-                reading = asyncio.ensure_future(
-                    self._read(taken.result(), self._last_id, 0 if ended else _WAIT_SECONDS)
-                )
-                await asyncio.wait({reading} if ended else {reading, call}, return_when=asyncio.FIRST_COMPLETED)
-                if reading.cancel():
-                    continue
-                events = reading.result()
+                events = await self._read(taken.result(), self._last_id, 0 if ended else _WAIT_SECONDS, news)
                 for event in events or ():
                     item = self._value(event)
                     self._last_id, self._at_hand = event.id, events is not None and event is not events[-1]
@@ -108,8 +103,6 @@ class Stream:
             self._reply = call.result()
         finally:
             call.cancel()
-            if reading is not None:
-                reading.cancel()
             self._close()
 
     def _value(self, event: Event) -> Any:  # noqa: ANN401 - whatever was streamed
@@ -117,7 +110,7 @@ class Stream:
             return {RESTARTED: Restarted, MISSED: Missed}[event.name](**event.data)
         name, value = event.data
         if name.startswith(WORDS) and self._item in (None, Words):
-            return Words(schema_of(str).read(value), name.removeprefix(WORDS))
+            return Words(schema_of(str).decode(value), name.removeprefix(WORDS))
         answer, wanted = Answer(b"", type=name, value=value), self._item or as_defined_now(STREAMED_TYPES.get(name))
         try:
             return value_of(answer, self._agent, wanted=wanted, request=self._request, module="__main__")

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
 
     from participant.agents.streaming import Event
+    from participant.runtime.base.news import News
     from participant.runtime.calling.remote import Feed
     from participant.runtime.driver import Driver
     from participant.runtime.shared.event_stream import EventStream
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant")
 
 T = TypeVar("T")
+_LOOK_SECONDS: Final = 0.1
 
 _PAUSE_SECONDS_MAX: Final = 10.0
 """The pauses of a worker that is replaced again and again grow to this. One that has lasted so long begins with a short one."""
@@ -213,13 +215,16 @@ class RejoiningStream:
 
         return await self._rejoin.again("call", work, self._how["seconds"])
 
-    async def read(self, request: bytes, after: str, seconds: float) -> list[Event] | None:
+    async def read(self, request: bytes, after: str, seconds: float, news: News) -> list[Event] | None:
         """See `Stream`."""
 
         def work(_: object) -> Awaitable[list[Event] | None]:
             driver = self._rejoin.driver
-            return driver.caller.read_stream(self._agent, self._feed(driver), request, after, seconds)
+            return driver.caller.read_stream(self._agent, self._feed(driver), request, after, seconds, news)
 
+        if seconds and self._rejoin.is_away:  # the call may reach its time limit before the worker is back
+            await news.wait(_LOOK_SECONDS)
+            return None
         return await self._rejoin.again("call", work, None)
 
     def close(self) -> None:

@@ -30,6 +30,7 @@ from participant.agents.streaming import (
     encode_item,
     without_buffer,
 )
+from participant.runtime.base.news import News
 from participant.runtime.base.part import Part
 from participant.runtime.outside.reply_json import model_json
 from participant.runtime.replay.strands import this_thread
@@ -88,8 +89,8 @@ class Streams(Part):
         self._filled: OrderedDict[bytes, Buffer] = OrderedDict()
         """Those that hold items. The one that got an item last is at the end."""
         self._size = 0
-        self._listeners: dict[bytes, set[asyncio.Event]] = {}
-        self._asked: asyncio.Event | None = None
+        self._listeners: dict[bytes, set[News]] = {}
+        self._asked: News | None = None
         """Ends the wait of the coordinator's newest question."""
         self._leaving: dict[str, list[_Passed]] = {}
         self._leaving_bytes = 0
@@ -224,7 +225,7 @@ class Streams(Part):
         while self._size > STREAMS_BYTES_MAX:
             self._empty(next(iter(self._filled)))
         for news in self._listeners.get(call.id, ()):
-            news.set()
+            news.tell()
 
     def _empty(self, call: bytes) -> None:
         if (buffer := self._filled.pop(call, None)) is not None:
@@ -255,7 +256,7 @@ class Streams(Part):
         self._size = 0
         for listeners in self._listeners.values():
             for news in listeners:
-                news.set()
+                news.tell()
 
     def statistics(self) -> dict[str, int]:
         return {"stream_items": self._items, "stream_bytes": self._size}
@@ -269,7 +270,7 @@ class Streams(Part):
         return without_buffer(last_id) if self._core.machine.router.is_here(agent) else []
 
     async def _wait(
-        self, calls: Sequence[bytes], news: asyncio.Event, seconds: float, look: Callable[[], list[Any]]
+        self, calls: Sequence[bytes], news: News, seconds: float, look: Callable[[], list[Any]]
     ) -> list[Any]:
         """What `look` finds now, or after the next news of one of these streams."""
         if (found := look()) or not seconds:
@@ -277,9 +278,7 @@ class Streams(Part):
         for call in calls:
             self._listeners.setdefault(call, set()).add(news)
         try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(seconds):
-                    await news.wait()
+            await news.wait(seconds)
         finally:
             for call in set(calls):
                 self._listeners[call].discard(news)
@@ -287,20 +286,20 @@ class Streams(Part):
                     del self._listeners[call]
         return look()
 
-    async def read(self, agent: str, call: bytes, last_id: str, seconds: float) -> list[Event]:
+    async def read(self, agent: str, call: bytes, last_id: str, seconds: float, news: News) -> list[Event]:
         """The next events of a stream here. If there are none, this waits at most so long."""
-        return await self._wait((call,), asyncio.Event(), seconds, lambda: self._after(agent, call, last_id))
+        return await self._wait((call,), news, seconds, lambda: self._after(agent, call, last_id))
 
     async def page(self, listener: Listener, seconds: float) -> bytes:
         """As `read`, in JSON."""
-        events = await self.read(listener.agent, listener.message, listener.after, seconds)
+        events = await self.read(listener.agent, listener.message, listener.after, seconds, News())
         return msgspec.json.encode([_shown(event, raw=listener.raw) for event in events])
 
     async def serve(self, asked: Consult, what: ReadStreams) -> Consulted:
         """Answer a coordinator. Its question has all its listeners, so the one before need not wait any longer."""
         if self._asked is not None:
-            self._asked.set()
-        news = self._asked = asyncio.Event()
+            self._asked.tell()
+        news = self._asked = News()
 
         def look() -> list[tuple[int, msgspec.Raw]]:
             pages, size = [], 0
