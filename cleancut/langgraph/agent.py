@@ -47,8 +47,9 @@ from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from cleancut.langgraph.folders import lead_back_ends
 from cleancut.langgraph.memory import ANSWERED, MESSAGES, Part, Writes, closed, list_in, message_of, messages_in, plain
+from cleancut.langgraph.running import RUNNING, Running
 from cleancut.langgraph.saver import Local
-from cleancut.langgraph.steps import RUNNING, Running, only_writes
+from cleancut.langgraph.steps import only_writes
 from cleancut.langgraph.threads import Find, Key, Rows, Saved, Thread, Write
 from cleancut.langgraph.tuples import with_lists
 from cleancut.langgraph.values import Recent, Values, ref_of

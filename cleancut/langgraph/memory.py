@@ -28,6 +28,8 @@ Notes: TypeAlias = list[list[Any]]
 MESSAGES: Final = ("messages", "__root__")
 ANSWERED: Final = ["answered", "", ""]
 """A note that is not for the transcript: a person has answered an ``interrupt()``."""
+_RESULT_CHARS_MAX: Final = 10_000
+"""Of a call that is recorded with an error."""
 
 
 def _plainer(value: Any) -> Any:
@@ -143,6 +145,17 @@ def notes_of(writes: Writes, channels: Mapping[str, Any], state: str, recent: Re
                 notes.append(["answer", each.id or f"{state} {each.text} {calls}"[:200], str(each.text), calls])
             elif isinstance(each, HumanMessage) and users and adds and "lc_source" not in each.additional_kwargs:
                 notes.append(["user", "", str(each.text)])
+    return notes
+
+
+def calls_so_far() -> Notes:
+    """The calls of the open transcript that may have acted. Without its result, one counts as not known."""
+    notes: Notes = []
+    written = current_transcript()
+    for call in (each for each in written.done() if written.find(each.id) is each):
+        notes += [["call", call.id, call.arguments, call.tool], ["made", call.id, ""]]
+        if call.result is not None and len(call.result) <= _RESULT_CHARS_MAX:
+            notes.append(["result", call.id, call.result, call.tool])
     return notes
 
 

@@ -16,11 +16,8 @@ import itertools
 import json
 import logging
 import re
-import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import nullcontext, suppress
-from contextvars import Context, ContextVar
 from importlib import import_module
 from typing import Any, Final
 
@@ -29,7 +26,6 @@ from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import HumanMessage, ToolMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_core.runnables import ensure_config
-from langchain_core.runnables.config import ContextThreadPoolExecutor
 from langchain_core.tools.base import BaseTool, _format_output
 from langgraph._internal import _constants as keys
 from langgraph._internal._config import patch_configurable, recast_checkpoint_ns
@@ -43,20 +39,21 @@ from langgraph.pregel._write import ChannelWrite
 from langgraph.types import Command
 
 from cleancut import adapters
-from cleancut.adapters import Approval, Line, ToolRules, calling, show_results, tool_step, tool_step_blocking
+from cleancut.adapters import Approval, Line, calling, show_results, tool_step, tool_step_blocking
 from cleancut.adapters.models import in_client
 from cleancut.adapters.second_call import record, record_blocking, run_has_ended, run_has_ended_blocking
 from cleancut.adapters.turns import Work, setting
 from cleancut.langgraph import shown
 from cleancut.langgraph.harmless import rule_of, shared_by
-from cleancut.langgraph.memory import ANSWERED, Part, add_notes, as_json, notes_of, plain
-from cleancut.langgraph.saver import Local, at_once, running_loop
+from cleancut.langgraph.memory import ANSWERED, Part, add_notes, as_json, calls_so_far, notes_of, plain
+from cleancut.langgraph.pools import follow_pools, warn_of_a_stray_thread, watching_threads
+from cleancut.langgraph.running import RUNNING, Running, running
+from cleancut.langgraph.saver import Local, at_once
 from cleancut.langgraph.threads import Thread
-from cleancut.langgraph.values import Recent, Values, reach, ref_of
+from cleancut.langgraph.values import Values, reach, ref_of
 from cleancut.langgraph.writes import attach, check_targets, detached, kept, loaded, packed, unpacked
 from participant import Rejected, current, report_usage
 from participant.agents.inner import top_of
-from participant.agents.lanes import LANE
 from participant.state.warn_once import warn_once
 
 log = logging.getLogger("cleancut.langgraph")
@@ -68,46 +65,6 @@ _HAS_LANES: Final = "the graph begins"
 _DECISIONS: Final = "langchain_core.decisions"
 _UNUSABLE: Final = (TypeError, ValueError, LookupError, AttributeError)
 """What a node raises when it reads an answer that has another form than it expects."""
-
-
-@dataclasses.dataclass
-class Running:
-    """What the steps of a run need to know of it."""
-
-    graph: Any
-    """None: the run is inside the tool of another framework."""
-    serde: Any
-    rules: ToolRules
-    loop: object = dataclasses.field(default_factory=running_loop)
-    state: str = ""
-    """A digest of the state with which this superstep began."""
-    refs: Mapping[str, bytes] = dataclasses.field(default_factory=dict)
-    """Of that state's values."""
-    blobs: dict[bytes, bytes] = dataclasses.field(default_factory=dict)
-    """Of that state, and of earlier ones."""
-    recent: Recent = dataclasses.field(default_factory=Recent)
-    channels: Any = dataclasses.field(default_factory=dict)
-    """Of the graph whose node runs here."""
-    part: Part = dataclasses.field(default_factory=Part)
-    """The superstep, node or tool that runs here."""
-    input_is_noted: bool = True
-    stalled: bool = False
-    """The event loop waits for this thread, so no step could end."""
-    stored: bool | None = False
-    """An earlier release has begun this superstep, so threads have no lanes, and subgraphs are known by their order.
-
-    None: the run has not committed yet, so only its steps can tell.
-    """
-    subgraph: str = ""
-    """The name that the subgraph which runs here has got from the lane that started it."""
-
-    def is_on_the_loop(self) -> bool:
-        """Whether this thread is that of the agents."""
-        return self.loop is not None and running_loop() is self.loop
-
-
-RUNNING: ContextVar[Running | None] = ContextVar("cleancut graph")
-"""None inside a request to a model."""
 
 
 class _Way:
@@ -220,7 +177,8 @@ async def _outcome(way: _Way, work: Callable[[], Any], given: dict[str, Any], pa
 
 async def _graph(way: _Way, inner: Callable[..., Any], *arguments: Any, **settings: Any) -> Any:
     """Graphs in the tool of another framework are told apart here."""
-    with way.ctx.lane(str(way.ctx.uuid())) if way.run.graph is None and way.run.part.outer is None else nullcontext():
+    is_foreign = way.run.graph is None and way.run.part.outer is None
+    with watching_threads(), way.ctx.lane(str(way.ctx.uuid())) if is_foreign else nullcontext():
         output = await way.wait(inner(*arguments, **settings))
     return await way.ended(output)
 
@@ -251,7 +209,11 @@ async def _node(way: _Way, inner: Callable[..., Any], task: Any, *more: Any, **s
 
     async def work() -> Any:
         await way.enter(part, channels)
-        how, what = await _answering(way, task.config, part, attempt)
+        try:
+            how, what = await _answering(way, task.config, part, attempt)
+        except Exception as error:
+            attach(error, calls_so_far())  # a later run may get this error from its record, and come to none of them
+            raise
         ensure_message_ids(channels, task.writes)
         # A subgraph writes the whole conversation. The result need not repeat what the state has.
         long = any(isinstance(each, list | dict) and len(each) > _FEW for _, each in task.writes)
@@ -275,12 +237,16 @@ async def _node(way: _Way, inner: Callable[..., Any], task: Any, *more: Any, **s
         else:
             await pause("before", run.graph.interrupt_before_nodes if outermost else ())
             function = Work(way.function(work), shown="()")
-            command, writes, blobs, held, *notes = await way.wait(
-                way.ctx.step(
-                    function.blocking if way.blocks else function.awaiting, place, intent=run.state,
-                    name=f"node {ascii(task.name)[1:-1][:100]}", repeatable=True, diverged="again", timeout=None,
-                )
-            )  # fmt: skip
+            try:
+                command, writes, blobs, held, *notes = await way.wait(
+                    way.ctx.step(
+                        function.blocking if way.blocks else function.awaiting, place, intent=run.state,
+                        name=f"node {ascii(task.name)[1:-1][:100]}", repeatable=True, diverged="again", timeout=None,
+                    )
+                )  # fmt: skip
+            except Exception as error:
+                run.part.notes += add_notes(detached(error))
+                raise
             way.release(held)
             for ref in (ref for _, ref in writes if outermost and ref[:1] == b"!"):
                 loaded(way.whole, ref)  # it raises, as the checkpoint would, but with the value's name
@@ -473,21 +439,13 @@ async def _decision(way: _Way, inner: Callable[..., Any], model: Any, *more: Any
     return import_module(_DECISIONS).ClassifierResponse.model_validate(answer)
 
 
-def _running() -> Running | None:
-    """None: nothing is a step here."""
-    try:
-        run = RUNNING.get()
-    except LookupError:
-        run = None if (rules := adapters.rules_around()) is None else Running(None, JsonPlusSerializer(), rules)
-    return run if run is not None and adapters.in_turn() is not None else None
-
-
 def _wrap(owner: Any, name: str, how: Callable[..., Any]) -> None:
     inner = getattr(owner, name)
     blocks = not (inspect.iscoroutinefunction(inner) or inspect.isasyncgenfunction(inner))
 
     def begin(*arguments: Any, **keywords: Any) -> Any:
-        if (run := _running()) is None:
+        if (run := running()) is None:
+            warn_of_a_stray_thread()
             return inner(*arguments, **keywords)
         if run.stalled or (blocks and run.is_on_the_loop()):
             warn_once(
@@ -512,25 +470,6 @@ async def _each(chunks: Awaitable[Any]) -> AsyncIterator[Any]:
         yield chunk
 
 
-def _give_threads_lanes(pool: Any) -> None:
-    """The threads of ``batch()`` and of parallel runnables come to their steps in any order. They are numbered like tasks."""
-    submit, each = pool.submit, pool.map
-
-    def in_lane(self: Any, function: Any, /, *arguments: Any, **keywords: Any) -> Any:
-        # LangGraph's own work brings its context along, and its nodes name their lanes.
-        if isinstance(getattr(function, "__self__", None), Context) or (run := _running()) is None:
-            return submit(self, function, *arguments, **keywords)
-        waits = sys._getframe(1).f_globals.get("__name__", "").startswith(("langchain", "concurrent."))
-        there = dataclasses.replace(run, stalled=run.stalled or (waits and run.is_on_the_loop()))
-        with setting(RUNNING, there), nullcontext() if run.stored else setting(LANE, current().current_lane().task()):
-            return submit(self, function, *arguments, **keywords)
-
-    def each_in_lane(*arguments: Any, **keywords: Any) -> Any:
-        return (ThreadPoolExecutor.map if _running() else each)(*arguments, **keywords)
-
-    pool.submit, pool.map = in_lane, each_in_lane
-
-
 def install() -> None:
     """Wrap LangGraph's and LangChain's functions."""
     for owner, names, how in (
@@ -545,7 +484,7 @@ def install() -> None:
     with suppress(ImportError):  # LangGraph also works with a LangChain that has none
         for name in ("invoke", "ainvoke"):
             _wrap(import_module(_DECISIONS).BaseDecisionModel, name, _decision)
-    _give_threads_lanes(ContextThreadPoolExecutor)
+    follow_pools()
     first = PregelLoop._first
 
     def begin(loop: Any, **settings: Any) -> Any:

@@ -84,7 +84,7 @@ def unpacked(serde: Any, known: dict[bytes, bytes], refs: list[list[Any]], blobs
 
 
 def attach(error: BaseException, writes: list[Any]) -> None:
-    """Put packed writes on a tool's error, so that one record has both."""
+    """Put a tool's packed writes or a node's notes on its error, so that one record has both."""
     data = msgpack.encode(writes)
     vars(error).update({f"{_WRITES}{at}": data[at : at + _PIECE_BYTES] for at in range(0, len(data), _PIECE_BYTES)})
 

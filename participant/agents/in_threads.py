@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 Work: TypeAlias = Literal["step", "handler", "read"]
 
 THREAD_HOOKS: Final[ContextVar[Callable[[Work, str, Callable[[], Any]], Any] | None]] = ContextVar(
-    "hooks in threads", default=None
+    "cleancut hooks in threads", default=None
 )
 """Set in each turn and each read of a participant that has such hooks."""
 

@@ -5,6 +5,7 @@ import functools
 import json
 import operator
 import os
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Annotated
 
@@ -519,3 +520,17 @@ def tuples_in_the_state_and_parsed_texts():
     builder = StateGraph(Notes).add_node(plan).add_node(write).add_edge(START, "plan")
     builder.add_node("read", lambda state: {"notes": [chain.invoke(str(state["notes"]))]}).add_edge("plan", "read")
     return GraphTalk(builder.compile(), {"notes": []}, {"notes": ["again"]})
+
+
+@program
+def plain_pool_of_threads_in_a_node():
+    clerk, llm = agent(), model()
+
+    def work(_):
+        with ThreadPoolExecutor() as pool:
+            paid = pool.submit(pay.invoke, "ann")
+            said = pool.submit(asyncio.run, llm.ainvoke("hello"))
+            runs = pool.map(clerk.invoke, [{"messages": f"DO pay({each})"} for each in ("bob", "eve")])
+        return {"notes": [llm.invoke(str([paid.result(), said.result().text, *map(last_words, runs)])).content]}
+
+    return GraphTalk(StateGraph(Notes).add_node(work).add_edge(START, "work").compile(), {"notes": []})

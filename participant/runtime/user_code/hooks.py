@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant.hooks")
 
-WAITS: Final[ContextVar[Hooks | None]] = ContextVar("hooks of waits", default=None)
+WAITS: Final[ContextVar[Hooks | None]] = ContextVar("cleancut hooks of waits", default=None)
 """Set in each turn of a participant that has such hooks."""
 
 
