@@ -55,6 +55,7 @@ ASKED_FOR: Final = (
     "same-way",
     "long-turns",
     "cancels",
+    "sub-agents",
     "mixed",
     "mixed-unchanged",
     "fleet",

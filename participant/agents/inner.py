@@ -70,6 +70,12 @@ class InnerContext(Context):
             self._begins = None
         return self
 
+    def end(self) -> None:
+        """The function has returned, or is cut off. What it has left running must not keep its arguments in memory."""
+        self.closed, self._begins = True, None
+        if self.run is not None:
+            self.run.close()
+
     def check_open(self) -> None:
         """Raise if the function has returned, or the turn is over."""
         if self.closed:

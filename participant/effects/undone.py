@@ -197,14 +197,16 @@ class UndoneEffects:
         """Take note of entries, perhaps again. With `begun`, their turns have not come to any step since the rollback."""
         assert self._history is not None, "learned before"
         for entry in entries:
-            if entry.state is State.RELEASED or entry.token in self._left:
+            # A step that a cancellation has released may be the only link from the step around it to those inside it.
+            released = entry.state is State.RELEASED
+            if (released and not step_around(entry.name)) or entry.token in self._left:
                 continue  # it did not happen, or is known
             place = self._history.place(entry)
             if place is None and entry.token in self._taken:
                 continue
             if place is None or (begun and (entry.closed_after < 0 or entry.had_by[-1].message_id in running)):
                 self._begun.setdefault(entry.had_by[-1].message_id, {})[entry.token] = entry
-            if entry.kind is Kind.TRAIL:
+            if released or entry.kind is Kind.TRAIL:
                 continue
             if place is None:
                 self._left[entry.token] = entry
@@ -393,7 +395,7 @@ class UndoneEffects:
     def _keyed_otherwise(self, wanted: Wanted) -> Entry | None:
         """What the same turn did before its code gave the step a key, or took it away."""
         what = wanted.kind, wanted.name, wanted.intent, not wanted.key
-        begun = self._begun.get(wanted.message_id, {}).values()
+        begun = (each for each in self.of_turn(wanted.message_id) if each.state is not State.RELEASED)
         return next((each for each in begun if (each.kind, each.name, each.intent, bool(each.key)) == what), None)
 
     def _give(self, entry: Entry) -> None:

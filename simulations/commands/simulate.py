@@ -48,6 +48,7 @@ def simulate() -> None:
             "same-way",
             "long-turns",
             "cancels",
+            "sub-agents",
             "mixed",
             "mixed-unchanged",
             "fleet",

@@ -60,6 +60,7 @@ class SeedRange(click.ParamType[range]):
             "same-way",
             "long-turns",
             "cancels",
+            "sub-agents",
             "mixed",
             "mixed-unchanged",
             "fleet",

@@ -1,4 +1,4 @@
-"""Planted bugs in cancelling. The workload `cancels` finds them."""
+"""Planted bugs in cancelling. The workloads `cancels` and `sub-agents` find them."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ import msgspec
 from participant.agents.calls import journal
 from participant.agents.cancelling import work_of
 from participant.agents.host import AgentHost
+from participant.effects.entries import State
+from participant.effects.undone import UndoneEffects
 from participant.runtime.outside import input_log
 from participant.runtime.outside.input_log import InputLog
 from participant.runtime.replay.run import Run
@@ -100,3 +102,32 @@ def questions_stay(patcher: Patcher) -> None:
 def model_runs_on(patcher: Patcher) -> None:
     """A repeatable step is not stopped."""
     patcher.method(RunningSteps, "stop", lambda _: lambda self, step: None)
+
+
+def no_catching_up(patcher: Patcher) -> None:
+    """A turn that runs again is cancelled before its sub-agents have come as far as they had."""
+    patcher.method(Run, "_steps_are_behind", lambda _: lambda self: False)
+
+
+def ended_step_hides_its_steps(patcher: Patcher) -> None:
+    """A step whose end the cancelled turn never sees does not catch up."""
+    patcher.method(Run, "is_cancelled_in", lambda _: lambda self, begun: False)
+
+
+def released_step_hides_its_steps(patcher: Patcher) -> None:
+    """After a rollback, nothing leads through a released step to those inside it."""
+    patcher.method(
+        UndoneEffects,
+        "of_turn",
+        lambda of_turn: lambda self, turn: [each for each in of_turn(self, turn) if each.state is not State.RELEASED],
+    )
+
+
+def steps_begin_beside_the_tidying(patcher: Patcher) -> None:
+    """A tool that had taken no step when its turn was cancelled goes on to run its agent."""
+    patcher.method(Run, "waits_for", lambda _: lambda self, call: True)
+
+
+def steps_outrun_the_cancellation(patcher: Patcher) -> None:
+    """The function of a step makes new calls while the cancellation is on its way to it."""
+    patcher.method(Run, "_is_released", lambda _: lambda self: True)

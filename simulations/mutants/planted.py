@@ -137,6 +137,7 @@ _ELSEWHERE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "elsewher
 _LONG_TURNS: Final[dict[str, Any]] = {"blind": False, "workload": "long-turns"}
 _SAME_WAY: Final[dict[str, Any]] = {"blind": False, "workload": "same-way"}
 _CANCELS: Final[dict[str, Any]] = {"blind": False, "workload": "cancels"}
+_SUB_AGENTS: Final[dict[str, Any]] = {"blind": False, "workload": "sub-agents"}
 _FLEET: Final[dict[str, Any]] = {"blind": False, "workload": "fleet"}
 _ONE_URL: Final[dict[str, Any]] = {"blind": False, "workload": "one-url"}
 _RULES: Final[dict[str, Any]] = {"blind": False, "workload": "rules"}
@@ -1399,6 +1400,31 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "questions-stay": Mutant(
         what="the questions of a cancelled turn stay open", patch=at_cancels.questions_stay, **_CANCELS
+    ),
+    "no-catching-up": Mutant(
+        what="a turn is cancelled before its sub-agents have come as far as they had",
+        patch=at_cancels.no_catching_up,
+        **_SUB_AGENTS,
+    ),
+    "ended-step-hides-its-steps": Mutant(
+        what="a step whose end a cancelled turn never sees does not catch up",
+        patch=at_cancels.ended_step_hides_its_steps,
+        **_SUB_AGENTS,
+    ),
+    "released-step-hides-its-steps": Mutant(
+        what="nothing leads through a released step to those inside it",
+        patch=at_cancels.released_step_hides_its_steps,
+        **_SUB_AGENTS,
+    ),
+    "steps-begin-beside-the-tidying": Mutant(
+        what="a tool begins to take steps after its turn was cancelled",
+        patch=at_cancels.steps_begin_beside_the_tidying,
+        **_SUB_AGENTS,
+    ),
+    "steps-outrun-the-cancellation": Mutant(
+        what="a step makes new calls while the cancellation is on its way to it",
+        patch=at_cancels.steps_outrun_the_cancellation,
+        **_SUB_AGENTS,
     ),
     "model-runs-on": Mutant(
         what="a repeatable step whose wait is cancelled is not stopped", patch=at_cancels.model_runs_on, **_CANCELS

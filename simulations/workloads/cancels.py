@@ -16,7 +16,7 @@ import msgspec
 from participant import Agent, Backoff, Context, Retry, handler, keyed
 from participant.logs.inputs import token_hash, token_message_id
 from protocol.errors import SnapshotError
-from simulations.oracles.delivery.cancels import BEGUN, DONE, TIDIED, CancelJudge, Job, JobRun
+from simulations.oracles.delivery.cancels import BEGUN, DONE, TIDIED, Booking, CancelJudge, Job, JobRun
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.world.event_queue import SECOND
 from simulations.world.prng import log_uniform, stream
@@ -86,8 +86,7 @@ class Chat(Agent, kind="chat"):
             await ctx.commit()
         self.ends[work.name] = DONE
         try:
-            await ctx.step(workload.tool, "book", work.name, idempotent=True)
-            await self._wait(ctx, work)
+            await workload.book_and_wait(ctx, work, run)
             await ctx.step(workload.tool, "send", work.name, idempotent=True)
         except asyncio.CancelledError:
             if ctx.cancelled:
@@ -97,21 +96,6 @@ class Chat(Agent, kind="chat"):
                 raise
             await ctx.step(workload.tool, "refund", work.name, idempotent=True)
             self.ends[work.name] = TIDIED
-
-    async def _wait(self, ctx: Context, work: Work) -> None:
-        waits = []
-        if work.waits in {"model", "both"}:
-            waits.append(ctx.step(self._workload.tool, "model", work.name, repeatable=True))
-        if work.waits in {"question", "both"}:
-            waits.append(ctx.ask(f"{work.name}?"))
-        if work.waits == "sleep":
-            waits.append(ctx.sleep(0.4))
-        if work.waits == "call":
-            homes = names_of(self._workload.options)
-            waits.append(ctx.call(f"aide/{homes[ctx.message_id[1] % len(homes)]}", Line(work.name), timeout=None))
-        if work.waits == "retry" and ctx.attempt == 1:
-            raise ConnectionError("the first attempt fails")
-        await (waits[0] if len(waits) == 1 else asyncio.gather(*waits))
 
 
 class Cancels(WorkloadWithoutTotal):
@@ -137,6 +121,25 @@ class Cancels(WorkloadWithoutTotal):
     def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
         life.loop.in_order = True
         cast("Chat", life.agents[0]).life = life
+
+    async def book_and_wait(self, ctx: Context, work: Work, run: JobRun) -> None:
+        """The part of a job in which most orders hit it."""
+        run.knows = Booking.BEGUN
+        await ctx.step(self.tool, "book", work.name, idempotent=True)
+        run.knows = Booking.ENDED
+        waits = []
+        if work.waits in {"model", "both"}:
+            waits.append(ctx.step(self.tool, "model", work.name, repeatable=True))
+        if work.waits in {"question", "both"}:
+            waits.append(ctx.ask(f"{work.name}?"))
+        if work.waits == "sleep":
+            waits.append(ctx.sleep(0.4))
+        if work.waits == "call":
+            homes = names_of(self.options)
+            waits.append(ctx.call(f"aide/{homes[ctx.message_id[1] % len(homes)]}", Line(work.name), timeout=None))
+        if work.waits == "retry" and ctx.attempt == 1:
+            raise ConnectionError("the first attempt fails")
+        await (waits[0] if len(waits) == 1 else asyncio.gather(*waits))
 
     async def tool(self, tool: str, job: str, token: str) -> None:
         """The function of all steps."""

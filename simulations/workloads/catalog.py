@@ -23,6 +23,7 @@ from simulations.workloads.rota import Rota
 from simulations.workloads.ruled import Ruled
 from simulations.workloads.same_way.long_turns import LongTurns
 from simulations.workloads.same_way.workload import SameWay
+from simulations.workloads.sub_agents import SubAgents
 from simulations.workloads.undo import Undoing
 from simulations.workloads.waiters import Waiters
 
@@ -64,6 +65,7 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "same-way": SameWay,
     "long-turns": LongTurns,
     "cancels": Cancels,
+    "sub-agents": SubAgents,
     "mixed": Mixed,
     "rules": Ruled,
     "rota": Rota,

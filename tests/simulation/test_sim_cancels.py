@@ -11,10 +11,11 @@ from simulations.workloads.cancels import WAITS
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
-def test_turns_are_cancelled_in_every_kind_of_wait_with_both_durabilities():
+@pytest.mark.parametrize("workload", ["cancels", "sub-agents"])
+def test_turns_are_cancelled_in_every_kind_of_wait_with_both_durabilities(workload):
     reached, worlds = Counter(), set()
     for seed in range(15):
-        what = drawn(seed, workload="cancels")
+        what = drawn(seed, workload=workload)
         outcome = run(what)
         assert outcome.ok, f"seed {seed}: {outcome.text}"
         reached.update(outcome.probes)

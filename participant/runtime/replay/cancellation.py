@@ -7,6 +7,7 @@ no recorded end is held back. After that, this holds for the strands that have n
 
 A step without an end is held back with all that it has done inside. But an adapter's tidying must know of a sub-agent's
 payment. So a method of an object with ``__cleancut_catches_up__`` also runs as far as it had come, if it may be called again.
+It does so even if it has an end, where the handler has got the cancellation in place of that.
 """
 
 from __future__ import annotations

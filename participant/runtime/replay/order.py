@@ -169,8 +169,12 @@ class Order:
         self.tasks[task] = None
         self._added += 1
         if len(self.tasks) > self._prune_at:
-            self.tasks = {each: None for each in self.tasks if not each.done()}
-            self._prune_at = 2 * len(self.tasks) + _TASKS_LOOKED_AT
+            self.forget_ended_tasks()
+
+    def forget_ended_tasks(self) -> None:
+        """Let go of them, and so of their results."""
+        self.tasks = {each: None for each in self.tasks if not each.done()}
+        self._prune_at = 2 * len(self.tasks) + _TASKS_LOOKED_AT
 
     def begin(self) -> int:
         """The handler makes a call, which may rest on a race of its timers. Returns its number."""

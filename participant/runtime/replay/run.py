@@ -203,7 +203,9 @@ class Run:
                 self.calls.tokens.update((each.token, None) for each in entries if step_around(each.name))
                 self.inside = [each for each in entries if step_around(each.name) and each.kind is not Kind.TRAIL]
             journal = {position: step for position, step in journal.items() if step_around(step.name) == within}
-            entries = [each for each in entries if step_around(each.name) == within]
+            entries = [
+                each for each in entries if step_around(each.name) == within and each.state is not State.RELEASED
+            ]
             self.earlier, trail, self.matcher = read_earlier(
                 self._context.turn_id, journal, entries, failures, self._past
             )
@@ -283,6 +285,10 @@ class Run:
             asks = begun.call is not None and begun.call.kind is Kind.QUESTION
             if asks and begun.task is not None and run.is_unaware(begun):
                 begun.task.cancel()
+        # The cancellation takes some rounds of the loop to reach the functions of steps. They must begin nothing meanwhile.
+        for inner in (runs := [*map(run_of, self.inner)]):
+            inner.order.strands.cancelled(*filter(None, [inner.handler]))
+            runs += map(run_of, inner.inner)
 
     def _unseen(self) -> set[Position]:
         trail = self.trail
@@ -322,7 +328,13 @@ class Run:
         if self.cancellation is not None:
             return self.cancellation.is_unaware(begun)
         around = self._around()
-        return around is not None and (not self._context.cancelled or around[0].is_unaware(around[1]))
+        if around is not None and (not self._context.cancelled or around[0].is_unaware(around[1])):
+            return True
+        return self._context.cancelled and self.order.strands.is_unaware(begun.task) and not self._is_released()
+
+    def _is_released(self) -> bool:
+        """Whether the step of this run may go on, because the cancelled handler waits for it."""
+        return (around := self._around()) is not None and (around[1].released or around[0]._is_released())  # noqa: SLF001 - a run, too
 
     def _stands_for_handler(self, call: Call | None) -> TypeGuard[StepCall]:
         """Whether a cancellation is still to come, and the function of this step is to be treated like the handler."""
@@ -337,6 +349,10 @@ class Run:
         if call.idempotent or call.has_steps:
             return True
         return call.with_steps is not None and call.with_steps.again(self.begun_inside(call.place)) is True
+
+    def is_cancelled_in(self, begun: Begun) -> bool:
+        """Whether a step must catch up although it has an end, because the trail has the cancellation in place of that."""
+        return MARK in self.trail.ahead and begun.of not in self.trail.ahead and self._catches_up(begun.call)
 
     def begun_inside(self, token: str, claimed: Iterable[Entry] = ()) -> list[str]:
         """The names of the steps that earlier calls of a step's function have begun. `claimed`: the ledger's open entries."""
@@ -369,6 +385,11 @@ class Run:
             return None
         outer = run_of(cast("InnerContext", self._context).outer)
         return next(((outer, each) for run, each in outer.at_work() if each.call is self.step), None)
+
+    def waits_for(self, call: Call) -> bool:
+        """Whether a step is awaited. Any thread may ask."""
+        waits = cast("list[Begun]", [*self.order.calls.values()])
+        return any(each.call is not None and each.call.place == call.place for each in waits)
 
     def has_ended(self, begun: Begun) -> bool:
         """Whether a call has a recorded end."""
@@ -665,10 +686,11 @@ class Run:
 
     async def _wait_for_turn(self, begun: Begun, error: Exception | None) -> None:
         future: asyncio.Future[None] = self.order.loop.create_future()
+        call = begun.call  # `begun` holds `give`. In a cycle, the call's arguments would stay until a collection
 
         def give() -> None:
             if isinstance(error, Parking) and not self._context.closed:
-                mishaps.parks(self, begun.call)
+                mishaps.parks(self, call)
                 self.park(error)
             if not future.done():
                 future.set_result(None)
@@ -859,6 +881,10 @@ class Run:
             if (unfinished := self.undone or self.cancelled) or self.order.calls:
                 in_calls = [begun.task for _, begun in self.at_work() if begun.task is not None]
                 self.order.strands.end(in_calls, cut_off=unfinished)
+            else:
+                # A run and its context are a cycle, which would keep arguments and results until a full collection.
+                self.step = self.handler = None
+                self.order.forget_ended_tasks()
 
 
 def run_of(context: Context) -> Run:

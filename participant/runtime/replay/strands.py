@@ -102,9 +102,9 @@ class Strands:
         if (isinstance(thread, ThreadStrand) and thread.cancelled) or self.untold():
             raise asyncio.CancelledError
 
-    def cancelled(self) -> None:
+    def cancelled(self, *also: object) -> None:
         """The handler gets its turn's cancellation now. A thread of unknown origin may be its own if it is there already."""
-        self._unaware.update((*self.lanes.values(), *self.thread_calls, *self._threads, *threading.enumerate()))
+        self._unaware.update((*also, *self.lanes.values(), *self.thread_calls, *self._threads, *threading.enumerate()))
         # A blocking handler learns of it in a call, and may be waiting for the threads that make its calls.
         for task in list(self.thread_calls) if self.untold() else ():
             task.cancel()

@@ -51,7 +51,7 @@ from protocol.errors import LimitExceeded
 from protocol.limits import TURN_RESULTS_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Coroutine, Iterable
 
     from participant.agents.trail import Made
     from participant.effects.entries import Entry
@@ -128,8 +128,12 @@ class Dispatcher:
                 await (self._do(way, verdict) if isinstance(verdict, Do) else self._act(way, verdict))
                 verdict = decide(call, self._facts(way) if way.facts else way.claimed)
             end = verdict.end if way.claimed is None else self._with_course(way, way.claimed.entry, verdict.end)
-            if isinstance(call, StepCall) and (end.reason or call.again) and (again := self._again(way, call, end)):
-                result = await asyncio.get_running_loop().create_task(again)
+            if (
+                isinstance(call, StepCall)
+                and (end.reason or call.again or run.cancellation)
+                and (again := self._again(way, call, end))
+            ):
+                result = await _in_own_task(again)
                 if call.again:
                     return result
                 if (course := end.course) is not None:
@@ -454,9 +458,9 @@ class Dispatcher:
         return msgspec.structs.replace(end, reason=reason, course=course)
 
     def _again(self, way: _Way, call: StepCall, end: FinishedStep) -> Any:  # noqa: ANN401 - a coroutine, or None
-        """What to run if the function of a step that has its end must be called again, for a new result or for its calls."""
+        """What to run if the function of a step that has its end must be called again, for a new result, for its calls, or to catch up."""
         undone = end.reason and misses_calls(way.context, end, taken_over=way.token != call.place)
-        if not (undone or (call.again and end.intent != call.intent)):
+        if not (undone or way.run.is_cancelled_in(way.begun) or (call.again and end.intent != call.intent)):
             return None
         call.inside = self._inside(way, way.token)
         return (self._caller.run_again if call.again else self._caller.call_again)(way.context, call, way.token)
@@ -465,7 +469,7 @@ class Dispatcher:
         files, context, call = way.host.files, way.context, way.call
         if files and isinstance(call, StepCall) and not await files.desk.recorded(context, call, way.token, end):
             call.inside = self._inside(way, way.token)
-            await asyncio.get_running_loop().create_task(self._caller.run_again(context, call, way.token))
+            await _in_own_task(self._caller.run_again(context, call, way.token))
 
     def _outcome(self, way: _Way, end: FinishedStep) -> Any:  # noqa: ANN401 - the call's own type
         host, calls, call, facts = way.host, way.calls, way.call, way.facts
@@ -521,3 +525,12 @@ class Dispatcher:
         if step.unwanted and not (context.closed and run_of(context).undone):
             self._running.stop(step)
         step.unwanted = False
+
+
+async def _in_own_task(function: Coroutine[Any, Any, Any]) -> Any:  # noqa: ANN401 - the step's own
+    """Await the function of a step. If that swallows a cancellation, the handler still gets it."""
+    task = asyncio.get_running_loop().create_task(function)
+    try:
+        return await asyncio.shield(task)
+    finally:
+        task.cancel()

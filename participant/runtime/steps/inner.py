@@ -86,7 +86,9 @@ class InnerSteps:
 
     def _begin(self) -> None:
         outer = self.context.outer
-        if outer.closed or outer.turn_id != self._call.turn_id:
+        # A cancellation stops a step that has taken steps. One that has not must not begin them beside the turn's tidying.
+        unwanted = outer.cancelled and not run_of(outer).waits_for(self._call)
+        if outer.closed or outer.turn_id != self._call.turn_id or unwanted:
             self._cut_off = self.context.closed = True
             raise asyncio.CancelledError
         self.used = self._call.has_steps = True
@@ -97,9 +99,7 @@ class InnerSteps:
 
     def _end(self) -> None:
         context, outer = self.context, self.context.outer
-        context.closed = True
-        if context.run is not None:
-            context.run.close()
+        context.end()
         if not self.used or context not in run_of(outer).inner:
             return
         run_of(context.top).have_run.add(context.within)

@@ -4,12 +4,14 @@
 * A job that no order can have meant is never cancelled, and is done in the end.
 * A handler that has booked, and that tidies up, refunds if its job is not done. Each effect happens once.
 * What a job has committed before it booked stays.
+* A run that sees the cancellation has come to a booking that has happened, and has its result if a later call rests on that.
 * The model gives no answer to a run that has seen the cancellation.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import IntEnum
 from typing import TYPE_CHECKING, Final
 
 from simulations.world.prng import stream
@@ -23,6 +25,14 @@ if TYPE_CHECKING:
 BEGUN: Final = "begun"
 DONE: Final = "done"
 TIDIED: Final = "tidied"
+
+
+class Booking(IntEnum):
+    """How far a job's booking is."""
+
+    NONE = 0
+    BEGUN = 1
+    ENDED = 2
 
 
 @dataclass(slots=True)
@@ -47,6 +57,11 @@ class JobRun:
     late: bool
     """It began when the job was hit already."""
     cancelled: bool = False
+    knows: Booking = Booking.NONE
+    insures: bool = False
+    """It has come to the call that runs beside the booking."""
+    in_doubt: bool = False
+    """It has come to a tool whose records may be in a lost effect ledger, and so knows that it cannot tell."""
 
 
 class CancelJudge:
@@ -89,6 +104,14 @@ class CancelJudge:
         self.note("Cancelled", run.name)
         run.cancelled = True
         self.expect(self.jobs[run.name].meant, f"{run.name} is cancelled, and no order has meant it")
+        if run.in_doubt:
+            return
+        self.expect(run.insures or f"insure {run.name}" not in self._tokens, f"{run.name} forgets that it has insured")
+        for tool, least in (("book", Booking.BEGUN), ("model", Booking.ENDED), ("send", Booking.ENDED)):
+            if f"{tool} {run.name}" in self._tokens:
+                self.expect(
+                    run.knows >= least, f"{run.name} has called {tool}, and takes its booking for {run.knows.name}"
+                )
 
     def called(self, run: JobRun, tool: str, token: str) -> None:
         """A run calls a tool."""
