@@ -13,6 +13,7 @@ import copy
 import hashlib
 import inspect
 import json
+import marshal
 import sys
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
@@ -25,6 +26,7 @@ from typing import Any, Final, cast
 
 import agents
 import msgspec
+from agents import run_state
 from agents.run import AgentRunner
 from agents.run_internal import run_loop, tool_actions, tool_execution
 from agents.tool import _FunctionToolInvocationResult
@@ -420,6 +422,14 @@ async def _native(field: str, original: Any, *, call: Any, **rest: Any) -> Any:
     return await original(call=call, **rest)
 
 
+def _cloned(original: Any, items: Any) -> Any:
+    """Each run begins with a deep copy of its input. With `copy.deepcopy`, that is a third of a turn in a long conversation."""
+    if RUN.get() is not None:
+        with suppress(ValueError):  # an item is no plain data
+            return marshal.loads(marshal.dumps(items))  # noqa: S302 - made in this line
+    return original(items)
+
+
 def _wrap(owner: Any, name: str, how: Any) -> None:
     original = getattr(owner, name)
     setattr(owner, name, lambda *arguments, **keywords: how(original, *arguments, **keywords))
@@ -428,6 +438,7 @@ def _wrap(owner: Any, name: str, how: Any) -> None:
 adapters.show_results("tool ", _output_of)
 _wrap(AgentRunner, "run", _runner)
 _wrap(AgentRunner, "run_streamed", _streamed)
+_wrap(run_state, "_clone_original_input", _cloned)
 _wrap(run_loop, "get_model", _get_model)
 _wrap(tool_execution, "_invoke_function_tool_with_metadata", _function)
 _wrap(tool_execution, "maybe_invoke_function_tool_failure_error_function", _cancelled)

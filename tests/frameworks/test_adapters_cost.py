@@ -4,6 +4,7 @@ import asyncio
 import cProfile
 import json
 import pstats
+import weakref
 
 import pytest
 
@@ -11,6 +12,7 @@ from cleancut import Agent, Context, Line, Participant, Say, current, handler
 from cleancut.adapters import model_step
 from cleancut.adapters.models import in_client
 from cleancut.testing import Cluster
+from participant.runtime.base.python_gc import collector_off
 from participant.state.long.watch import watch_of
 from tests.frameworks.adapters_cost import ADAPTERS, TEXT
 
@@ -75,3 +77,87 @@ async def test_the_tasks_of_a_librarys_client_get_no_lanes_but_those_of_a_step_i
 
     async with Cluster(hosts=[Desk]) as cluster:
         assert await cluster.call("desk/ann", Say("hello")) == [lanes, 2, 2]
+
+
+class Prompt:
+    """Stands for the copy of a conversation that a framework makes for one request."""
+
+
+@pytest.mark.parametrize("takes_steps", [False, True])
+async def test_a_finished_request_leaves_its_prompt_to_no_garbage_collection(tmp_path, takes_steps):
+    alive = weakref.WeakSet()
+
+    async def ask():
+        alive.add(prompt := Prompt())
+
+        async def request():
+            return await current().step(str, id(prompt)) if takes_steps else "hello"
+
+        await model_step(request)
+
+    class Desk(Agent, kind="desk"):
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> int:
+            for _ in range(20):
+                await asyncio.create_task(ask())
+            return len(alive)
+
+    async with Participant(hosts=[Desk], folder=tmp_path) as host:
+        with collector_off():
+            assert await host.call("desk/ann", Say("hello")) <= 1
+
+
+async def test_a_listener_starts_no_task_for_a_word(tmp_path):
+    heard = asyncio.Queue()
+
+    class Desk(Agent, kind="desk"):
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> None:
+            for _ in range(200):
+                ctx.stream("word")
+                await heard.get()
+
+    async def listen():
+        async for word in host.stream("desk/ann", Say("hello")):
+            heard.put_nowait(word)
+
+    async with Participant(hosts=[Desk], folder=tmp_path) as host:
+        assert 0 < await calls_in(listen(), ["create_task"]) < 50
+
+
+def test_the_sdk_copies_no_message_of_the_past_with_deepcopy(rig):
+    program = "tests.frameworks.openai_agents_programs:tests.frameworks.test_adapters_cost:beyond_the_bare_framework"
+    more = rig.run(program, "openai-agents", "deepcopy")
+    assert more[-1] < more[0] < 0
+
+
+def texts_after_changes_in_place(folder):
+    import pydantic_ai as ai
+
+    from cleancut.pydantic_ai.memory import Memory
+
+    changes = [
+        lambda answer: setattr(answer, "model_name", "new"),
+        lambda answer: setattr(answer, "parts", answer.parts[:1]),
+        lambda answer: answer.parts.pop(),
+        lambda answer: answer.parts.reverse(),
+        lambda answer: setattr(answer.parts[0], "content", "new"),
+        lambda answer: answer.parts[1].args["what"].append("new"),
+        lambda answer: setattr(answer.usage, "input_tokens", 7),
+        lambda answer: answer.usage.details.update(new=1),
+        vars,
+    ]
+    found = []
+    for change in changes:
+        memory = Memory([])
+        memory.become([ai.ModelResponse([ai.TextPart("so"), ai.ToolCallPart("buy", {"what": ["tea"]})])])
+        change(answer := memory.messages[0])
+        found.append([memory.become([answer]), Memory(memory.texts).messages == [answer]])
+    return found
+
+
+def test_each_change_in_place_of_an_old_message_is_saved_and_a_look_at_it_is_none(rig):
+    found = rig.run(
+        "tests.frameworks.pydantic_ai_programs:tests.frameworks.test_adapters_cost:texts_after_changes_in_place"
+    )
+    assert found == [*[[0, True]] * 8, [1, True]]
