@@ -13,8 +13,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
+import gc
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
+from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
@@ -28,7 +31,6 @@ from participant.runtime.replay.strands import ThreadStrand
 from participant.state.fields import TURN_CONTEXT
 
 if TYPE_CHECKING:
-    import contextvars
     from collections.abc import Callable, Iterable, Iterator
 
     from participant.runtime.replay.order import Order
@@ -36,12 +38,14 @@ if TYPE_CHECKING:
 _ANYIO: Final = "anyio._backends._asyncio"
 _KINDS: Final = {"asyncio.futures": PAUSE, "asyncio.tasks": LIMIT, "asyncio.timeouts": LIMIT, _ANYIO: LIMIT}
 """By the module of a timer's callback."""
+_collecting: Final[list[int]] = []
+"""The thread in which the garbage collector runs now, if any."""
 
 
 def _turn() -> Context | None:
     """The open turn whose handler's code runs, or the step that may be made of steps whose function does."""
     context = INNER.get() or TURN_CONTEXT.get()
-    if context is ONE_LANE.get():
+    if context is ONE_LANE.get() or (_collecting and get_ident() in _collecting):
         return None
     return context if isinstance(context, Context) and not context.closed and LANE.get() is not NO_LANE else None
 
@@ -82,12 +86,35 @@ def watch_timers(loop: asyncio.AbstractEventLoop) -> None:
         return
     keep_order_of_coroutines(_turn)
     _see_limits_that_are_over()
+    _see_collections()
     with contextlib.suppress(AttributeError):  # a loop that takes no attributes: its timers are not seen
         loop.call_at = _Setter(loop.call_at, loop.time)  # type: ignore[method-assign,assignment]
         loop.run_in_executor = partial(_in_pool, loop.run_in_executor)  # type: ignore[method-assign,assignment]
+        loop.call_soon_threadsafe = partial(_from_any_thread, loop.call_soon_threadsafe)  # type: ignore[method-assign,assignment]
         if not isinstance(loop, asyncio.BaseEventLoop):
             # uvloop's does not go through `call_at`.
             loop.call_later = _Setter(loop.call_later, float)  # type: ignore[method-assign,assignment]
+
+
+@cache
+def _see_collections() -> None:
+    """The collector runs finalizers in the middle of any code, and that of an HTTP client starts a task.
+
+    As a lane, this task would shift the numbers of all later ones in one run alone. Each would then draw its neighbour's
+    UUIDs, and get its neighbour's answer from a model.
+    """
+
+    def note(phase: str, _: object) -> None:
+        _collecting[:] = [get_ident()] if phase == "start" else []
+
+    gc.callbacks.append(note)
+
+
+def _from_any_thread(real: Callable[..., Any], /, *call: object, **options: object) -> object:
+    """Stands for ``call_soon_threadsafe``, by which asyncio starts the task that closes an abandoned async generator."""
+    if _collecting and get_ident() in _collecting and options.get("context") is None:
+        options["context"] = contextvars.Context()
+    return real(*call, **options)
 
 
 def _in_pool(real: Callable[..., Any], executor: object, func: Callable[..., object], *arguments: object) -> object:
