@@ -440,6 +440,8 @@ SIGHTS_MAX: Final = 50_000
 """A longer trail keeps no more timers. Its ends are bounded by the steps and calls that a turn may make."""
 COMMIT_WAIT_TOLD_SECONDS: Final = 30.0
 """If ``ctx.commit()`` has waited so long for the rest of its turn, the log says for what. Most steps take less."""
+PARKING_WAIT_SECONDS_MAX: Final = 300
+"""So long a step in doubt lets the tools beside it work, before it parks their turn. One of them may be waiting for it."""
 HELD_VALUES_MAX: Final = 256
 """Values of one keyed field that a handler may hold across a commit. Each commit encodes them all."""
 STRANDS_PATIENCE_SECONDS: Final = 1.0

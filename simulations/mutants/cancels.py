@@ -15,6 +15,7 @@ from participant.effects.undone import UndoneEffects
 from participant.runtime.outside import input_log
 from participant.runtime.outside.input_log import InputLog
 from participant.runtime.replay.run import Run
+from participant.runtime.steps import beside
 from participant.runtime.steps.questions import Questions
 from participant.runtime.steps.running import RunningSteps
 from participant.runtime.turns.calls import CallRunner
@@ -131,3 +132,8 @@ def steps_begin_beside_the_tidying(patcher: Patcher) -> None:
 def steps_outrun_the_cancellation(patcher: Patcher) -> None:
     """The function of a step makes new calls while the cancellation is on its way to it."""
     patcher.method(Run, "_is_released", lambda _: lambda self: True)
+
+
+def parking_cuts_tools_off(patcher: Patcher) -> None:
+    """A step in doubt parks its turn in the middle of another tool."""
+    patcher.method(beside, "_tool_at_work", lambda _: lambda top: "")

@@ -1426,6 +1426,11 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=at_cancels.steps_outrun_the_cancellation,
         **_SUB_AGENTS,
     ),
+    "parking-cuts-tools-off": Mutant(
+        what="a step in doubt parks its turn in the middle of another tool",
+        patch=at_cancels.parking_cuts_tools_off,
+        **_SUB_AGENTS,
+    ),
     "model-runs-on": Mutant(
         what="a repeatable step whose wait is cancelled is not stopped", patch=at_cancels.model_runs_on, **_CANCELS
     ),

@@ -353,6 +353,7 @@ MEANT_FOR: Final = {
     "released-step-hides-its-steps": "I47",
     "steps-begin-beside-the-tidying": "I47",
     "steps-outrun-the-cancellation": "I47",
+    "parking-cuts-tools-off": "I47",
     "model-runs-on": "I47",
     "stand-in-not-awaited": "I31",
     "log-never-read": "I19",

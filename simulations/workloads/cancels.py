@@ -91,6 +91,7 @@ class Chat(Agent, kind="chat"):
         except asyncio.CancelledError:
             if ctx.cancelled:
                 judged.cancelled(run)
+                judged.check_knowledge(run)
                 self.life.cluster.probes.hit(f"cancel.in_{work.waits}")
             if not (ctx.cancelled and work.tidies):
                 raise

@@ -7,10 +7,13 @@ not run must first come as far inside these steps as it had, or the model would 
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from participant import DidNotHappen, current
 from participant.agents.steps.rules import WithSteps
+from protocol.errors import SnapshotError
 from simulations.oracles.delivery.cancels import Booking
 from simulations.workloads.cancels import Cancels
 
@@ -19,10 +22,14 @@ if TYPE_CHECKING:
 
     from participant import Context
     from participant.agents.host import AgentHost
+    from participant.effects.parked import Parked
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
     from simulations.oracles.delivery.cancels import JobRun
     from simulations.workloads.cancels import Work
 
-_NESTINGS = (("node",), ("tool",), ("node", "tool"), ("tool", "node", "tool"))
+_NESTINGS = (("node",), ("tool",), ("node", "tool"), ("tool", "node", "tool"), ("act",), ("node", "act"))
+"""After a crash a node and a tool are called again. An act is a tool about which a person has to decide."""
 
 
 class _Part:
@@ -46,19 +53,44 @@ async def _call_again(_token: str) -> DidNotHappen:
     return DidNotHappen()
 
 
-_HOW: dict[str, Any] = {"node": {"repeatable": True}, "tool": {"resolve": WithSteps(lambda _: True, _call_again)}}
+_HOW: dict[str, Any] = {
+    "node": {"repeatable": True},
+    "tool": {"resolve": WithSteps(lambda _: True, _call_again)},
+    "act": {"resolve": WithSteps(lambda _: False)},
+}
 
 
 class SubAgents(Cancels):
     """The workload. Half of the jobs also insure, in a tool beside the one that books."""
+
+    def connected(self, cluster: SimulatedCluster) -> None:
+        super().connected(cluster)
+        self._acting: dict[str, str] = {}
+        """By agent: the job whose newest run has not come to the end of an act that insures."""
+
+    def parked(self, life: ParticipantLife, turn: Parked) -> None:
+        if turn.cause != "in-doubt":
+            super().parked(life, turn)
+        life.cluster.probes.hit("turn.parked")
+        job = self._acting.get(turn.agent)
+        self.judged.expect(job is None, f"{job} is parked in the middle of another tool, which is now in doubt, too")
+        life.run(self._settle(life, turn.token), name="operator")
+
+    async def _settle(self, life: ParticipantLife, token: str) -> None:
+        await asyncio.sleep(self._seconds(300))
+        while token in life.parked_steps():
+            with suppress(SnapshotError):
+                await life.settle(token, DidNotHappen())
+                return
+            await asyncio.sleep(self._seconds(300))
 
     async def book_and_wait(self, ctx: Context, work: Work, run: JobRun) -> None:
         async def inside(names: tuple[str, ...], lane: str, innermost: Callable[[], Awaitable[None]]) -> None:
             if not names:
                 await innermost()
                 return
-            # Where records may be lost, a tool is not called again. The model is told that its outcome is not known.
-            run.in_doubt |= names[0] == "tool" and bool(cast("AgentHost", ctx.host).unheard)
+            # Where records may be lost, a tool is not called again either. The model is told that its outcome is not known.
+            run.in_doubt |= names[0] == "act" or (names[0] == "tool" and bool(cast("AgentHost", ctx.host).unheard))
             part = _Part(lambda: inside(names[1:], lane, innermost))
             try:
                 with current().lane(lane):
@@ -75,19 +107,35 @@ class SubAgents(Cancels):
 
         async def insure() -> None:
             run.insures = True
+            if second[-1] == "act":
+                self._acting[ctx.self_id] = work.name
             await current().step(self.tool, "insure", work.name, idempotent=True)
+            self._acting.pop(ctx.self_id, None)
 
         async def tools() -> None:
-            books = inside(first, "books", lambda: Cancels.book_and_wait(self, current(), work, run))
+            books = partial(inside, first, "books", lambda: Cancels.book_and_wait(self, current(), work, run))
             if ctx.message_id[4] % 2:
-                await books
+                await books()
             else:
-                await _side_by_side(books, inside(second, "insures", insure))
+                await _side_by_side(books, partial(inside, second, "insures", insure))
 
+        self._acting.pop(ctx.self_id, None)
         first, second = (_NESTINGS[each % len(_NESTINGS)] for each in ctx.message_id[2:4])
+        if work.waits == "call" and first[-1] == "act":
+            # Nothing makes a cancelled act's call again after a rollback, so the aide's undone question would stay in its ledger.
+            first = (*first[:-1], "tool")
         await inside(("node",) if ctx.message_id[5] % 3 == 0 else (), "both", tools)
 
 
-async def _side_by_side(*calls: Awaitable[None]) -> None:
-    for error in filter(None, await asyncio.gather(*calls, return_exceptions=True)):
+async def _side_by_side(*calls: Callable[[], Awaitable[None]]) -> None:
+    """An error waits for the other calls. Parking ends them at once, as in a framework."""
+
+    async def ended(call: Callable[[], Awaitable[None]]) -> ConnectionError | None:
+        try:
+            await call()
+        except ConnectionError as error:
+            return error
+        return None
+
+    for error in filter(None, await asyncio.gather(*map(ended, calls))):
         raise error

@@ -1,14 +1,16 @@
 """A turn that runs again knows what was done inside steps that were cancelled or have failed. A cancelled one begins nothing there."""
 
 import asyncio
+import logging.handlers
+from collections import Counter
 from contextlib import suppress
 
 import pytest
 
-from cleancut import Agent, Context, History, Participant, Rejected, Say, current, handler
+from cleancut import Agent, Context, DidNotHappen, History, Participant, Rejected, Say, current, handler
 from cleancut.adapters import tool_step
 from tests.frameworks.rig import act
-from tests.waiting import until
+from tests.waiting import block_until, until
 
 
 async def pay() -> str:
@@ -30,8 +32,8 @@ def desk(work, tidy_up):
     return Desk
 
 
-async def in_tools(depth, run):
-    return await tool_step(f"level {depth}", "1", {}, run if depth == 1 else lambda: in_tools(depth - 1, run), cut_off="repeat")  # fmt: skip
+async def in_tools(depth, run, call_id="1"):
+    return await tool_step(f"level {depth}", call_id, {}, run if depth == 1 else lambda: in_tools(depth - 1, run), cut_off="repeat")  # fmt: skip
 
 
 async def stopped_and_killed(folder, depth, ends):
@@ -93,6 +95,38 @@ async def test_a_tool_does_not_begin_to_take_steps_while_its_turn_tidies_up(tmp_
     assert paid == ["refunded"]
 
 
+@pytest.mark.parametrize("shielded", [False, True])
+async def test_a_step_deep_in_tools_does_not_outrun_the_cancellation_unless_the_tidying_waits_for_it(
+    tmp_path, shielded
+):
+    begun, tasks, paid = asyncio.Event(), [], []
+
+    async def note(what):
+        paid.append(what)
+
+    async def clerk():
+        await current().step(pay)
+        begun.set()
+        while not current().cancelled:  # noqa: ASYNC110 - it must go on in the very next round of the loop
+            await asyncio.sleep(0)
+        await current().step(note, "paid")
+
+    async def work(_):
+        tasks.append(asyncio.create_task(in_tools(3, clerk)))
+        await (asyncio.shield(tasks[0]) if shielded else tasks[0])
+
+    async def tidy_up(_):
+        await asyncio.wait(tasks)
+        await current().step(note, "tidied")
+
+    async with Participant(hosts=[desk(work, tidy_up)], folder=tmp_path) as host:
+        await host.ingest("desk/ann", Say("go"))
+        await begun.wait()
+        await host.cancel("desk/ann")
+        await until(lambda: "tidied" in paid)
+    assert paid == ["paid"] * shielded + ["tidied"]
+
+
 async def pays_and_fails(folder, error):
     from langchain_core.tools import tool
     from langgraph.graph import START, MessagesState, StateGraph
@@ -127,3 +161,57 @@ def test_the_recorded_error_of_a_node_has_the_calls_that_it_has_made(rig, error)
     rig.kill_at("apologise", *program)
     assert rig.run(*program) == ["go", '"pay"', "did pay", '"apologise"', "did apologise"]
     assert rig.tool_calls() == {"pay": 1, "apologise": 1}
+
+
+async def two_in_doubt(folder, how):
+    """Gives the tools about which a person was asked."""
+    asked, calls, early = [], Counter(), asyncio.Event()
+
+    async def search(name):
+        async def run():
+            calls[name] += 1
+            if how == "question" and asked == [f"tool {name}"]:
+                await current().ask("sure?")
+            if how == "early" and asked:
+                await early.wait()
+            return await current().step(act, name, repeatable=True)
+
+        return await in_tools(1, lambda: tool_step(name, name, {}, run), name)
+
+    async def person():
+        for each in host.parked:
+            asked.append(each.step.partition(" (")[0])
+            await host.settle(each.token, DidNotHappen())
+        for each in host.questions() if len(asked) > 1 else ():
+            await host.answer(each.token, "yes")
+        if (
+            how == "early"
+            and asked
+            and any("is parked when" in each.getMessage() for each in log.buffer)
+            and not early.is_set()
+        ):
+            other = "tool milk" if asked == ["tool tea"] else "tool tea"
+            await host.settle(
+                next(each.token for each in await host.effects() if each.name.startswith(other)), DidNotHappen()
+            )
+            early.set()
+        return reply.done() or len(asked) > 6
+
+    logging.getLogger("cleancut").addHandler(log := logging.handlers.BufferingHandler(100))
+    async with Participant(
+        hosts=[desk(lambda _: asyncio.gather(search("tea"), search("milk")), None)], folder=folder
+    ) as host:
+        reply = asyncio.create_task(host.call("desk/ann", Say("go"), token="1"))
+        await until(person)
+    return len(asked), calls.total()
+
+
+@pytest.mark.parametrize(("how", "decisions", "calls"), [("plain", 2, 2), ("early", 1, 2), ("question", 3, 3)])
+def test_a_tool_in_doubt_cuts_off_the_tool_beside_it_only_if_that_waits_for_a_person(rig, how, decisions, calls):
+    program = "tests.frameworks.test_catching_up:two_in_doubt", how
+    rig.world.hold = lambda _: True
+    process = rig.start(*program)
+    block_until(lambda: len(rig.held) == 2, "both tools")
+    rig.kill(process)
+    rig.world.hold = None
+    assert rig.run(*program) == [decisions, calls]

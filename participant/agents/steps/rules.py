@@ -220,6 +220,8 @@ class StepUndecided(Parking):
     """A step was begun and has no recorded end, and nobody here can tell whether it happened."""
 
     cause: Literal["in-doubt", "diverged"] = "in-doubt"
+    looks = 0
+    """For the participant: how often it has looked whether the tools beside this step have ended."""
     definite = False
 
 

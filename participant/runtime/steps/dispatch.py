@@ -43,6 +43,7 @@ from participant.effects.ledger import Claimed, Known
 from participant.runtime.replay.begun import Begun
 from participant.runtime.replay.mishaps import course_so_far
 from participant.runtime.replay.run import Run, run_of
+from participant.runtime.steps.beside import is_settled_meanwhile
 from participant.runtime.steps.inner import misses_calls
 from participant.runtime.steps.running import RunningStep
 from protocol.control.gaps import NO_GAPS
@@ -125,7 +126,12 @@ class Dispatcher:
         try:
             verdict = decide(call, way.facts)
             while not isinstance(verdict, Recorded):
-                await (self._do(way, verdict) if isinstance(verdict, Do) else self._act(way, verdict))
+                try:
+                    await (self._do(way, verdict) if isinstance(verdict, Do) else self._act(way, verdict))
+                except StepUndecided as why:
+                    if not await is_settled_meanwhile(run, begun, why, self._ledger):
+                        raise
+                    self._enter(way)
                 verdict = decide(call, self._facts(way) if way.facts else way.claimed)
             end = verdict.end if way.claimed is None else self._with_course(way, way.claimed.entry, verdict.end)
             if (

@@ -61,7 +61,7 @@ class JobRun:
     insures: bool = False
     """It has come to the call that runs beside the booking."""
     in_doubt: bool = False
-    """It has come to a tool whose records may be in a lost effect ledger, and so knows that it cannot tell."""
+    """It has come to a tool that cannot be called again, and so knows that it cannot tell what that has done."""
 
 
 class CancelJudge:
@@ -104,6 +104,9 @@ class CancelJudge:
         self.note("Cancelled", run.name)
         run.cancelled = True
         self.expect(self.jobs[run.name].meant, f"{run.name} is cancelled, and no order has meant it")
+
+    def check_knowledge(self, run: JobRun) -> None:
+        """A handler that notes what it has seen is about to tidy up."""
         if run.in_doubt:
             return
         self.expect(run.insures or f"insure {run.name}" not in self._tokens, f"{run.name} forgets that it has insured")
