@@ -158,10 +158,6 @@ async def side(adapter, row, given, pipe, past):
     """`past` is None under Cleancut. It sends the messages that the bare side needs, and then its CPU for each cycle."""
     seen, hosted, number = [] if row == "conversation" else None, past is None, 0
     kind, bare = ADAPTERS[adapter](seen)
-    if past and adapter == "pydantic-ai":  # unpickled messages are slow to read, which would flatter the adapter
-        from cleancut.pydantic_ai.memory import compact
-
-        past = [*map(compact, past)]
     async with AsyncExitStack() as stack:
         if hosted:
             folder = stack.enter_context(tempfile.TemporaryDirectory())
