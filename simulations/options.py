@@ -56,6 +56,7 @@ ASKED_FOR: Final = (
     "long-turns",
     "cancels",
     "sub-agents",
+    "any-order",
     "mixed",
     "mixed-unchanged",
     "fleet",

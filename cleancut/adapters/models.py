@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar, cast
 import msgspec
 
 from cleancut.adapters.failures import Failure, failure_of
+from cleancut.adapters.inputs import Input
 from cleancut.adapters.keys import hide_keys
 from cleancut.adapters.turns import Work, awaited, setting
 from cleancut.adapters.values import is_of_the_program
@@ -74,8 +75,11 @@ class _Request(Work):
     __cleancut_no_files__ = True
     """No workspace is saved after it."""
 
-    def __init__(self, run: Callable[[], Any], name: str, codec: Codec | None, retry: Retry | None, asked: str) -> None:
-        super().__init__(run, shown=shown_request(asked))
+    def __init__(
+        self, run: Callable[[], Any], name: str, codec: Codec | None, retry: Retry | None, asked: str, about: object
+    ) -> None:
+        super().__init__(run, (about.topic,) if isinstance(about, Input) else (), shown=shown_request(asked))
+        self.__cleancut_by_input__ = isinstance(about, Input)
         self._given, self._attempts = retry, 0
         # A copy for this step alone, which looks at it after each error.
         self._retry = retry and msgspec.structs.replace(retry)
@@ -140,7 +144,7 @@ def in_client(model: object) -> AbstractContextManager[None]:
 
 def _about(ctx: Context, about: object) -> object:
     # Steps without arguments are all equal, so one could take the answer of another lane. A UUID belongs to its lane.
-    return str(ctx.uuid()) if about is None else about
+    return str(ctx.uuid()) if about is None else about.exact if isinstance(about, Input) else about
 
 
 async def model_step(
@@ -171,7 +175,7 @@ async def model_step(
     Raises:
         Rejected: As by `refusal`. Let it through to the caller.
     """
-    ctx, work = current(), _Request(request, name, codec, retry, asked)
+    ctx, work = current(), _Request(request, name, codec, retry, asked, about)
     with work.own_errors():
         return cast("T", await awaited(ctx.step, work.awaiting, _about(ctx, about), **work.settings))
 
@@ -186,6 +190,6 @@ def model_step_blocking(
     retry: Retry | None = RETRY,
 ) -> T:
     """`model_step` for a thread and a plain function."""
-    ctx, work = current(), _Request(request, name, codec, retry, asked)
+    ctx, work = current(), _Request(request, name, codec, retry, asked, about)
     with work.own_errors():
         return cast("T", ctx.blocking.step(work.blocking, _about(ctx, about), **work.settings))

@@ -92,6 +92,8 @@ class Part:
     """The messages, timers and outputs that it holds back."""
     settled: list[Any] = dataclasses.field(default_factory=list)
     """Those of them that finished parts have sent."""
+    answers: int = 0
+    """How often it has started again after an ``interrupt()``."""
     just_answered: bool = False
     """An ``interrupt()`` has returned, and no part has begun since."""
 

@@ -44,8 +44,6 @@ class Running:
 
     None: the run has not committed yet, so only its steps can tell.
     """
-    subgraph: str = ""
-    """The name that the subgraph which runs here has got from the lane that started it."""
 
     def is_on_the_loop(self) -> bool:
         """Whether this thread is that of the agents."""

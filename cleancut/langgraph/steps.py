@@ -16,7 +16,8 @@ import itertools
 import json
 import logging
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+import weakref
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import nullcontext, suppress
 from importlib import import_module
 from typing import Any, Final
@@ -40,6 +41,7 @@ from langgraph.types import Command
 
 from cleancut import adapters
 from cleancut.adapters import Approval, Line, calling, show_results, tool_step, tool_step_blocking
+from cleancut.adapters.inputs import Naming, input_of
 from cleancut.adapters.models import in_client
 from cleancut.adapters.second_call import record, record_blocking, run_has_ended, run_has_ended_blocking
 from cleancut.adapters.turns import Work, setting
@@ -54,10 +56,12 @@ from cleancut.langgraph.values import Values, reach, ref_of
 from cleancut.langgraph.writes import attach, check_targets, detached, kept, loaded, packed, unpacked
 from participant import Rejected, current, report_usage
 from participant.agents.inner import top_of
+from participant.agents.steps.rules import INNER
 from participant.state.warn_once import warn_once
 
 log = logging.getLogger("cleancut.langgraph")
 _PAD: Final = keys.CONFIG_KEY_SCRATCHPAD
+_INNER_GRAPH: Final = "__cleancut_graph"
 _FEW: Final = 4
 _OUTCOME: Final = "langgraph outcome"
 _HAS_LANES: Final = "the graph begins"
@@ -119,11 +123,23 @@ class _Subgraphs(Local):
         return await super().aget_tuple(config)
 
 
-def _next_subgraph(numbers: Iterator[int]) -> int:
-    """LangGraph numbers a node's subgraphs as they begin. Side by side, one would get another's records after a crash."""
-    if (run := RUNNING.get(None)) is not None and not run.stored and (ctx := adapters.in_turn()) is not None:
-        RUNNING.set(dataclasses.replace(run, subgraph=ctx.uuid().hex))
-    return next(numbers)
+class _InnerGraph:
+    """A graph in a node or a tool. LangGraph numbers these as they begin, so one could get another's records after a crash."""
+
+    def __init__(self, loop: Any) -> None:
+        self._loop, self._naming = weakref.ref(loop), Naming("graph")
+        self._name: str | None = None
+
+    async def name(self, way: _Way, task: Any) -> str:
+        """Its first task has its input. If it begins with several, each gets a name."""
+        if (name := self._name) is None:
+            said = task.input.get("messages") if isinstance(task.input, dict) else None
+            main = said[-1] if said and isinstance(said, list) else said or task.input
+            loop: Any = self._loop()
+            also = sorted(loop.nodes), task.name, way.run.part.answers, task.input
+            name = await self._naming.name(main, *also, blocks=way.blocks)
+            self._name = name if len(loop.tasks) == 1 else None
+        return name
 
 
 async def _answering(
@@ -133,13 +149,12 @@ async def _answering(
     if _PAD not in config[keys.CONF]:  # a tool outside of any graph
         return await attempt({}, 0)  # type: ignore[no-any-return]
     answers: list[Any] = []
-    question, number, refused, saver = None, 0, [], _Subgraphs(way.run.serde, Thread())
+    question, refused, saver = None, [], _Subgraphs(way.run.serde, Thread())
     while True:
-        counters: Any = {f"{name}_counter": itertools.count().__next__ for name in ("call", "interrupt")}
-        counters["subgraph_counter"] = functools.partial(_next_subgraph, itertools.count())
+        counters: Any = {f"{name}_counter": itertools.count().__next__ for name in ("call", "interrupt", "subgraph")}
         pad = dataclasses.replace(config[keys.CONF][_PAD], resume=[*answers], **counters)
-        given = {_PAD: pad, keys.CONFIG_KEY_RESUMING: number > 0, keys.CONFIG_KEY_CHECKPOINTER: saver}
-        how, what = await attempt(given, number)
+        given = {_PAD: pad, keys.CONFIG_KEY_RESUMING: part.answers > 0, keys.CONFIG_KEY_CHECKPOINTER: saver}
+        how, what = await attempt(given, part.answers)
         if how == "unusable" and (not answers or answers[-1] in refused):  # the person means it, or the node has a bug
             raise what
         if how in {"invalid", "unusable"}:
@@ -151,7 +166,7 @@ async def _answering(
             return how, what
         answers.append(await way.ask(question))
         part.notes.append(ANSWERED)
-        number += 1
+        part.answers += 1
 
 
 async def _outcome(way: _Way, work: Callable[[], Any], given: dict[str, Any], part: Part) -> tuple[str, Any]:
@@ -176,9 +191,7 @@ async def _outcome(way: _Way, work: Callable[[], Any], given: dict[str, Any], pa
 
 
 async def _graph(way: _Way, inner: Callable[..., Any], *arguments: Any, **settings: Any) -> Any:
-    """Graphs in the tool of another framework are told apart here."""
-    is_foreign = way.run.graph is None and way.run.part.outer is None
-    with watching_threads(), way.ctx.lane(str(way.ctx.uuid())) if is_foreign else nullcontext():
+    with watching_threads():
         output = await way.wait(inner(*arguments, **settings))
     return await way.ended(output)
 
@@ -230,7 +243,10 @@ async def _node(way: _Way, inner: Callable[..., Any], task: Any, *more: Any, **s
                 raise Rejected(f"the graph was stopped {when} its node {task.name}{why}")
 
     place, command, notes = [str(task.path), conf[_PAD].step if keys.NS_SEP in ns else 0], b"", []
-    where = f"{run.subgraph} {task.name}" if run.subgraph else re.sub(r":[0-9a-f-]{36}", "", ns)
+    if (graph := conf.get(_INNER_GRAPH)) and (name := await graph.name(way, task)):
+        place, where = [*place, name], task.name
+    else:
+        where = re.sub(r":[0-9a-f-]{36}", "", ns)
     with way.ctx.lane(f"{where} {place}"):
         if task.name == START and only_writes(task):
             await way.wait(inner(task, *more, **settings))
@@ -276,6 +292,8 @@ async def _tool(way: _Way, inner: Callable[..., Any], tool: Any, tool_input: Any
     rule = rule_of(tool, run.rules, blocks=way.blocks)
     step = functools.partial(tool_step_blocking if way.blocks else tool_step, cut_off=rule, rules=run.rules)
     lane, part, text = call_id or str(way.ctx.uuid()), run.part.begin(tool.name), as_json(arguments)
+    if not (call_id or run.stored):
+        lane = await Naming("call").name([tool.name, arguments], run.part.answers, blocks=way.blocks) or lane
     noted, show = call_id or f"~{lane}", current().stream if run.graph is not None else id
     part.shares = shared_by(tool, run.channels)
 
@@ -365,8 +383,12 @@ async def _model(way: _Way, model: Any, asked: list[Any], tags: Any, request: Ca
             live.append(await request(show))
         return way.whole.dump(live[-1])
 
-    # The program's own threads share a lane, and come to their requests in any order.
-    about = ref_of(repr([getattr(each, "content", each) for each in asked]).encode()).hex() if way.blocks else None
+    about: object = None if way.blocks else str(way.ctx.uuid())  # later UUIDs of the lane rest on this one being drawn
+    if not way.run.stored:
+        which = vars(model).get("model_name") or vars(model).get("model")
+        about = input_of(asked[-1:], which, way.run.part.answers, asked)
+    elif way.blocks:
+        about = ref_of(repr([getattr(each, "content", each) for each in asked]).encode()).hex()
     new = itertools.takewhile(lambda each: isinstance(each, HumanMessage | ToolMessage), reversed(asked))
     # Any other serializer may encrypt, and then no record is to have the words.
     words = "\n".join([each.text for each in new][::-1]) if type(way.run.serde) is JsonPlusSerializer else ""
@@ -489,6 +511,8 @@ def install() -> None:
 
     def begin(loop: Any, **settings: Any) -> Any:
         getattr(loop.checkpointer, "meet", id)(loop)
+        if (run := running()) is not None and not run.stored and INNER.get() is not None:
+            loop.config = patch_configurable(loop.config, {_INNER_GRAPH: _InnerGraph(loop)})
         return first(loop, **settings)
 
     PregelLoop._first = begin  # type: ignore[method-assign, assignment]

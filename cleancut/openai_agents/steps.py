@@ -35,6 +35,7 @@ from openai.types.responses import Response
 
 from cleancut import adapters
 from cleancut.adapters import UNKNOWN, Line, Shown, ToolRules, current_transcript, in_turn
+from cleancut.adapters.inputs import Naming
 from cleancut.adapters.models import in_client
 from cleancut.adapters.recording.shown import asked
 from cleancut.adapters.second_call import run_has_ended
@@ -70,6 +71,9 @@ class Run:
     open: dict[str, str] = field(default_factory=dict)
     """The tools of the calls whose output has not been seen."""
     shown: list[Shown] = field(default_factory=list)
+    naming: Callable[..., Awaitable[str]] | None = None
+    name: str = ""
+    """Of a run that a tool's code has started, from its first request on."""
 
     def see(self, items: Iterable[Any]) -> None:
         """Take the outputs among these items into the transcript."""
@@ -139,13 +143,16 @@ def check(members: list[agents.Agent[Any]], rules: ToolRules, options: dict[str,
 
 
 @contextmanager
-def _begun(agent: agents.Agent[Any], options: dict[str, Any]) -> Iterator[Run | None]:
+def _begun(agent: agents.Agent[Any], given: Any, options: dict[str, Any]) -> Iterator[Run | None]:
     """Goes around each run. None: it is not made of steps."""
     outer, rules = _run(), adapters.rules_around()
     inside = outer.around if outer else "step"
     run = outer if outer and not outer.begun else Run(outer.rules) if outer else Run(rules) if rules else None
     if run is not None:
         run.begun, run.top = True, run is outer
+        if inside == "step":
+            main = given[-1:] if isinstance(given, list) else given
+            run.naming = partial(Naming("run").name, main, agent.name, given, options.get("context"))
         try:
             check(team(agent, tools=True), run.rules, options)
         except agents.UserError as error:
@@ -168,7 +175,7 @@ def _takes_approvals() -> bool:
 
 async def _runner(original: Any, runner: Any, agent: Any, given: Any, **options: Any) -> Any:
     outer = RUN.get()
-    with _begun(agent, options) as run:
+    with _begun(agent, given, options) as run:
         if run is None:
             await run_has_ended(recorded=False)
         while True:
@@ -191,7 +198,7 @@ async def _runner(original: Any, runner: Any, agent: Any, given: Any, **options:
 
 
 def _streamed(original: Any, runner: Any, agent: Any, given: Any, **options: Any) -> Any:
-    with _begun(agent, options):
+    with _begun(agent, given, options):
         return original(runner, agent, given, **options)
 
 
@@ -261,9 +268,11 @@ class _Model:
             called = offered.intersection(item["name"] for item in items if item.get("type") == "function_call")
             return {"id": response_id, "output": items, "usage": used, "called": sorted(called)}
 
-        which = ascii((self._agent.name, given["system_instructions"], given["input"][-1:]))
+        if run.naming is not None:
+            run.name, run.naming = await run.naming(), None
+        which = run.name + ascii((self._agent.name, given["system_instructions"], given["input"][-1:]))
         # The runner numbers its tasks by the tools that there are, so a deploy would move an unnamed lane.
-        with current().lane(f"model of {self._agent.name}"):
+        with current().lane(f"model of {self._agent.name}{run.name}"):
             record = await adapters.model_step(
                 recorded, about=hashlib.sha256(which.encode()).hexdigest(), asked=asked(given), retry=None
             )

@@ -50,6 +50,7 @@ from cleancut.adapters import (
     rules_around,
     tried_with,
 )
+from cleancut.adapters.inputs import Naming
 from cleancut.adapters.second_call import run_has_ended
 from cleancut.adapters.turns import awaited, setting
 from cleancut.pydantic_ai.steps import CALL, REQUEST, RUN, SHARED, Run, Steps, count_for_tools, place
@@ -295,6 +296,10 @@ async def _prepare_inner_run(agent: Agent[Any, Any], *prompt: Any, **given: Any)
         given["capabilities"] = [*others, ours]
         if outer and not given.get("run_id"):  # A UUID would depend on the task that pydantic-ai has started this in.
             given["run_id"] = f"{outer.ctx.run_id}/{next(outer.inner_runs)}"
+    if rules is not None and not given.get("run_id"):
+        past = given.get("message_history") or ()
+        main = [*prompt, given.get("user_prompt"), past[-1:]]
+        given["run_id"] = await Naming("run").name(main, agent.name, past, given.get("deps")) or None
     return await _prepare_run(agent, *prompt, **given)
 
 

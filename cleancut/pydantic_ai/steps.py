@@ -36,6 +36,7 @@ from cleancut.adapters import (
     showing,
     tool_step,
 )
+from cleancut.adapters.inputs import input_of
 from cleancut.adapters.models import in_client
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
@@ -162,7 +163,8 @@ class _Direct(WrapperModel):
         async def answer() -> ModelResponse:
             return _report(await self.wrapped.request(*given, **named))
 
-        return await _answer_step(answer, asked=_asked(given[0] if given else named["messages"]))
+        sent = given[0] if given else named["messages"]
+        return await _answer_step(answer, about=input_of(sent[-1:], self.model_name, sent), asked=_asked(sent))
 
 
 def _prepare_direct(*given: Any, prepare: Any = direct._prepare_model) -> Model:  # noqa: SLF001 - it has no hook

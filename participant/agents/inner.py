@@ -30,6 +30,18 @@ Held: TypeAlias = list[list[Any]]
 """Messages, timers and outputs as plain data, which a step can return."""
 
 
+class Before(msgspec.Struct):
+    """What was begun inside a turn's steps, by their tokens."""
+
+    names: dict[str, set[str]] = {}
+    acts: set[str] = set()
+    """Those with a question, or a step that must not be repeated."""
+    has_called: bool = False
+    """The turn has called an agent."""
+    holds_for: set[str] = set()
+    """Those that have not run since this was read."""
+
+
 class InnerContext(Context):
     """The context of one call of a step's function.
 
@@ -40,7 +52,7 @@ class InnerContext(Context):
         begins: Called before the function's first step, call or question.
     """
 
-    __slots__ = ("_begins", "goes_on", "held", "outer", "repeats", "step_name", "top", "within")
+    __slots__ = ("_begins", "before", "held", "outer", "repeats", "step_name", "top", "within")
 
     def __init__(self, outer: Context, step: str, within: str, begins: Callable[[], None]) -> None:
         host, message_id, message = outer.host, outer._message_id, outer._message  # noqa: SLF001 - of this class
@@ -53,10 +65,8 @@ class InnerContext(Context):
         """See `hold_sends`."""
         self.repeats = True
         """False: the step must not be repeated."""
-        self.goes_on = False
-        """The function of one of its own steps has been called, so it has come as far as any call before it."""
-        if isinstance(outer, InnerContext):
-            outer.goes_on = True
+        self.before: Before | None = None
+        """None: the function has not taken steps before."""
 
     @property
     def cancelled(self) -> bool:

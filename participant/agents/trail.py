@@ -71,6 +71,8 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     """See `participant.agents.steps.objects`."""
     named: str = ""
     """Of a step with ``name=``: the name of its function, a space, and that function's owner."""
+    slot: int | None = None
+    """The ordinal of the first call whose place it has taken over (`participant.agents.steps.inputs`)."""
 
 
 class Made(msgspec.Struct, array_like=True, frozen=True, gc=False):

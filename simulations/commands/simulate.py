@@ -49,6 +49,7 @@ def simulate() -> None:
             "long-turns",
             "cancels",
             "sub-agents",
+            "any-order",
             "mixed",
             "mixed-unchanged",
             "fleet",

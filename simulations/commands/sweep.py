@@ -61,6 +61,7 @@ class SeedRange(click.ParamType[range]):
             "long-turns",
             "cancels",
             "sub-agents",
+            "any-order",
             "mixed",
             "mixed-unchanged",
             "fleet",

@@ -1,4 +1,4 @@
-"""Draws the worlds of the workloads `same-way`, `long-turns`, `cancels` and `sub-agents`. They are small, and turns are interrupted often."""
+"""Draws the worlds of the workloads `same-way`, `long-turns`, `cancels` and its variants. They are small, and turns are interrupted often."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ def draw_same_way(seed: int, workload: str = SAME_WAY) -> Run:
     turns, deploys = bool(random.chance(1, 2)), bool(random.chance(1, 4))
     # An order to cancel is as durable as input. So no input is lost with `cancels`: agents and disks stay where they are.
     elsewhere, not_here = (
-        (False, (*_NOT_HERE, "disk-lost", "local-lost")) if workload in {"cancels", "sub-agents"} else (None, _NOT_HERE)
+        (False, (*_NOT_HERE, "disk-lost", "local-lost"))
+        if workload in {"cancels", "sub-agents", "any-order"}
+        else (None, _NOT_HERE)
     )
     options = draw_run(seed, recovery=True, workload="calls", turns=turns, deploys=deploys, elsewhere=elsewhere).options
     options.nodes, options.spares, options.coordinators = 2, min(options.spares, 1), random.pick((1, 1, 1, 3))

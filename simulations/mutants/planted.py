@@ -137,6 +137,7 @@ _ELSEWHERE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "elsewher
 _LONG_TURNS: Final[dict[str, Any]] = {"blind": False, "workload": "long-turns"}
 _SAME_WAY: Final[dict[str, Any]] = {"blind": False, "workload": "same-way"}
 _CANCELS: Final[dict[str, Any]] = {"blind": False, "workload": "cancels"}
+_ANY_ORDER: Final[dict[str, Any]] = {"blind": False, "workload": "any-order"}
 _SUB_AGENTS: Final[dict[str, Any]] = {"blind": False, "workload": "sub-agents"}
 _FLEET: Final[dict[str, Any]] = {"blind": False, "workload": "fleet"}
 _ONE_URL: Final[dict[str, Any]] = {"blind": False, "workload": "one-url"}
@@ -1430,6 +1431,24 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a step in doubt parks its turn in the middle of another tool",
         patch=at_cancels.parking_cuts_tools_off,
         **_SUB_AGENTS,
+    ),
+    "known-by-place": Mutant(
+        what="a request takes the record of another input", patch=at_same_way.known_by_place, **_ANY_ORDER
+    ),
+    "known-by-input-alone": Mutant(
+        what="a reworded request is new, although a payment rests on it",
+        patch=at_same_way.known_by_input_alone,
+        **_ANY_ORDER,
+    ),
+    "places-count-after-a-move": Mutant(
+        what="a request goes by its place after the order has changed",
+        patch=at_same_way.places_count_after_a_move,
+        **_ANY_ORDER,
+    ),
+    "replaced-records-count": Mutant(
+        what="a reworded request takes a record that was replaced",
+        patch=at_same_way.replaced_records_count,
+        **_ANY_ORDER,
     ),
     "model-runs-on": Mutant(
         what="a repeatable step whose wait is cancelled is not stopped", patch=at_cancels.model_runs_on, **_CANCELS

@@ -9,10 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 from participant.agents.context import Context
 from participant.agents.lanes import Lane
+from participant.agents.steps import inputs
+from participant.agents.steps.inputs import Inputs
 from participant.agents.steps.matching import Matcher
 from participant.agents.trail import Trail
 from participant.agents.turn import Turn
 from participant.effects.entries import State
+from participant.runtime.replay import guesses
 from participant.runtime.replay.order import Order
 from participant.runtime.replay.run import Run
 from participant.runtime.steps.questions import Questions
@@ -40,7 +43,7 @@ def ends_as_they_come(patcher: Patcher) -> None:
 def matched_by_number(patcher: Patcher) -> None:
     """A step is known by its name, and by the order in which steps of that name begin."""
     patcher.method(
-        Matcher, "__init__", lambda init: lambda self, earlier, *, by_order: init(self, earlier, by_order=True)
+        Matcher, "__init__", lambda init: lambda self, *earlier, by_order: init(self, *earlier, by_order=True)
     )
 
 
@@ -116,3 +119,23 @@ def variables_passed_on(patcher: Patcher) -> None:
 
     patcher.method(Turn, "start", start)
     patcher.method(TurnScheduler, "_turn", turn)
+
+
+def known_by_place(patcher: Patcher) -> None:
+    """A request takes the next record of its lane, whatever that was about."""
+    patcher.method(Inputs, "choose", lambda _: lambda self, call, *, has_acted: self.at_place(call))
+
+
+def known_by_input_alone(patcher: Patcher) -> None:
+    """A reworded request is new, although a payment rests on the old answer."""
+    patcher.method(guesses, "_may_have_acted", lambda _: lambda context: False)
+
+
+def places_count_after_a_move(patcher: Patcher) -> None:
+    """A request takes the record at its place, although another has shown that the order has changed."""
+    patcher.method(Inputs, "takes", lambda takes: lambda self, *given: takes(self, *given) or self._moved.clear())
+
+
+def replaced_records_count(patcher: Patcher) -> None:
+    """A reworded request takes a record that an earlier run has replaced."""
+    patcher.method(inputs, "_slot", lambda _: lambda made: made.position[2])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from simulations.workloads.any_order import AnyOrder
 from simulations.workloads.bank import Bank
 from simulations.workloads.base import Workload
 from simulations.workloads.calls import Calls
@@ -66,6 +67,7 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "long-turns": LongTurns,
     "cancels": Cancels,
     "sub-agents": SubAgents,
+    "any-order": AnyOrder,
     "mixed": Mixed,
     "rules": Ruled,
     "rota": Rota,

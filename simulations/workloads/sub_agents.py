@@ -32,7 +32,7 @@ _NESTINGS = (("node",), ("tool",), ("node", "tool"), ("tool", "node", "tool"), (
 """After a crash a node and a tool are called again. An act is a tool about which a person has to decide."""
 
 
-class _Part:
+class Part:
     """The function of a node or a tool, as `cleancut.adapters.turns.Work` is."""
 
     __cleancut_catches_up__ = True
@@ -91,7 +91,7 @@ class SubAgents(Cancels):
                 return
             # Where records may be lost, a tool is not called again either. The model is told that its outcome is not known.
             run.in_doubt |= names[0] == "act" or (names[0] == "tool" and bool(cast("AgentHost", ctx.host).unheard))
-            part = _Part(lambda: inside(names[1:], lane, innermost))
+            part = Part(lambda: inside(names[1:], lane, innermost))
             try:
                 with current().lane(lane):
                     await current().step(part.run, f"{work.name} {lane}", name=names[0], timeout=None, **_HOW[names[0]])

@@ -45,6 +45,7 @@ _VARIES: Final = re.compile(
 )
 """A time of day, a UUID, and a long word with a digit in it, which a Unix time is, too."""
 _CLOCK: Final = re.compile(r"(?<!\d)(?:(\d\d):(\d\d):(\d\d)|(\d{10})(?:\d{3}){0,3})(?:\.\d+)?(?!\d)")
+_MINUTES: Final = re.compile(r":\d\d:")
 _BORDER: Final = re.compile(r"(\}, \{|\n)")
 """Between two messages, or two lines. No date, time or id reaches across it."""
 _PIECES_MAX: Final = 4_096
@@ -97,19 +98,32 @@ def model_request(url: str, body: bytes, now: datetime) -> Request:
     rest, place = "\n".join(filter(_DIGIT.search, lines)), f"{address.hostname} {address.path} {prose}"
     pieces = _BORDER.split(rest)
     seen = [_known(each) if len(each) <= _PIECE_CHARS_MAX else _known.__wrapped__(each) for each in pieces]
-    timeless = [
-        _CLOCK.sub(lambda found: "\0" if _is_now(found, now) else found[0], piece) if has_clock else piece
-        for piece, (_, _, has_clock) in zip(pieces, seen, strict=True)
+    without_now = [
+        _without_now(piece, now) if has_clock else piece for piece, (_, _, has_clock) in zip(pieces, seen, strict=True)
     ]
     return Request(
         _digest(f"{place} {address.port} {rest}"),
-        _digest(f"{place} {address.port} {''.join(timeless)}"),
+        _digest(f"{place} {address.port} {''.join(without_now)}"),
         _digest(place + "".join([shape for shape, _, _ in seen])),
         [each for _, dates, _ in seen for each in dates],
         _last_call(document),
         shown.asked(document),
         str(document.get("model", "")) if isinstance(document, dict) else "",
     )
+
+
+def _without_now(text: str, now: datetime) -> str:
+    return _CLOCK.sub(lambda found: "\0" if _is_now(found, now) else found[0], text)
+
+
+def timeless(text: str, now: datetime) -> str:
+    """A digest of a text without the current time of day."""
+    return _digest(_without_now(text, now) if _MINUTES.search(text) else text)
+
+
+def shape_of(text: str) -> str:
+    """A digest of a short text without dates, times and ids."""
+    return _digest(_known.__wrapped__(text)[0] if _DIGIT.search(text) else text)
 
 
 @lru_cache(_PIECES_MAX)

@@ -5,6 +5,7 @@ A call is first matched by what it is, and by its number second:
 1. An equal call of the same lane is the same call.
 2. If there is none, the call waits until the other lanes have had their chance. Then it takes an equal call of any lane.
 3. Else it takes the next call of its name in its lane, whose arguments differ: it has diverged, unless it is repeatable.
+   For the requests and runs of a framework, `participant.agents.steps.inputs` decides that.
 4. Else it is new, and gets an ordinal that no run has used.
 
 Turns that a version without trails has begun are matched by the order of their calls alone, as their tokens were made.
@@ -13,13 +14,15 @@ Turns that a version without trails has begun are matched by the order of their 
 from __future__ import annotations
 
 from collections import deque
+from functools import cached_property
 from typing import TYPE_CHECKING
 
+from participant.agents.steps.inputs import Inputs
 from participant.agents.steps.owners import is_another, is_gone, with_class
 from participant.effects.entries import plain_name
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Iterable, Iterator
+    from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 
     from participant.agents.steps.rules import Call
     from participant.agents.trail import Made
@@ -52,10 +55,14 @@ class Matcher:
 
     Args:
         earlier: Calls of earlier runs. Of two at one position, the later one counts.
+        ends: The intents with which they have ended.
         by_order: Some calls of earlier runs are not among them, since their traits were not recorded.
     """
 
-    def __init__(self, earlier: Iterable[Made], *, by_order: bool) -> None:
+    def __init__(
+        self, earlier: Iterable[Made], ends: Mapping[Position, bytes] | None = None, *, by_order: bool
+    ) -> None:
+        self._ends = ends
         self.earlier = {made.position: made for made in earlier}
         self.left = dict(self.earlier)
         """Those to which this run has not come."""
@@ -74,6 +81,11 @@ class Matcher:
                 self._add(made, equal, (*equal, traits.lane), (kind, name, traits.lane))
             self._add(made, (kind, traits.lane))
 
+    @cached_property
+    def inputs(self) -> Inputs:
+        """A first run does not need it."""
+        return Inputs(self.earlier, self._ends or {})
+
     def at_once(self, call: Call) -> bool:
         """Give a call its place if no other lane could have a better right to it. Returns whether it has one."""
         if call.key:
@@ -89,20 +101,21 @@ class Matcher:
         """Give a call the place of an equal one, after the other lanes have had their chance. Returns whether it has one."""
         return self._take(call, self._first((call.kind, call.name, call.intent, call.holds, call.owner)))
 
-    def at_last(self, call: Call) -> None:
-        """Give a call its place, after all calls that equal an earlier one have theirs."""
+    def at_last(self, call: Call, *, has_acted: bool = True) -> Made | None:
+        """Give a call its place, after all calls that equal an earlier one have theirs. Returns whose that was."""
         kind, name = str(call.kind), call.name
         free = self._next.get((kind, name), 0)
         while (kind, name, free, b"") in self.earlier:
             free += 1
         mine = (made for made in self._all((kind, name, call.lane)) if not is_another(made.traits.owner, call.owner))
-        made = next(mine, None)
+        made = self.inputs.choose(call, has_acted=has_acted) if call.by_input else next(mine, None)
         # An ordinal that is missing before it was that of a call of which nothing is known here, and comes first.
-        if made is not None and made.position[2] < free:
+        if made is not None and made.position[2] < free and made.position in self.left:
             self._take(call, made)
-            return
+            return made
         call.ordinal, self._next[kind, name] = free, free + 1
         self._keyed_otherwise(call)
+        return None
 
     def left_over(self, counts: Callable[[Made], bool]) -> Iterator[Made]:
         """Steps to which this run must come before it does a new one."""
@@ -139,6 +152,7 @@ class Matcher:
 
     def _take(self, call: Call, made: Made | None) -> bool:
         if made is not None:
+            self.inputs.takes(call, made)
             call.ordinal = made.position[2]
             del self.left[made.position]
         return made is not None

@@ -200,7 +200,8 @@ def step_call(
     declared = encoded_intent(agent, shown_name, counts)
     digests = compared(function, arguments, keywords, declared=intent is not EVERYTHING, fixtures=fixtures)
     wants_token = signature.wants_token and "token" not in keywords
-    shown = None if name is None else getattr(getattr(function, "__self__", function), "__cleancut_shown__", None)
+    holder = None if name is None else getattr(function, "__self__", function)
+    shown = None if holder is None else getattr(holder, "__cleancut_shown__", None)
     if type(shown) is not str:
         shown = shown_arguments((*arguments, *keywords.values()) if intent is EVERYTHING else intent)
     return StepCall(
@@ -233,6 +234,7 @@ def step_call(
         shown=shown,
         diverged="replay" if diverged == "again" else diverged,
         again=diverged == "again",
+        by_input=repeats and getattr(holder, "__cleancut_by_input__", False) is True,
     )
 
 

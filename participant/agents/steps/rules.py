@@ -359,13 +359,16 @@ class Call(msgspec.Struct, kw_only=True):
     begun_by: FencingToken | None = None
     """The life in which its turn ran, from then on. A step may run on after a rollback, too."""
     holds: bytes = b""
-    """This and the next six: see `Traits`."""
+    """This and the next seven: see `Traits`."""
     owner: str = ""
     lane: str = ""
     repeatable: bool = False
     objects: bytes = b""
     named: str = ""
     harmless: bool = False
+    slot: int | None = None
+    by_input: bool = False
+    """See `participant.agents.steps.inputs`."""
     traits: Traits | None = None
     """Set when it has its place."""
     course: Course | None = None

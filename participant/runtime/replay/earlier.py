@@ -8,20 +8,23 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from participant.agents.failures.failed_steps import round_of
+from participant.agents.inner import Before
 from participant.agents.steps.matching import Matcher
 from participant.agents.trail import Made, Page, Trail, decode_page, decode_traits
-from participant.effects.entries import WITHDRAWN, Kind, State
+from participant.effects.entries import WITHDRAWN, Kind, State, plain_name, step_around
 from protocol.calls import CALL, CANCELLED, decode_note
 from protocol.epochs.journal import TRAIL, Position
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Collection, Iterator
 
     from participant.effects.entries import Entry
     from protocol.epochs.journal import FinishedStep
 
 log = logging.getLogger("cleancut.participant.turns")
 
+LAST_CALL: Final = "its last call was "
+"""Begins a note in the end of a step that has called an agent."""
 _OWN_RECORDS: Final = frozenset({Kind.STEP.value, Kind.QUESTION.value})
 
 
@@ -79,7 +82,21 @@ def read_earlier(
             trail.calls.append(made)
     found.ranks = {position: (rank, intent) for rank, (position, intent) in enumerate(ends.items())}
     found.ended.update(ends, ((CALL, "", 0, step.key) for step in journal.values() if _has_answer(step)))
-    return found, trail, Matcher(known.values(), by_order=by_order or not ends.keys() <= known.keys())
+    raised = {position: known[position].intent for position in trail.errors.keys() & known.keys()}
+    by_order = by_order or not ends.keys() <= known.keys()
+    return found, trail, Matcher(known.values(), raised | ends, by_order=by_order)
+
+
+def begun_in(journal: Collection[FinishedStep], entries: Collection[Entry]) -> Before:
+    """Read a turn's journal, and its entries inside steps."""
+    pages, found = _pages(step.result for step in journal if step.kind == TRAIL), Before()
+    calls = {(made.position[1], made.traits.repeatable) for page in pages for made in page.calls}
+    calls.update((each.name, bool(each.traits) and decode_traits(each.traits).repeatable) for each in entries)
+    for name, _ in calls:
+        found.names.setdefault(step_around(name), set()).add(plain_name(name))
+    found.acts = {step_around(name) for name, repeatable in calls if not repeatable}
+    found.has_called = any(each.kind == CALL for each in journal) or any(LAST_CALL in each.reason for each in entries)
+    return found
 
 
 def _has_answer(step: FinishedStep) -> bool:

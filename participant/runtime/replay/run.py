@@ -29,6 +29,7 @@ from participant.runtime.replay.attempt import Attempt
 from participant.runtime.replay.begun import Begun
 from participant.runtime.replay.cancellation import Cancellation
 from participant.runtime.replay.earlier import Earlier, read_earlier
+from participant.runtime.replay.guesses import place_by_input
 from participant.runtime.replay.order import Order
 from participant.runtime.replay.supervision import end_parked, watch_strand
 from participant.runtime.user_code.hooks import WAITS
@@ -43,7 +44,7 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.host import AgentHost
-    from participant.agents.inner import InnerContext
+    from participant.agents.inner import Before, InnerContext
     from participant.agents.steps.rules import Call
     from participant.agents.trail import Sight
     from participant.effects.entries import Entry
@@ -123,6 +124,8 @@ class Run:
         """Tasks of steps and questions that were given up."""
         self.inside: list[Entry] = []
         """Of a handler's run: what earlier runs have done inside its steps. The journal may never get these."""
+        self.before: Before | None = None
+        """Of a handler's run. All steps that a crash has cut off share this reading."""
         self._unread: list[Begun] = []
         self._keyed: defaultdict[Position, int] = defaultdict(int)
         self._followed: dict[Position, Begun | None] = {}
@@ -490,7 +493,12 @@ class Run:
 
     def _place_at_last(self, begun: Begun) -> None:
         assert begun.call is not None, "only steps and questions are matched"
-        self.matcher.at_last(begun.call)
+        if not begun.call.by_input:
+            self.matcher.at_last(begun.call)
+        elif (error := place_by_input(self, self._context, begun.call)) is not None:
+            if begun.placed is not None and not begun.placed.done():
+                begun.placed.set_exception(error)
+            return
         self._placed(begun)
 
     def _placed(self, begun: Begun) -> None:
@@ -526,7 +534,7 @@ class Run:
         trail, heard = self.trail, next(reversed(self._heard))
         call.traits = Traits(
             call.holds, call.owner, call.lane, call.repeatable, trail.failures, self._past, heard, call.harmless,
-            call.objects, call.named,
+            call.objects, call.named, call.slot,
         )  # fmt: skip
         trail.calls.append(Made(call.position, call.intent, call.traits))
 

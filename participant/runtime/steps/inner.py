@@ -7,11 +7,12 @@ step's last call. If the turn's journal lacks this call, the function runs once 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final, Self, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from participant.agents.inner import InnerContext
 from participant.agents.usage import noted
 from participant.effects.entries import State
+from participant.runtime.replay.earlier import LAST_CALL, begun_in
 from participant.runtime.replay.run import is_busy, run_of
 from protocol.calls import CALL
 from protocol.epochs.journal import note_in
@@ -21,8 +22,6 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.agents.steps.rules import StepCall
     from protocol.epochs.journal import FinishedStep
-
-_LAST_CALL: Final = "its last call was "
 
 
 class InnerSteps:
@@ -40,6 +39,13 @@ class InnerSteps:
     def __init__(self, outer: Context, call: StepCall, token: str, running: dict[str, InnerSteps]) -> None:
         self.context = InnerContext(outer, call.name, call.inside, self._begin)
         self.context.repeats = call.idempotent
+        if call.inside in (top := run_of(self.context.top)).have_run:
+            if top.before is None or call.inside not in top.before.holds_for:
+                top.before = begun_in(
+                    cast("AgentHost", outer.host).journals.get(outer.turn_id, {}).values(), top.inside
+                )
+                top.before.holds_for = {*top.have_run}
+            self.context.before = top.before
         self._call = call
         self._token = token
         self._running = running
@@ -75,7 +81,7 @@ class InnerSteps:
         last = run_of(self.context).last_call if self.used else b""
         journals = cast("AgentHost", self.context.host).journals if self.used else {}
         journal = journals.get(self._call.turn_id, {}).values()
-        return noted(f"{_LAST_CALL}{last.hex()}" if last else "", usage, self._call.inside, journal)
+        return noted(f"{LAST_CALL}{last.hex()}" if last else "", usage, self._call.inside, journal)
 
     def cut_off(self) -> None:
         """The turn, or the step around this one, is over."""
@@ -102,7 +108,9 @@ class InnerSteps:
         context.end()
         if not self.used or context not in run_of(outer).inner:
             return
-        run_of(context.top).have_run.add(context.within)
+        (top := run_of(context.top)).have_run.add(context.within)
+        if top.before is not None:
+            top.before.holds_for.discard(context.within)
         if self._running.get(self._token) is self:
             del self._running[self._token]
         del run_of(outer).inner[context]
@@ -113,9 +121,9 @@ class InnerSteps:
 
 def misses_calls(context: Context, finished: FinishedStep, *, taken_over: bool) -> bool:
     """Whether a rollback has undone calls of a step that has its result. `taken_over`: an undone turn has made the step."""
-    if finished.state != State.DONE or not finished.reason.startswith(_LAST_CALL):
+    if finished.state != State.DONE or not finished.reason.startswith(LAST_CALL):
         return False
-    last = run_of(context).last_call = bytes.fromhex(note_in(finished.reason, _LAST_CALL))
+    last = run_of(context).last_call = bytes.fromhex(note_in(finished.reason, LAST_CALL))
     journal = cast("AgentHost", context.host).journals.get(context.turn_id, {})
     if finished.position in journal or not (taken_over or finished.message_id == context.turn_id):
         return False

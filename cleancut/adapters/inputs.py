@@ -1,0 +1,100 @@
+"""Tells the requests and runs of a node or a tool apart by their input. `participant.agents.steps.inputs` has the rules."""
+
+# ruff: noqa: ANN401 - the input of any run
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import is_dataclass
+from datetime import date, datetime
+from decimal import Decimal
+from enum import Enum
+from itertools import islice
+from pathlib import PurePath
+from typing import Any, Final, NamedTuple, cast
+from uuid import NAMESPACE_OID, UUID, uuid5
+
+from cleancut.adapters.recording.requests import shape_of, timeless
+from cleancut.adapters.turns import Work, awaited, setting
+from participant import current
+from participant.agents.lanes import LANE
+from participant.agents.steps.rules import INNER
+
+_ENDS: Final = 16
+"""Of a longer list, so many items count at each end. A long conversation must cost no more than a short one."""
+_VALUES_MAX: Final = 2_000
+_DEPTH_MAX: Final = 8
+_TOPIC_CHARS: Final = 1_000
+_SCALARS: Final = (str, bytes, int, float, Decimal, UUID, date, Enum, PurePath)
+_FIRST_STEPS: Final = {"graph": "node ", "run": "model", "call": "tool "}
+
+
+class Input(NamedTuple):
+    """Digests of what a request or a run is given."""
+
+    exact: str
+    topic: str
+
+
+def input_of(main: object, *also: object) -> Input:
+    """`also` only tells calls apart, as instructions do. A call in which nothing else has changed has the same topic."""
+    text, rest = ("\n".join(islice(_texts(each, _DEPTH_MAX), _VALUES_MAX)) for each in (main, also))
+    ends = text if len(text) <= 2 * _TOPIC_CHARS else text[:_TOPIC_CHARS] + text[-_TOPIC_CHARS:]
+    return Input(timeless(f"{text}\n{rest}", datetime.now().astimezone()), shape_of(ends))
+
+
+def _texts(value: Any, depth: int) -> Iterator[str]:
+    """The same in each process. So a client counts for nothing, and a message only by what it says."""
+    yield str(value) if isinstance(value, _SCALARS) else ""
+    if (
+        not depth
+        or isinstance(value, _SCALARS)
+        or (isinstance(value, dict | set | frozenset) and len(value) > _VALUES_MAX)
+    ):
+        return
+    if isinstance(value, list | tuple):
+        for each in value if len(value) <= 2 * _ENDS else (len(value), *value[:_ENDS], *value[-_ENDS:]):
+            yield from _texts(each, depth - 1)
+    elif isinstance(value, set | frozenset):
+        yield from sorted(str(each) for each in value if isinstance(each, _SCALARS))
+    elif isinstance(value, dict):
+        for pair in sorted(value.items(), key=lambda each: str(each[0])):
+            yield from _texts(pair, depth)
+    elif is_dataclass(type(value)) or hasattr(type(value), "model_dump"):
+        fields: Mapping[str, Any] = getattr(value, "__dict__", None) or {name: getattr(value, name, None) for name in getattr(value, "__dataclass_fields__", ())}  # fmt: skip
+        is_message = type(value).__module__.startswith(("langchain_core.messages", "pydantic_ai.messages"))
+        yield from _texts(fields.get("content", fields.get("parts")) if is_message else fields, depth - 1)
+
+
+class _Name(Work):
+    __cleancut_no_files__ = __cleancut_by_input__ = True
+
+    async def drawn(self, _exact: str, token: str) -> str:
+        return str(uuid5(NAMESPACE_OID, token))
+
+
+class Naming:
+    """Finds a name for a run that its steps can go by. The name is the result of a step, whose argument is the run's input.
+
+    Make it in the task or thread that starts the run. `sort`: ``graph``, ``run`` or ``call``.
+    """
+
+    def __init__(self, sort: str) -> None:
+        self._sort, self._step, self._context = sort, f"a {sort} gets its name", INNER.get()
+        self._lane = None if self._context is None else self._context.current_lane()
+
+    async def name(self, main: object, *also: object, blocks: bool = False) -> str:
+        """See `input_of`. "": the run is known by its place, since a handler has started it, or a released version."""
+        if self._context is None or self._context is not INNER.get() or self._is_stored():
+            return ""
+        given = input_of(main, *also)
+        function: Callable[..., Any] = _Name(str, (given.topic,), shown="()").drawn
+        with setting(LANE, self._lane):
+            if blocks:
+                return cast("str", current().blocking.step(function, given.exact, name=self._step, repeatable=True))
+            return cast("str", await awaited(current().step, function, given.exact, name=self._step, repeatable=True))
+
+    def _is_stored(self) -> bool:
+        context: Any = self._context
+        names = context.before.names.get(context.within, ()) if context.before else ()
+        return self._step not in names and any(each.startswith(_FIRST_STEPS[self._sort]) for each in names)

@@ -1,0 +1,85 @@
+"""Which record a request to a model, or the run of an agent, gets if none has its input (P14, P15). Pure.
+
+A framework's node or tool need not take the same way each time. It may loop over a set, or over the invoices that are still
+open. So its place alone does not make a call the same as an earlier one. Each has a *topic*: its input without times and
+ids, as `Traits.objects`. It takes a record of its lane
+
+1. that has the same topic, since the ids may be random ones;
+2. or on which an act or a question may rest, since a deploy may have reworded the prompt, and a new run would pay again.
+
+Neither holds once a call of that sort has found its own record out of its place, since places then say nothing.
+
+A call that is done anew takes over the *slot* of the record at its place. What follows rests on the new record, so later
+runs find the old one only by its own input.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from participant.agents.steps.rules import Call
+    from participant.agents.trail import Made
+    from protocol.epochs.journal import Position
+
+
+def _slot(made: Made) -> int:
+    return made.position[2] if made.traits.slot is None else made.traits.slot
+
+
+class Inputs:
+    """For one run. `ends` has the intents with which the `earlier` calls have ended."""
+
+    def __init__(self, earlier: Mapping[Position, Made], ends: Mapping[Position, bytes]) -> None:
+        self._ends = ends
+        self._ahead: defaultdict[tuple[str, str], dict[int, Made]] = defaultdict(dict)
+        """By name and lane: the newest record of each slot to which this run has not come."""
+        newest = {(position[1], _slot(made)): made for position, made in sorted(earlier.items()) if not position[3]}
+        for (name, slot), made in sorted(newest.items()):
+            self._ahead[name, made.traits.lane][slot] = made
+        self._moved: dict[str, set[bytes]] = {}
+        """By name: the topics of the calls that have found their records out of place."""
+        self._found: set[tuple[str, bytes]] = set()
+        self._lent: set[tuple[str, bytes]] = set()
+        """Names and intents of the ends that their own calls have got, and of those that others have."""
+
+    def at_place(self, call: Call) -> Made | None:
+        """The next record of its name in its lane."""
+        return next(iter(self._ahead[call.name, call.lane].values()), None)
+
+    def choose(self, call: Call, *, has_acted: bool) -> Made | None:
+        """The record for a call that equals none. None: it is done anew."""
+        ahead, here = self._ahead[call.name, call.lane], self.at_place(call)
+        if here is None or not here.traits.objects:  # records of released versions have no topic
+            return here
+        # If two calls have the same input now, the first may have taken the record of the second without having moved.
+        moved = set() if (call.name, call.intent) in self._found else self._moved.get(call.name, set())
+        alike = next((made for made in ahead.values() if made.traits.objects == call.objects), None)
+        made, may_take = (here, has_acted and not moved) if alike is None else (alike, call.objects not in moved)
+        # A claim without an end keeps its intent, so it would pass this call's result off as that of the other input.
+        if may_take and made.position in self._ends:
+            return made
+        call.slot = _slot(ahead.pop(_slot(made)))
+        return None
+
+    def takes(self, call: Call, made: Made) -> None:
+        """A call gets a record."""
+        if call.by_input and self.is_guess(call, made):
+            self._lent.add((call.name, self._ends[made.position]))
+        elif call.by_input and made.intent == call.intent:
+            self._found.add((call.name, call.intent))
+            if self.at_place(call) is not made:
+                self._moved.setdefault(call.name, set()).add(call.objects)
+        call.slot = made.traits.slot
+        self._ahead[call.name, made.traits.lane].pop(_slot(made), None)
+
+    def is_guess(self, call: Call, made: Made) -> bool:
+        """Whether a record has the end of another input."""
+        return bool(made.traits.objects) and self._ends.get(made.position, call.intent) != call.intent
+
+    def was_lent(self, call: Call) -> bool:
+        """Whether another call has got the end of this one. Then that guess was wrong."""
+        return (call.name, call.intent) in self._lent

@@ -1,0 +1,53 @@
+"""Places the calls that are known by their input (`participant.agents.steps.inputs`), and tells of each guess."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, cast
+
+from participant.agents.calls.errors import Rejected
+from participant.agents.inner import InnerContext
+from participant.effects.entries import plain_name
+from participant.state.warn_once import warn_once
+
+if TYPE_CHECKING:
+    from participant.agents.context import Context
+    from participant.agents.steps.rules import Call
+    from participant.runtime.replay.run import Run
+
+log = logging.getLogger("cleancut.participant.turns")
+
+
+def place_by_input(run: Run, context: Context, call: Call) -> Rejected | None:
+    """Give its place to a call that equals no record that is left. Returns an error if it must not be made."""
+    matcher = run.matcher
+    where = context.step_name if isinstance(context, InnerContext) else "a handler"
+    what = f"`{plain_name(call.name)}` in {plain_name(where)}"
+    if matcher.inputs.was_lent(call):
+        why = (
+            f"{what} was done before, and a call with another input has got its record. That one was not done, whatever its "
+            "result says. Check what has happened before you repeat anything, and make such calls in a fixed order"
+        )
+        log.error("agent %s: %s", context.self_id, why)
+        return Rejected(why)
+    passes = (here := matcher.inputs.at_place(call)) is not None and here.position in run.earlier.ranks
+    made = matcher.at_last(call, has_acted=_may_have_acted(context))
+    if passes if made is None else matcher.inputs.is_guess(call, made):
+        warn_once(
+            f"a turn of an agent {context.self_id.partition('/')[0]} runs again, and {what} has another input than the one at "
+            f"its place. {'It is done anew' if made is None else 'It gets that record, which is wrong if it is about something else'}. "
+            "Make such calls in a fixed order, and read what may change in a tool or an earlier node"
+        )
+    return None
+
+
+def _may_have_acted(context: Context) -> bool:
+    """Whether anything may rest on the records of this run. The steps around it do not, unless they have their ends."""
+    if not isinstance(context, InnerContext) or (before := context.before) is None:
+        return True
+    around: set[str] = set()
+    while isinstance(context, InnerContext):
+        if (step := cast("Run", context.run).step) is None or not step.claim:
+            return True
+        around.add((context := context.outer).within)
+    return before.has_called or not before.acts <= around

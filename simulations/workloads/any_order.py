@@ -1,0 +1,76 @@
+"""Workload `any-order`: as `cancels`, but a job begins with a node that asks about several people, in another way each time.
+
+Each must get the answer to its own request, and nobody is paid twice (`participant.agents.steps.inputs`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from participant import current
+from simulations.workloads.cancels import Cancels
+from simulations.workloads.sub_agents import Part
+
+if TYPE_CHECKING:
+    from participant import Context
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.oracles.delivery.cancels import JobRun
+    from simulations.workloads.cancels import Work
+
+_PEOPLE: Final = ("ann", "bob", "cid", "dan")
+_WAYS: Final = ("shuffled", "together", "ids", "reworded", "unpaid")
+"""In turn: a loop over a set, which only asks; a ``gather`` over it; a random id in each prompt; new words in each run; and a
+list that those leave who are done."""
+
+
+class _Request:
+    __cleancut_by_input__ = True
+
+    def __init__(self, topic: str, who: str, seconds: float) -> None:
+        self._topic, self._who, self._seconds = topic, who, seconds
+
+    def __cleancut_parts__(self) -> tuple[object, ...]:
+        return (self._topic,)
+
+    async def ask(self, _prompt: str, token: str) -> list[str]:
+        await asyncio.sleep(self._seconds)
+        return [self._who, token]
+
+
+class AnyOrder(Cancels):
+    """The workload."""
+
+    def connected(self, cluster: SimulatedCluster) -> None:
+        super().connected(cluster)
+        self._answers: dict[tuple[str, str], str] = {}
+        """By job and person: the token of the answer that a node has seen."""
+
+    async def book_and_wait(self, ctx: Context, work: Work, run: JobRun) -> None:
+        way, job, expect = _WAYS[ctx.message_id[2] % len(_WAYS)], work.name, self.judged.expect
+
+        async def one(who: str) -> None:
+            prompt = f"{who} {self._random.between(0, 10**9)}" if way in {"ids", "reworded"} else who
+            request = _Request(prompt if way == "reworded" else who, who, self._seconds(300))
+            about, token = await current().step(request.ask, prompt, name="model", repeatable=True)
+            expect(about == who, f"{job} ({way}) asks about {who}, and gets the answer about {about}")
+            first = self._answers.setdefault((job, who), token)
+            expect(first == token or way == "reworded", f"{job} ({way}) asks about {who} twice")
+            if way not in {"shuffled", "ids"}:
+                pay = Part(lambda: current().step(self.tool, f"pay {who}", job, idempotent=True))
+                with current().lane(token):
+                    await current().step(pay.run, token, name="clerk", repeatable=True)
+
+        async def node() -> None:
+            people = [*_PEOPLE]
+            if way in {"shuffled", "together"}:
+                people.sort(key=lambda _: self._random.between(0, 10**9))
+            while way == "unpaid" and people[1:] and (job, people[1]) in self._answers:
+                del people[0]
+            if way == "together":
+                await asyncio.gather(*map(one, people))
+            for who in () if way == "together" else people:
+                await one(who)
+
+        await ctx.step(Part(node).run, job, name="node", repeatable=True, timeout=None)
+        await super().book_and_wait(ctx, work, run)

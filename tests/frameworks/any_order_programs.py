@@ -1,0 +1,96 @@
+"""Nodes and tools that ask about several people, in an order that each start is given anew, as a set of texts has it."""
+
+import asyncio
+import uuid
+from datetime import UTC, datetime
+
+import agents
+from langchain_core.tools import tool
+from langchain_openai import ChatOpenAI
+from langgraph.graph import START, MessagesState, StateGraph
+from pydantic_ai import ModelRequest, direct
+
+import cleancut.langgraph
+from cleancut import CallCancelled, DidNotHappen, History, Participant, Rejected
+from tests.frameworks.nested_programs import buy, made
+from tests.frameworks.rig import act
+from tests.waiting import until
+
+
+def asker(how):
+    model = ChatOpenAI(model="m")
+    clerk = made(how if how in {"pydantic_ai", "openai_agents"} else "langgraph", [buy])
+
+    @tool
+    async def search(text: str) -> str:
+        """Look it up."""
+        return await act(text)
+
+    async def ask(text):
+        match how:
+            case "request":
+                return (await model.ainvoke(text)).text
+            case "request_in_thread":
+                return (await asyncio.to_thread(model.invoke, text)).text
+            case "tool":
+                return await search.ainvoke(text)
+            case "graph" | "graph_in_tool":
+                return (await clerk.ainvoke({"messages": text}))["messages"][-1].text
+            case "graph_in_thread":
+                return (await asyncio.to_thread(clerk.invoke, {"messages": text}))["messages"][-1].text
+            case "direct":
+                return (await direct.model_request("openai-chat:m", [ModelRequest.user_text_prompt(text)])).text
+            case "pydantic_ai":
+                return (await clerk.run(text)).output
+            case "openai_agents":
+                return (await agents.Runner.run(clerk, text)).final_output
+
+    return ask
+
+
+async def talk(folder, how, prompt, names, together=False, stop=False):
+    """The answer that each name has got, or why the message was rejected. After a `stop`, the transcript."""
+    ask, found = asker(how), {}
+
+    async def one(name):
+        found[name] = str(await ask(prompt.format(name=name, now=datetime.now(UTC), id=uuid.uuid4())))
+
+    async def work() -> str:
+        """Ask about all."""
+        if stop:
+            await stopped.wait()
+        if together:
+            await asyncio.gather(*map(one, names.split()))
+        for name in () if together else names.split():
+            await one(name)
+        return "done"
+
+    async def node(_):
+        await work()
+
+    outer = {"graph_in_tool": "pydantic_ai", "direct": "pydantic_ai"}.get(how, how)
+    if outer in {"pydantic_ai", "openai_agents"}:
+        kind = getattr(cleancut, outer).kind("desk", made(outer, [work]), cut_off={"work": "repeat"})
+    else:
+        graph = StateGraph(MessagesState).add_node(node).add_edge(START, "node").compile()
+        kind = cleancut.langgraph.kind("desk", graph, cut_off={"search": "repeat"})
+    stopped = asyncio.Event()
+    async with Participant(hosts=[kind], folder=folder) as host:
+        reply = asyncio.create_task(host.call("desk/ann", "DO work()", token="1"))
+        if stop:
+            await until(lambda: host.cancel("desk/ann"))
+            stopped.set()
+        while not reply.done():
+            for each in host.parked:
+                print("asked:", each.reason)
+                await host.settle(each.token, DidNotHappen())
+            await asyncio.wait([reply], timeout=0.02)
+        try:
+            await reply
+        except Rejected as rejected:
+            return str(rejected)
+        except CallCancelled:
+            return " ".join(each.text for each in await host.call("desk/ann", History()))
+        await until(lambda: not host.busy)
+        assert not (left := await host.effects()), left
+    return found

@@ -1,0 +1,85 @@
+"""After a kill, a node or a tool may come to its requests and runs in another order. Each gets its own record (P14, P15)."""
+
+import re
+
+import pytest
+
+TALK = "tests.frameworks.team_programs:tests.frameworks.any_order_programs:talk"
+RUNS = ["graph", "graph_in_tool", "pydantic_ai", "openai_agents"]
+WAYS = ["request", "request_in_thread", "tool", "direct", "graph_in_thread", *RUNS]
+BUY = "DO buy({name})"
+GUESS = "has another input than the one at its place"
+
+
+def names_in(text):
+    return re.findall(r"\b(?:ann|bob|cid|dan)\b", text)
+
+
+def assert_own(answers, names):
+    assert {name: names_in(text) for name, text in answers.items()} == {name: [name] for name in names.split()}
+
+
+def asked(rig):
+    return sorted(names_in(" ".join((rig.model_calls() + rig.tool_calls()).elements())))
+
+
+@pytest.mark.thorough(but=[f"{each}-False" for each in WAYS] + ["request-True"])
+@pytest.mark.parametrize(("how", "together"), [(how, together) for how in WAYS for together in (False, True)])
+def test_each_gets_its_own_answer_and_none_is_asked_twice(rig, how, together):
+    talk = TALK, how, "It is {now}. Who is {name}?"
+    rig.kill_at(lambda label: "cid" in label, *talk, "ann bob cid dan", together)
+    rig.kill_at(lambda label: "cid" in label, *talk, "dan bob cid ann", together)
+    assert_own(rig.run(*talk, "cid ann dan bob", together), "ann bob cid dan")
+    assert asked(rig) == ["ann", "bob", "cid", "dan"]
+
+
+@pytest.mark.thorough(but=[f"{each}-cid dan-False" for each in RUNS])
+@pytest.mark.parametrize(("names", "together"), [("cid dan", False), ("dan cid ann bob", True)])
+@pytest.mark.parametrize("how", RUNS)
+def test_each_is_paid_once_if_the_paid_have_left_the_list_or_all_come_in_another_order(rig, how, names, together):
+    rig.kill_at("DO buy(cid) #1", TALK, how, BUY, "ann bob cid dan", together)
+    process = rig.start(TALK, how, BUY, names, together)
+    assert_own(process.result(), names)
+    # A graph's payments are inside its nodes. Those of the others are left over in the tool itself, so a person is asked.
+    assert ("asked:" in process.output) == ("graph" not in how and not together)
+    assert rig.tool_calls() == {"buy ann": 1, "buy bob": 1, "buy cid": 1, "buy dan": 1}
+    assert set(rig.model_calls().values()) == {1}
+
+
+@pytest.mark.thorough(but=["request", "graph"])
+@pytest.mark.parametrize("how", WAYS)
+def test_a_random_id_in_the_input_costs_no_second_request(rig, how):
+    talk = TALK, how, "Case {id}: who is {name}?", "ann bob"
+    rig.kill_at(lambda label: "bob" in label, *talk)
+    assert_own(rig.run(*talk), "ann bob")
+    assert asked(rig) == ["ann", "bob"]
+
+
+@pytest.mark.thorough(but=["graph"])
+@pytest.mark.parametrize("how", RUNS)
+def test_after_a_deploy_with_a_new_prompt_a_run_that_has_paid_goes_on_and_the_log_says_so(rig, how):
+    rig.kill_at("DO buy(bob) #1", TALK, how, BUY, "ann bob cid")
+    process = rig.start(TALK, how, f"Please {BUY}", "ann bob cid")
+    assert_own(process.result(), "ann bob cid")
+    assert rig.tool_calls() == {"buy ann": 1, "buy bob": 1, "buy cid": 1}
+    assert GUESS in process.output
+
+
+@pytest.mark.thorough(but=["graph", "openai_agents"])
+@pytest.mark.parametrize("how", RUNS)
+def test_a_run_whose_record_another_has_taken_does_not_pay_again(rig, how):
+    rig.kill_at("DO buy(bob) #0", TALK, how, BUY, "ann bob cid")
+    process = rig.start(TALK, how, BUY, "cid ann bob")
+    assert (
+        "has got its record" in process.result() or how == "openai_agents"
+    )  # the SDK gives a tool's error to the model
+    assert "has got its record" in process.output
+    assert rig.tool_calls() == {"buy ann": 1}
+
+
+@pytest.mark.thorough(but=["graph"])
+@pytest.mark.parametrize("how", RUNS)
+def test_a_stop_after_the_kill_knows_all_payments_in_any_order(rig, how):
+    rig.kill_at("DO buy(bob) #1", TALK, how, BUY, "ann bob", True)
+    assert sorted({*re.findall(r"did buy (\w+)", rig.run(TALK, how, BUY, "bob ann", True, True))}) == ["ann", "bob"]
+    assert rig.tool_calls() == {"buy ann": 1, "buy bob": 1}

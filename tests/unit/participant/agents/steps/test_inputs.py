@@ -1,0 +1,74 @@
+"""Which record a request gets if its node takes another way."""
+
+import dataclasses
+from datetime import UTC, datetime
+
+import pytest
+
+from cleancut.adapters.inputs import input_of
+from participant.agents.steps.matching import Matcher
+from participant.agents.trail import Made, Traits
+from tests.unit.participant.agents.steps.test_matching import call, pay
+
+
+def last_run(*runs):
+    """Whose answer each request of the last run gets. The digits of a word are an id, ``!`` pays, and ``?`` is cut off."""
+    earlier, ends, answers, has_acted = {}, {}, {}, False
+    for run in runs:
+        matcher, got, acted_before = Matcher(earlier.values(), {**ends}, by_order=False), [], has_acted
+        for number, word in enumerate(run.split()):
+            new = call(pay, text := word.strip("!?"))
+            new.by_input, new.objects, new.ordinal = True, text.strip("0123456789").encode(), number
+            if not matcher.at_once(new):
+                if matcher.inputs.was_lent(new):
+                    return " ".join([*got, "refused"])
+                matcher.at_last(new, has_acted=acted_before)
+            traits = Traits(new.holds, new.owner, "", True, 0, 0, 0, objects=new.objects, slot=new.slot)
+            made = earlier.setdefault(new.position, Made(new.position, new.intent, traits))
+            got.append(answers.get(new.position, "new"))
+            has_acted |= "!" in word
+            if "?" not in word:
+                ends[new.position] = made.intent
+                answers.setdefault(new.position, text)
+    return " ".join(got)
+
+
+@pytest.mark.parametrize(
+    ("runs", "got"),
+    [
+        (["ann bob", "cid bob ann"], "new bob ann"),
+        (["ann1 bob2", "bob3 ann4"], "bob2 ann1"),
+        (["ann! bob", "ANN BOB CID"], "ann bob new"),
+        (["ann! bob!", "bob cid"], "bob new"),
+        (["order1! order2!", "order2 order3"], "order2 new"),
+        (["ann! bob1! cid", "cid bob2"], "cid bob1"),
+        (["ann!", "bob ann"], "ann refused"),
+        (["ann", "Ann!", "ANN"], "Ann"),
+        (["ann bob", "Ann bob cid!", "ANN bob CID"], "Ann bob cid"),
+        (["order1?", "order2", "order2 order1"], "order2 new"),
+        (["monday! tuesday!", "tuesday tuesday"], "tuesday monday"),
+    ],
+)
+def test_each_rule(runs, got):
+    assert last_run(*runs) == got
+
+
+@dataclasses.dataclass(slots=True)
+class Deps:
+    customer: str
+    client: object
+
+
+def test_an_input_counts_by_its_values_and_not_by_addresses_orders_or_the_clock():
+    def given(customer, keys):
+        return input_of(f"It is {datetime.now(UTC):%T.%f}.", Deps(customer, object()), dict.fromkeys(keys), {*keys})
+
+    ann, bob = given("ann", "ab"), given("bob", "ab")
+    assert ann == given("ann", "ba")
+    assert (ann.topic == bob.topic, ann.exact == bob.exact) == (True, False)
+
+
+def test_an_input_that_holds_itself_or_is_long_has_a_digest():
+    ring = []
+    ring += [ring] * 30
+    assert input_of(ring) != input_of([*range(10**5)]) != input_of([*range(10**5 + 1)])
