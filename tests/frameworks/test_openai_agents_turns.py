@@ -50,6 +50,7 @@ async def sdk(rig):
         programs.agents.set_default_openai_client(client, use_for_tracing=False)
         yield programs
     programs.agents.set_default_openai_api("responses")
+    programs.agents.set_default_openai_client(None, use_for_tracing=False)  # later tests would get the closed one
 
 
 @pytest.fixture
