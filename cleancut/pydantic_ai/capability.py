@@ -57,6 +57,7 @@ from cleancut.pydantic_ai.steps import CALL, REQUEST, RUN, SHARED, Run, Steps, c
 from participant import Rejected, current
 
 _TRIED: Final = {"package": "pydantic-ai-slim", "version": "2.82.0", "extra": "pydantic-ai"}
+_WITHOUT_OPERATIONS: Final[WeakValueDictionary[int, AbstractCapability[Any]]] = WeakValueDictionary()
 
 
 class _WithToolsets(WrapperAgent[Any, Any]):
@@ -152,8 +153,12 @@ class Cleancut(BaseDurabilityCapability[Any]):
     # The base searches each capability's class for operations, which is slow. These two leave out searches that find none.
 
     def _bind_capability_operations(self, agent: AbstractAgent[Any, Any]) -> None:
-        if not agent.toolsets:
-            super()._bind_capability_operations(agent)
+        root = agent.root_capability
+        if agent.toolsets or (id(root) in _WITHOUT_OPERATIONS and not self._capability_declarations):
+            return
+        super()._bind_capability_operations(agent)
+        if not self._capability_declarations:
+            _WITHOUT_OPERATIONS[id(root)] = root
 
     def _has_unbound_operations(self, capability: AbstractCapability[Any]) -> bool:
         return type(capability) is not Cleancut and super()._has_unbound_operations(capability)

@@ -8,13 +8,14 @@ import weakref
 
 import pytest
 
-from cleancut import Agent, Context, Line, Participant, Say, current, handler
+from cleancut import Agent, Context, Line, Participant, Say, Words, current, handler
 from cleancut.adapters import model_step
 from cleancut.adapters.models import in_client
 from cleancut.testing import Cluster
 from participant.runtime.base.python_gc import collector_off
 from participant.state.long.watch import watch_of
 from tests.frameworks.adapters_cost import ADAPTERS, TEXT
+from tests.waiting import until
 
 
 async def calls_in(awaitable, functions):
@@ -123,6 +124,35 @@ async def test_a_listener_starts_no_task_for_a_word(tmp_path):
 
     async with Participant(hosts=[Desk], folder=tmp_path) as host:
         assert 0 < await calls_in(listen(), ["create_task"]) < 50
+
+
+async def test_a_burst_of_words_is_read_together_and_its_last_word_needs_no_further_one(tmp_path):
+    heard, whole = [], asyncio.Event()
+
+    class Desk(Agent, kind="desk"):
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> None:
+            for number in range(500):
+                ctx.stream(Words(str(number)))
+                await until(lambda: heard)
+                for _ in range(4):  # as many rounds as a listener needs to wake
+                    await asyncio.sleep(0)
+            await whole.wait()
+
+    async def listen():
+        async for word in host.stream("desk/ann", Say("hello")):
+            heard.append(int(word))
+            if word == "499":
+                whole.set()
+
+    async with Participant(hosts=[Desk], folder=tmp_path) as host:
+        assert 0 < await calls_in(listen(), ["place_of"]) < 200
+    assert heard == [*range(500)]
+
+
+def test_pydantic_ai_searches_an_agent_for_operations_only_in_its_first_run(rig):
+    program = "tests.frameworks.pydantic_ai_programs:tests.frameworks.test_adapters_cost:beyond_the_bare_framework"
+    assert rig.run(program, "pydantic-ai", "collect_capability_operations") == [0] * 4
 
 
 def test_the_sdk_copies_no_message_of_the_past_with_deepcopy(rig):

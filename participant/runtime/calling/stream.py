@@ -20,6 +20,8 @@ from protocol.streams import ITEM, MISSED, RESTARTED, place_of
 log = logging.getLogger("cleancut.participant")
 
 _WAIT_SECONDS: Final = 5.0
+_WORDS_SECONDS: Final = 0.01
+"""A model's words come in bursts. Those that follow another within this time are read together, since no screen is faster."""
 _LAST_READS_MAX: Final = 25
 """So often the last items are asked for in vain before the reply is given without them."""
 _NONE_YET: Final = object()
@@ -81,7 +83,8 @@ class Stream:
                 "on, make a new stream with the same token and after=stream.last_id"
             )
         self._begun = True
-        taken: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        loop = asyncio.get_running_loop()
+        taken: asyncio.Future[bytes] = loop.create_future()
         call = asyncio.ensure_future(self._call(taken.set_result))
         call.add_done_callback(lambda _: call.cancelled() or call.exception())  # the listener may have gone
         call.add_done_callback((news := News()).tell)
@@ -91,10 +94,13 @@ class Stream:
             while taken.done() and not (call.done() and isinstance(call.exception(), CallTimeout)):
                 ended = call.done()
                 events = await self._read(taken.result(), self._last_id, 0 if ended else _WAIT_SECONDS, news)
+                item, next_read = None, loop.time() + _WORDS_SECONDS
                 for event in events or ():
                     item = self._value(event)
                     self._last_id, self._at_hand = event.id, events is not None and event is not events[-1]
                     yield item
+                if isinstance(item, Words) and not call.done() and (rest := next_read - loop.time()) > 0:
+                    await news.wait(rest)
                 if ended and events is None and (in_vain := in_vain + 1) >= _LAST_READS_MAX:
                     log.warning("the last items of a stream of %s may be missing: its host is not reached", self._agent)
                     break
