@@ -26,7 +26,7 @@ _VALUES_MAX: Final = 2_000
 _DEPTH_MAX: Final = 8
 _TOPIC_CHARS: Final = 1_000
 _SCALARS: Final = (str, bytes, int, float, Decimal, UUID, date, Enum, PurePath)
-_FIRST_STEPS: Final = {"graph": "node ", "run": "model", "call": "tool "}
+_FIRST_STEPS: Final = {"graph": "node ", "task": "node ", "run": "model", "call": "tool "}
 
 
 class Input(NamedTuple):
@@ -67,7 +67,7 @@ def _texts(value: Any, depth: int) -> Iterator[str]:
 
 
 class _Name(Work):
-    __cleancut_no_files__ = __cleancut_by_input__ = True
+    __cleancut_no_files__ = True
 
     async def drawn(self, _exact: str, token: str) -> str:
         return str(uuid5(NAMESPACE_OID, token))
@@ -76,7 +76,7 @@ class _Name(Work):
 class Naming:
     """Finds a name for a run that its steps can go by. The name is the result of a step, whose argument is the run's input.
 
-    Make it in the task or thread that starts the run. `sort`: ``graph``, ``run`` or ``call``.
+    Make it in the task or thread that starts the run. `sort`: ``graph``, ``task``, ``run`` or ``call``.
     """
 
     def __init__(self, sort: str) -> None:
@@ -88,7 +88,7 @@ class Naming:
         if self._context is None or self._context is not INNER.get() or self._is_stored():
             return ""
         given = input_of(main, *also)
-        function: Callable[..., Any] = _Name(str, (given.topic,), shown="()").drawn
+        function: Callable[..., Any] = _Name(str, shown="()", topic=given.topic).drawn
         with setting(LANE, self._lane):
             if blocks:
                 return cast("str", current().blocking.step(function, given.exact, name=self._step, repeatable=True))

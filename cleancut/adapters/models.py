@@ -78,8 +78,7 @@ class _Request(Work):
     def __init__(
         self, run: Callable[[], Any], name: str, codec: Codec | None, retry: Retry | None, asked: str, about: object
     ) -> None:
-        super().__init__(run, (about.topic,) if isinstance(about, Input) else (), shown=shown_request(asked))
-        self.__cleancut_by_input__ = isinstance(about, Input)
+        super().__init__(run, shown=shown_request(asked), topic=about.topic if isinstance(about, Input) else "")
         self._given, self._attempts = retry, 0
         # A copy for this step alone, which looks at it after each error.
         self._retry = retry and msgspec.structs.replace(retry)

@@ -19,6 +19,7 @@ from typing import Any, Final, Literal, TypeAlias, TypeVar, cast, get_args, over
 
 import msgspec
 
+from cleancut.adapters.inputs import input_of
 from cleancut.adapters.messages import Say
 from cleancut.adapters.models import noted_failure
 from cleancut.adapters.second_call import Stretch, record, record_blocking
@@ -334,7 +335,8 @@ def once(function: Any = None, /, *, cut_off: CutOff = "doubt", ignore: tuple[st
         }
         objects = [*values_bound_to(function), *([given.pop("self")] if "self" in given else ())]
         counts = {key: _plain(name, key, value, objects) for key, value in given.items()}
-        return Work(functools.partial(function, *arguments, **keywords), tuple(objects), function), counts
+        topic = input_of(counts).topic if cut_off == "repeat" else ""
+        return Work(functools.partial(function, *arguments, **keywords), tuple(objects), function, topic=topic), counts
 
     async def awaiting(*arguments: Any, **keywords: Any) -> Any:
         ctx, (work, counts) = in_turn(), prepared(arguments, keywords)

@@ -56,6 +56,7 @@ class Work:
         objects: What tells it from another turn's step with the same arguments, such as the object of a method.
         function: The program's own function behind it, so that it shows if new code has renamed that.
         shown: What people see in place of the step's arguments, if those are only ids.
+        topic: Of a repeatable step that is known by its input (`cleancut.adapters.inputs`).
     """
 
     __cleancut_catches_up__ = True
@@ -67,10 +68,12 @@ class Work:
         objects: tuple[object, ...] = (),
         function: Callable[..., Any] | None = None,
         shown: str | None = None,
+        topic: str = "",
     ) -> None:
+        self.__cleancut_by_input__ = bool(topic)
         self.__cleancut_shown__ = shown
         self._run = run
-        self._objects = objects
+        self._objects = (*objects, topic) if topic else objects
         self._function = function
 
     def __cleancut_parts__(self) -> tuple[object, ...]:

@@ -56,6 +56,7 @@ from cleancut.langgraph.values import Values, reach, ref_of
 from cleancut.langgraph.writes import attach, check_targets, detached, kept, loaded, packed, unpacked
 from participant import Rejected, current, report_usage
 from participant.agents.inner import top_of
+from participant.agents.lanes import OF_A_TASK
 from participant.agents.steps.rules import INNER
 from participant.state.warn_once import warn_once
 
@@ -140,6 +141,14 @@ class _InnerGraph:
             name = await self._naming.name(main, *also, blocks=way.blocks)
             self._name = name if len(loop.tasks) == 1 else None
         return name
+
+
+async def _name_of_call(way: _Way, task: Any) -> str:
+    """Of a task of the functional API, which LangGraph numbers, too. "": it is another task, or known by its number."""
+    if task.path[-1] is not True or way.run.stored:
+        return ""
+    with way.ctx.lane(str(task.path)):  # the threads of such tasks begin in any order
+        return await Naming("task").name([task.name, task.input], blocks=way.blocks)
 
 
 async def _answering(
@@ -243,7 +252,9 @@ async def _node(way: _Way, inner: Callable[..., Any], task: Any, *more: Any, **s
                 raise Rejected(f"the graph was stopped {when} its node {task.name}{why}")
 
     place, command, notes = [str(task.path), conf[_PAD].step if keys.NS_SEP in ns else 0], b"", []
-    if (graph := conf.get(_INNER_GRAPH)) and (name := await graph.name(way, task)):
+    if name := await _name_of_call(way, task):
+        place, where = [name], task.name
+    elif (graph := conf.get(_INNER_GRAPH)) and (name := await graph.name(way, task)):
         place, where = [*place, name], task.name
     else:
         where = re.sub(r":[0-9a-f-]{36}", "", ns)
@@ -507,7 +518,11 @@ def install() -> None:
         for name in ("invoke", "ainvoke"):
             _wrap(import_module(_DECISIONS).BaseDecisionModel, name, _decision)
     follow_pools()
-    first = PregelLoop._first
+    first, call = PregelLoop._first, _runner._acall
+
+    def call_task(*arguments: Any, **settings: Any) -> Any:
+        setattr(future := call(*arguments, **settings), OF_A_TASK, True)
+        return future
 
     def begin(loop: Any, **settings: Any) -> Any:
         getattr(loop.checkpointer, "meet", id)(loop)
@@ -515,6 +530,7 @@ def install() -> None:
             loop.config = patch_configurable(loop.config, {_INNER_GRAPH: _InnerGraph(loop)})
         return first(loop, **settings)
 
+    _runner._acall = call_task
     PregelLoop._first = begin  # type: ignore[method-assign, assignment]
     show_results("node ", shown.node)
     show_results("tool ", lambda result: shown.tool(result[_OUTCOME]))

@@ -68,6 +68,8 @@ class Lanes:
         return found
 
 
+OF_A_TASK: Final = "cleancut_of_a_task"
+"""An attribute of a future that a task of the turn ends. Whoever awaits it does no work of its own."""
 NO_LANE: Final = Lane("none")
 """Of the participant's own code, while it does a step, a question or a call."""
 LANE: Final[ContextVar[Lane | None]] = ContextVar("cleancut lane", default=None)

@@ -7,24 +7,34 @@ from datetime import UTC, datetime
 import agents
 from langchain_core.tools import tool
 from langchain_openai import ChatOpenAI
+from langgraph.func import task
 from langgraph.graph import START, MessagesState, StateGraph
 from pydantic_ai import ModelRequest, direct
 
 import cleancut.langgraph
-from cleancut import CallCancelled, DidNotHappen, History, Participant, Rejected
+from cleancut import CallCancelled, DidNotHappen, History, Participant, Rejected, current
 from tests.frameworks.nested_programs import buy, made
 from tests.frameworks.rig import act
 from tests.waiting import until
 
 
+async def confirm() -> str:
+    """Ask a person."""
+    return str(await current().ask("sure?"))
+
+
 def asker(how):
     model = ChatOpenAI(model="m")
-    clerk = made(how if how in {"pydantic_ai", "openai_agents"} else "langgraph", [buy])
+    clerk = made(how if how in {"pydantic_ai", "openai_agents"} else "langgraph", [buy, confirm])
 
     @tool
     async def search(text: str) -> str:
         """Look it up."""
         return await act(text)
+
+    @task
+    async def delegated(text):
+        return (await clerk.ainvoke({"messages": text}))["messages"][-1].text
 
     async def ask(text):
         match how:
@@ -38,6 +48,10 @@ def asker(how):
                 return (await clerk.ainvoke({"messages": text}))["messages"][-1].text
             case "graph_in_thread":
                 return (await asyncio.to_thread(clerk.invoke, {"messages": text}))["messages"][-1].text
+            case "graph_in_task":
+                return await delegated(text)
+            case "graph_in_task_of_thread":
+                return await asyncio.to_thread(lambda: delegated(text).result())
             case "direct":
                 return (await direct.model_request("openai-chat:m", [ModelRequest.user_text_prompt(text)])).text
             case "pydantic_ai":
@@ -46,6 +60,18 @@ def asker(how):
                 return (await agents.Runner.run(clerk, text)).final_output
 
     return ask
+
+
+def desk(how, work):
+    async def node(_):
+        await work()
+
+    rules = dict.fromkeys(("work", "search", "confirm"), "repeat")
+    outer = {"graph_in_tool": "pydantic_ai", "direct": "pydantic_ai"}.get(how, how)
+    if outer in {"pydantic_ai", "openai_agents"}:
+        return getattr(cleancut, outer).kind("desk", made(outer, [work]), cut_off=rules)
+    graph = StateGraph(MessagesState).add_node(node).add_edge(START, "node").compile()
+    return cleancut.langgraph.kind("desk", graph, cut_off=rules)
 
 
 async def talk(folder, how, prompt, names, together=False, stop=False):
@@ -65,17 +91,8 @@ async def talk(folder, how, prompt, names, together=False, stop=False):
             await one(name)
         return "done"
 
-    async def node(_):
-        await work()
-
-    outer = {"graph_in_tool": "pydantic_ai", "direct": "pydantic_ai"}.get(how, how)
-    if outer in {"pydantic_ai", "openai_agents"}:
-        kind = getattr(cleancut, outer).kind("desk", made(outer, [work]), cut_off={"work": "repeat"})
-    else:
-        graph = StateGraph(MessagesState).add_node(node).add_edge(START, "node").compile()
-        kind = cleancut.langgraph.kind("desk", graph, cut_off={"search": "repeat"})
     stopped = asyncio.Event()
-    async with Participant(hosts=[kind], folder=folder) as host:
+    async with Participant(hosts=[desk(how, work)], folder=folder) as host:
         reply = asyncio.create_task(host.call("desk/ann", "DO work()", token="1"))
         if stop:
             await until(lambda: host.cancel("desk/ann"))
@@ -94,3 +111,24 @@ async def talk(folder, how, prompt, names, together=False, stop=False):
         await until(lambda: not host.busy)
         assert not (left := await host.effects()), left
     return found
+
+
+async def reworded(folder, how, why):
+    """A sub-agent gets other words each time that its turn runs. Returns how often it has run, and how many questions it has asked."""
+    ask, runs, asked = asker(how), [], 0
+
+    async def work() -> str:
+        """Buy tea."""
+        runs.append("again")
+        await ask(f"{runs}: DO {'confirm() | ' * (why == 'sleep')}buy(tea)")
+        if why == "outage" and len(runs) < 3:
+            raise ConnectionError
+        return "done"
+
+    async with Participant(hosts=[desk(how, work)], folder=folder, idle_after=0.05) as host:
+        reply = asyncio.create_task(host.call("desk/ann", "DO work()"))
+        while await until(lambda: reply.done() or (host.questions() and not host.agents)) and not reply.done():
+            asked += 1
+            await host.answer(host.questions()[0].token, "yes")
+        await reply
+    return len(runs), asked

@@ -1,11 +1,16 @@
 """After a kill, a node or a tool may come to its requests and runs in another order. Each gets its own record (P14, P15)."""
 
+import asyncio
 import re
 
 import pytest
 
+from cleancut import Agent, Context, Participant, Say, current, handler, once
+from cleancut.testing import Cluster
+from tests.frameworks.rig import act
+
 TALK = "tests.frameworks.team_programs:tests.frameworks.any_order_programs:talk"
-RUNS = ["graph", "graph_in_tool", "pydantic_ai", "openai_agents"]
+RUNS = ["graph", "graph_in_task", "graph_in_tool", "pydantic_ai", "openai_agents"]
 WAYS = ["request", "request_in_thread", "tool", "direct", "graph_in_thread", *RUNS]
 BUY = "DO buy({name})"
 GUESS = "has another input than the one at its place"
@@ -78,8 +83,64 @@ def test_a_run_whose_record_another_has_taken_does_not_pay_again(rig, how):
 
 
 @pytest.mark.thorough(but=["graph"])
-@pytest.mark.parametrize("how", RUNS)
+@pytest.mark.parametrize("how", [*RUNS, "graph_in_task_of_thread"])
 def test_a_stop_after_the_kill_knows_all_payments_in_any_order(rig, how):
     rig.kill_at("DO buy(bob) #1", TALK, how, BUY, "ann bob", True)
     assert sorted({*re.findall(r"did buy (\w+)", rig.run(TALK, how, BUY, "bob ann", True, True))}) == ["ann", "bob"]
     assert rig.tool_calls() == {"buy ann": 1, "buy bob": 1}
+
+
+@pytest.mark.thorough(but=["graph-outage", "graph-sleep"])
+@pytest.mark.parametrize("why", ["outage", "sleep"])
+@pytest.mark.parametrize("how", ["graph", "graph_in_task", "graph_in_tool", "pydantic_ai"])
+def test_a_reworded_run_keeps_its_payment_through_retries_and_its_question_through_sleep(rig, how, why):
+    assert rig.run(TALK.replace(":talk", ":reworded"), how, why) == {"outage": [3, 0], "sleep": [2, 1]}[why]
+    assert rig.tool_calls() == {"buy tea": 1}
+
+
+@pytest.mark.parametrize("blocks", [False, True])
+async def test_a_tool_with_once_that_may_be_repeated_gets_no_result_of_other_arguments(blocks):
+    made = []
+
+    def plain(name):
+        made.append(name)
+        return name
+
+    async def awaiting(name):
+        return plain(name)
+
+    search = once(cut_off="repeat")(plain if blocks else awaiting)
+
+    class Desk(Agent, kind="desk"):
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> list[str]:
+            names = ["ann"] if ctx.attempt == 1 else ["bob", "ann"]
+            found = [await (asyncio.to_thread(search, each) if blocks else search(each)) for each in names]
+            if ctx.attempt == 1:
+                raise ConnectionError
+            return found
+
+    async with Cluster(hosts=[Desk]) as cluster:
+        assert (await cluster.call("desk/ann", Say("go")), made) == (["bob", "ann"], ["ann", "bob"])
+
+
+async def orders(folder, words):
+    @once(cut_off="repeat")
+    async def order(text):
+        await current().step(act, "pay")
+        return await act("tell")
+
+    class Desk(Agent, kind="desk"):
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> str:
+            return await order(words)
+
+    async with Participant(hosts=[Desk], folder=folder) as host:
+        return await host.call("desk/ann", Say("go"), token="1")
+
+
+def test_such_a_tool_that_was_cut_off_finds_its_payment_although_its_words_are_others(rig):
+    program = TALK.replace("any_order_programs:talk", "test_any_order:orders")
+    rig.kill_at("tell", program, "tea")
+    process = rig.start(program, "tea, please")
+    assert (process.result(), rig.tool_calls(), GUESS in process.output) == ("did tell", {"pay": 1, "tell": 1}, True)

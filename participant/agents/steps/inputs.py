@@ -34,7 +34,7 @@ class Inputs:
     """For one run. `ends` has the intents with which the `earlier` calls have ended."""
 
     def __init__(self, earlier: Mapping[Position, Made], ends: Mapping[Position, bytes]) -> None:
-        self._ends = ends
+        self._ends = {**ends}
         self._ahead: defaultdict[tuple[str, str], dict[int, Made]] = defaultdict(dict)
         """By name and lane: the newest record of each slot to which this run has not come."""
         newest = {(position[1], _slot(made)): made for position, made in sorted(earlier.items()) if not position[3]}
@@ -50,19 +50,29 @@ class Inputs:
         """The next record of its name in its lane."""
         return next(iter(self._ahead[call.name, call.lane].values()), None)
 
+    def has_steps(self, made: Made) -> None:
+        """What was done inside a call counts like an end of it."""
+        self._ends.setdefault(made.position, made.intent)
+
+    def nearest(self, call: Call) -> Made | None:
+        """The next record of its lane that has its topic, or else the one at its place."""
+        ahead = self._ahead[call.name, call.lane].values()
+        return next((made for made in ahead if made.traits.objects in {call.objects, b""}), self.at_place(call))
+
     def choose(self, call: Call, *, has_acted: bool) -> Made | None:
         """The record for a call that equals none. None: it is done anew."""
-        ahead, here = self._ahead[call.name, call.lane], self.at_place(call)
-        if here is None or not here.traits.objects:  # records of released versions have no topic
-            return here
+        if (
+            made := self.nearest(call)
+        ) is None or not made.traits.objects:  # records of released versions have no topic
+            return made
         # If two calls have the same input now, the first may have taken the record of the second without having moved.
         moved = set() if (call.name, call.intent) in self._found else self._moved.get(call.name, set())
-        alike = next((made for made in ahead.values() if made.traits.objects == call.objects), None)
-        made, may_take = (here, has_acted and not moved) if alike is None else (alike, call.objects not in moved)
+        may_take = call.objects not in moved if made.traits.objects == call.objects else has_acted and not moved
         # A claim without an end keeps its intent, so it would pass this call's result off as that of the other input.
         if may_take and made.position in self._ends:
             return made
-        call.slot = _slot(ahead.pop(_slot(made)))
+        call.slot = _slot(made)
+        del self._ahead[call.name, call.lane][call.slot]
         return None
 
     def takes(self, call: Call, made: Made) -> None:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from participant.agents.calls.errors import Rejected
 from participant.agents.inner import InnerContext
 from participant.effects.entries import plain_name
 from participant.state.warn_once import warn_once
+from protocol.calls import CALL
 
 if TYPE_CHECKING:
     from participant.agents.context import Context
@@ -30,9 +31,13 @@ def place_by_input(run: Run, context: Context, call: Call) -> Rejected | None:
         )
         log.error("agent %s: %s", context.self_id, why)
         return Rejected(why)
-    passes = (here := matcher.inputs.at_place(call)) is not None and here.position in run.earlier.ranks
-    made = matcher.at_last(call, has_acted=_may_have_acted(context))
-    if passes if made is None else matcher.inputs.is_guess(call, made):
+    if (here := matcher.inputs.nearest(call)) is not None:
+        host: Any = context.host
+        token = run.tokens.get(here.position) or host.steps.dispatcher.token_at(host, context, here.position, 0)
+        if token in run.top.have_run:
+            matcher.inputs.has_steps(here)
+    made = matcher.at_last(call, has_acted=here is not None and _may_have_acted(context))
+    if here is not None and matcher.inputs.is_guess(call, here):
         warn_once(
             f"a turn of an agent {context.self_id.partition('/')[0]} runs again, and {what} has another input than the one at "
             f"its place. {'It is done anew' if made is None else 'It gets that record, which is wrong if it is about something else'}. "
@@ -43,7 +48,11 @@ def place_by_input(run: Run, context: Context, call: Call) -> Rejected | None:
 
 def _may_have_acted(context: Context) -> bool:
     """Whether anything may rest on the records of this run. The steps around it do not, unless they have their ends."""
-    if not isinstance(context, InnerContext) or (before := context.before) is None:
+    if not isinstance(context, InnerContext):
+        run = cast("Run", context.run)
+        has_more = bool(run.have_run - {""}) or any(each[0] == CALL for each in run.earlier.ended)
+        return has_more or not all(made.traits.repeatable for made in run.matcher.earlier.values())
+    if (before := context.before) is None:
         return True
     around: set[str] = set()
     while isinstance(context, InnerContext):

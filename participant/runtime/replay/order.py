@@ -228,6 +228,10 @@ class Order:
             self._calm = 0
             self.wake()
 
+    def renew_patience(self) -> None:
+        """The time for which the turn has seemed stuck does not count."""
+        self._stuck_since = None
+
     def when_going_on(self, call: Callable[[], None]) -> None:
         """Call when the handler has reacted to what it has just seen: its tasks rest again, or its run has ended."""
         self._going_on.append(call)

@@ -377,6 +377,9 @@ class Run:
                 run = next((each for each in map(run_of, outer.inner) if each.step is begun.call), None)
                 if run is None or run.order.trail is None or not run.order.rests():
                     return True
+                if run.order.unplaced:  # that run's own patience sets the limit
+                    self.order.renew_patience()
+                    return True
                 has_gone_on = run.order.begun > len(run.matcher.earlier)
                 if not has_gone_on and (run.matcher.left or run._unseen() - {_COMMIT}):  # noqa: SLF001 - a run, too
                     return True

@@ -23,6 +23,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet, WeakValueDictionary
 
+from participant.agents.lanes import OF_A_TASK
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
     from types import FrameType
@@ -129,7 +131,8 @@ class Strands:
 def waits_outside(task: asyncio.Task[Any]) -> bool:
     """Whether a task waits for a thread or a socket, and not for other tasks or a timer."""
     waiter = getattr(task, "_fut_waiter", None)
-    if task.done() or isinstance(waiter, asyncio.Task) or type(waiter).__module__ in _OF_ASYNCIO:
+    for_a_task = isinstance(waiter, asyncio.Task) or hasattr(waiter, OF_A_TASK)
+    if task.done() or for_a_task or type(waiter).__module__ in _OF_ASYNCIO:
         return False
     frames = [*_frames(task)]
     # A framework's subclass of a queue has ways to wait of its own.
