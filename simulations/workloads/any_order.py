@@ -13,6 +13,8 @@ from simulations.workloads.cancels import Cancels
 from simulations.workloads.sub_agents import Part
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from participant import Context
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.oracles.delivery.cancels import JobRun
@@ -27,13 +29,14 @@ list that those leave who are done."""
 class _Request:
     __cleancut_by_input__ = True
 
-    def __init__(self, topic: str, who: str, seconds: float) -> None:
-        self._topic, self._who, self._seconds = topic, who, seconds
+    def __init__(self, topic: str, who: str, seconds: float, begins: Callable[[], None]) -> None:
+        self._topic, self._who, self._seconds, self._begins = topic, who, seconds, begins
 
     def __cleancut_parts__(self) -> tuple[object, ...]:
         return (self._topic,)
 
     async def ask(self, _prompt: str, token: str) -> list[str]:
+        self._begins()
         await asyncio.sleep(self._seconds)
         return [self._who, token]
 
@@ -48,13 +51,18 @@ class AnyOrder(Cancels):
 
     async def book_and_wait(self, ctx: Context, work: Work, run: JobRun) -> None:
         way, job, expect = _WAYS[ctx.message_id[2] % len(_WAYS)], work.name, self.judged.expect
+        # A power cut may lose an end until the next step begins. With another id, the second request has another token.
+        unsynced: dict[tuple[str, str], str] = {}
 
         async def one(who: str) -> None:
             prompt = f"{who} {self._random.between(0, 10**9)}" if way in {"ids", "reworded"} else who
-            request = _Request(prompt if way == "reworded" else who, who, self._seconds(300))
+            request = _Request(
+                prompt if way == "reworded" else who, who, self._seconds(300), lambda: self._answers.update(unsynced)
+            )
             about, token = await current().step(request.ask, prompt, name="model", repeatable=True)
             expect(about == who, f"{job} ({way}) asks about {who}, and gets the answer about {about}")
-            first = self._answers.setdefault((job, who), token)
+            first = self._answers.get((job, who), token)
+            (unsynced if way == "ids" else self._answers)[job, who] = first
             expect(first == token or way == "reworded", f"{job} ({way}) asks about {who} twice")
             if way not in {"shuffled", "ids"}:
                 pay = Part(lambda: current().step(self.tool, f"pay {who}", job, idempotent=True))

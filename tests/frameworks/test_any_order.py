@@ -1,4 +1,4 @@
-"""After a kill, a node or a tool may come to its requests and runs in another order. Each gets its own record (P14, P15)."""
+"""After a kill, a node or a tool may come to its requests and runs in another order. Each gets its own record (P14)."""
 
 import asyncio
 import re

@@ -1,4 +1,4 @@
-"""Which record a request to a model, or the run of an agent, gets if none has its input (P14, P15). Pure.
+"""Which record a request to a model, or the run of an agent, gets if none has its input (P14). Pure.
 
 A framework's node or tool need not take the same way each time. It may loop over a set, or over the invoices that are still
 open. So its place alone does not make a call the same as an earlier one. Each has a *topic*: its input without times and

@@ -17,13 +17,13 @@ from collections import deque
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from participant.agents.steps.inputs import Inputs
 from participant.agents.steps.owners import is_another, is_gone, with_class
 from participant.effects.entries import plain_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 
+    from participant.agents.steps.inputs import Inputs
     from participant.agents.steps.rules import Call
     from participant.agents.trail import Made
     from protocol.epochs.journal import Position
@@ -84,6 +84,8 @@ class Matcher:
     @cached_property
     def inputs(self) -> Inputs:
         """A first run does not need it."""
+        from participant.agents.steps.inputs import Inputs
+
         return Inputs(self.earlier, self._ends or {})
 
     def at_once(self, call: Call) -> bool:

@@ -13,15 +13,16 @@ from protocol.calls import CALL
 
 if TYPE_CHECKING:
     from participant.agents.context import Context
+    from participant.agents.steps.matching import Matcher
     from participant.agents.steps.rules import Call
-    from participant.runtime.replay.run import Run
 
 log = logging.getLogger("cleancut.participant.turns")
 
 
-def place_by_input(run: Run, context: Context, call: Call) -> Rejected | None:
+def place_by_input(context: Context, call: Call) -> Rejected | None:
     """Give its place to a call that equals no record that is left. Returns an error if it must not be made."""
-    matcher = run.matcher
+    run: Any = context.run
+    matcher: Matcher = run.matcher
     where = context.step_name if isinstance(context, InnerContext) else "a handler"
     what = f"`{plain_name(call.name)}` in {plain_name(where)}"
     if matcher.inputs.was_lent(call):
@@ -49,14 +50,14 @@ def place_by_input(run: Run, context: Context, call: Call) -> Rejected | None:
 def _may_have_acted(context: Context) -> bool:
     """Whether anything may rest on the records of this run. The steps around it do not, unless they have their ends."""
     if not isinstance(context, InnerContext):
-        run = cast("Run", context.run)
+        run: Any = context.run
         has_more = bool(run.have_run - {""}) or any(each[0] == CALL for each in run.earlier.ended)
         return has_more or not all(made.traits.repeatable for made in run.matcher.earlier.values())
     if (before := context.before) is None:
         return True
     around: set[str] = set()
     while isinstance(context, InnerContext):
-        if (step := cast("Run", context.run).step) is None or not step.claim:
+        if (step := cast("Any", context.run).step) is None or not step.claim:
             return True
         around.add((context := context.outer).within)
     return before.has_called or not before.acts <= around

@@ -29,7 +29,6 @@ from participant.runtime.replay.attempt import Attempt
 from participant.runtime.replay.begun import Begun
 from participant.runtime.replay.cancellation import Cancellation
 from participant.runtime.replay.earlier import Earlier, read_earlier
-from participant.runtime.replay.guesses import place_by_input
 from participant.runtime.replay.order import Order
 from participant.runtime.replay.supervision import end_parked, watch_strand
 from participant.runtime.user_code.hooks import WAITS
@@ -496,9 +495,11 @@ class Run:
 
     def _place_at_last(self, begun: Begun) -> None:
         assert begun.call is not None, "only steps and questions are matched"
+        from participant.runtime.replay.guesses import place_by_input
+
         if not begun.call.by_input:
             self.matcher.at_last(begun.call)
-        elif (error := place_by_input(self, self._context, begun.call)) is not None:
+        elif (error := place_by_input(self._context, begun.call)) is not None:
             if begun.placed is not None and not begun.placed.done():
                 begun.placed.set_exception(error)
             return
