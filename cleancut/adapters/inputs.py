@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import is_dataclass
 from datetime import date, datetime
 from decimal import Decimal
@@ -13,6 +13,8 @@ from itertools import islice
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple, cast
 from uuid import NAMESPACE_OID, UUID, uuid5
+
+from blake3 import blake3
 
 from cleancut.adapters.recording.requests import shape_of, timeless
 from cleancut.adapters.turns import Work, awaited, setting
@@ -26,6 +28,9 @@ _VALUES_MAX: Final = 2_000
 _DEPTH_MAX: Final = 8
 _TOPIC_CHARS: Final = 1_000
 _SCALARS: Final = (str, bytes, int, float, Decimal, UUID, date, Enum, PurePath)
+_SAYS: Final = ("content", "parts", "url", "data", "file_id")
+"""The fields of a message or a file that count. The others have ids and times."""
+_STEP: Final = "a {} gets its name"
 _FIRST_STEPS: Final = {"graph": "node ", "task": "node ", "run": "model", "call": "tool "}
 
 
@@ -37,7 +42,7 @@ class Input(NamedTuple):
 
 
 def input_of(main: object, *also: object) -> Input:
-    """`also` only tells calls apart, as instructions do. A call in which nothing else has changed has the same topic."""
+    """The topic is made of `main`, such as the last message. The exact digest has `also`, too, such as the instructions."""
     text, rest = ("\n".join(islice(_texts(each, _DEPTH_MAX), _VALUES_MAX)) for each in (main, also))
     ends = text if len(text) <= 2 * _TOPIC_CHARS else text[:_TOPIC_CHARS] + text[-_TOPIC_CHARS:]
     return Input(timeless(f"{text}\n{rest}", datetime.now().astimezone()), shape_of(ends))
@@ -45,7 +50,7 @@ def input_of(main: object, *also: object) -> Input:
 
 def _texts(value: Any, depth: int) -> Iterator[str]:
     """The same in each process. So a client counts for nothing, and a message only by what it says."""
-    yield str(value) if isinstance(value, _SCALARS) else ""
+    yield blake3(value).hexdigest() if type(value) is bytes else str(value) if isinstance(value, _SCALARS) else ""
     if (
         not depth
         or isinstance(value, _SCALARS)
@@ -63,7 +68,9 @@ def _texts(value: Any, depth: int) -> Iterator[str]:
     elif is_dataclass(type(value)) or hasattr(type(value), "model_dump"):
         fields: Mapping[str, Any] = getattr(value, "__dict__", None) or {name: getattr(value, name, None) for name in getattr(value, "__dataclass_fields__", ())}  # fmt: skip
         is_message = type(value).__module__.startswith(("langchain_core.messages", "pydantic_ai.messages"))
-        yield from _texts(fields.get("content", fields.get("parts")) if is_message else fields, depth - 1)
+        yield from _texts(
+            [fields[name] for name in _SAYS if name in fields] if is_message else fields, depth - 1 + is_message
+        )
 
 
 class _Name(Work):
@@ -73,6 +80,10 @@ class _Name(Work):
         return str(uuid5(NAMESPACE_OID, token))
 
 
+class _NameOfGraph(_Name):
+    __cleancut_any_lane__ = True
+
+
 class Naming:
     """Finds a name for a run that its steps can go by. The name is the result of a step, whose argument is the run's input.
 
@@ -80,7 +91,7 @@ class Naming:
     """
 
     def __init__(self, sort: str) -> None:
-        self._sort, self._step, self._context = sort, f"a {sort} gets its name", INNER.get()
+        self._sort, self._step, self._context = sort, _STEP.format(sort), INNER.get()
         self._lane = None if self._context is None else self._context.current_lane()
 
     async def name(self, main: object, *also: object, blocks: bool = False) -> str:
@@ -88,13 +99,16 @@ class Naming:
         if self._context is None or self._context is not INNER.get() or self._is_stored():
             return ""
         given = input_of(main, *also)
-        function: Callable[..., Any] = _Name(str, shown="()", topic=given.topic).drawn
+        function = (_NameOfGraph if self._sort == "graph" else _Name)(str, shown="()", topic=given.topic).drawn
         with setting(LANE, self._lane):
             if blocks:
-                return cast("str", current().blocking.step(function, given.exact, name=self._step, repeatable=True))
+                return current().blocking.step(function, given.exact, name=self._step, repeatable=True)
             return cast("str", await awaited(current().step, function, given.exact, name=self._step, repeatable=True))
 
     def _is_stored(self) -> bool:
+        """Whether steps of this sort are recorded without a name before them, as those of 3126c19 are."""
         context: Any = self._context
         names = context.before.names.get(context.within, ()) if context.before else ()
-        return self._step not in names and any(each.startswith(_FIRST_STEPS[self._sort]) for each in names)
+        first = _FIRST_STEPS[self._sort]
+        named = any(_STEP.format(sort) in names for sort, each in _FIRST_STEPS.items() if each == first)
+        return not named and any(each.startswith(first) for each in names)

@@ -395,11 +395,13 @@ async def _model(way: _Way, model: Any, asked: list[Any], tags: Any, request: Ca
         return way.whole.dump(live[-1])
 
     about: object = None if way.blocks else str(way.ctx.uuid())  # later UUIDs of the lane rest on this one being drawn
+    # Threads may share a lane, so there the whole prompt must tell requests apart.
+    whole = repr([getattr(each, "content", each) for each in asked]) if way.blocks else ""
     if not way.run.stored:
         which = vars(model).get("model_name") or vars(model).get("model")
-        about = input_of(asked[-1:], which, way.run.part.answers, asked)
+        about = input_of(asked[-1:], which, way.run.part.answers, whole or asked)
     elif way.blocks:
-        about = ref_of(repr([getattr(each, "content", each) for each in asked]).encode()).hex()
+        about = ref_of(whole.encode()).hex()
     new = itertools.takewhile(lambda each: isinstance(each, HumanMessage | ToolMessage), reversed(asked))
     # Any other serializer may encrypt, and then no record is to have the words.
     words = "\n".join([each.text for each in new][::-1]) if type(way.run.serde) is JsonPlusSerializer else ""

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _PEOPLE: Final = ("ann", "bob", "cid", "dan")
 _WAYS: Final = ("shuffled", "together", "ids", "reworded", "unpaid")
 """In turn: a loop over a set, which only asks; a ``gather`` over it; a random id in each prompt; new words in each run; and a
-list that those leave who are done."""
+list of those who are not done yet."""
 
 
 class _Request:

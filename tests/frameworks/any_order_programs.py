@@ -132,3 +132,29 @@ async def reworded(folder, how, why):
             await host.answer(host.questions()[0].token, "yes")
         await reply
     return len(runs), asked
+
+
+async def in_parts(folder, parts):
+    """Each part is a way to ask, a text, and whether it runs in a task. Returns the answers."""
+    found = []
+
+    async def work():
+        for how, text, in_task in parts:
+            asking = asker(how)(text)
+            found.append(str(await (asyncio.create_task(asking) if in_task else asking)))
+
+    async with Participant(hosts=[desk("graph", work)], folder=folder) as host:
+        await host.call("desk/ann", "go", token="1")
+    return found
+
+
+def inputs_of_two_pictures(_folder):
+    from pydantic_ai import BinaryContent, ImageUrl
+
+    from cleancut.adapters.inputs import input_of
+
+    pictures = [
+        *map(ImageUrl, ("a.png", "b.png")),
+        *(BinaryContent(each, media_type="image/png") for each in (b"a", b"b")),
+    ]
+    return len({input_of(["What is this?", each]).exact for each in pictures})

@@ -5,7 +5,8 @@ import re
 
 import pytest
 
-from cleancut import Agent, Context, Participant, Say, current, handler, once
+from cleancut import Agent, Backoff, Context, Participant, Retry, Say, current, handler, once
+from cleancut.adapters.inputs import Naming
 from cleancut.testing import Cluster
 from tests.frameworks.rig import act
 
@@ -144,3 +145,65 @@ def test_such_a_tool_that_was_cut_off_finds_its_payment_although_its_words_are_o
     rig.kill_at("tell", program, "tea")
     process = rig.start(program, "tea, please")
     assert (process.result(), rig.tool_calls(), GUESS in process.output) == ("did tell", {"pay": 1, "tell": 1}, True)
+
+
+PARTS = TALK.replace(":talk", ":in_parts")
+
+
+def test_a_graph_that_a_deploy_has_reworded_and_put_into_a_task_does_not_pay_again(rig):
+    rig.kill_at("DO buy(ann) #1", PARTS, [["graph", "DO buy(ann)", False]])
+    process = rig.start(PARTS, [["graph", "Please DO buy(ann)", True]])
+    process.result()
+    assert (rig.tool_calls(), GUESS in process.output) == ({"buy ann": 1}, True)
+
+
+def test_graphs_that_follow_a_killed_task_are_known_by_their_input(rig):
+    task, ann, bob = ["graph_in_task", "cid", False], ["graph", "ann", False], ["graph", "bob", False]
+    rig.kill_at("cid #0", PARTS, [task, ann, bob])
+    rig.kill_at("bob #0", PARTS, [task, ann, bob])
+    assert [*map(names_in, rig.run(PARTS, [task, bob, ann]))] == [["cid"], ["bob"], ["ann"]]
+
+
+def test_requests_of_threads_differ_by_a_message_in_the_middle_of_a_long_prompt(rig):
+    rig.model.script = lambda call: " ".join(names_in(str(call.messages))) or "nobody"
+    ann, bob = (["request_in_thread", [*["so"] * 20, name, *["so"] * 20], False] for name in ("ann", "bob"))
+    rig.kill_at("end #0", PARTS, [ann, bob, ["request", "end", False]])
+    assert rig.run(PARTS, [bob, ann]) == ["bob", "ann"]
+
+
+def test_a_picture_is_a_part_of_an_input(rig):
+    assert rig.run(TALK.replace(":talk", ":inputs_of_two_pictures")) == 4
+
+
+class Bank(Agent, kind="bank"):
+    @handler
+    def on_say(self, ctx: Context, say: Say) -> None:
+        pass
+
+
+@pytest.mark.parametrize(
+    ("what", "names"),
+    [("nothing", 3), ("a call", 1), ("a payment in the second attempt", 2), ("a run without a name", 0)],
+)
+async def test_a_reworded_run_in_a_retried_step_keeps_its_name_once_something_rests_on_it(what, names):
+    found = []
+
+    async def tool():
+        is_stored = what == "a run without a name" and not found
+        found.append("" if is_stored else await Naming("run").name("again " * len(found)))
+        await current().step(str, name="model", repeatable=True)
+        if what == "a call":
+            await current().call("bank/one", Say("pay"))
+        if what == "a payment in the second attempt" and len(found) > 1:
+            await current().step(str, name="pay")
+        if len(found) < 3:
+            raise ConnectionError
+
+    class Desk(Agent, kind="desk"):
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> None:
+            await ctx.step(tool, repeatable=True, retry=Retry(attempts=3, backoff=Backoff(first=0)))
+
+    async with Cluster(hosts=[Desk, Bank]) as cluster:
+        await cluster.call("desk/ann", Say("go"))
+    assert (len(found), len({*found} - {""})) == (3, names)

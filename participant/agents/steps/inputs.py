@@ -7,7 +7,10 @@ ids, as `Traits.objects`. It takes a record of its lane
 1. that has the same topic, since the ids may be random ones;
 2. or on which an act or a question may rest, since a deploy may have reworded the prompt, and a new run would pay again.
 
-Neither holds once a call of that sort has found its own record out of its place, since places then say nothing.
+Neither holds once a call has found its own record at another place, which shows that the order has changed.
+
+With `Call.any_lane`, a call whose lane has no record looks in the others, since a deploy may have put it into a task. A graph
+needs that: its payments are inside its nodes, where a new run would not see that they are left over.
 
 A call that is done anew takes over the *slot* of the record at its place. What follows rests on the new record, so later
 runs find the old one only by its own input.
@@ -56,14 +59,15 @@ class Inputs:
 
     def nearest(self, call: Call) -> Made | None:
         """The next record of its lane that has its topic, or else the one at its place."""
-        ahead = self._ahead[call.name, call.lane].values()
-        return next((made for made in ahead if made.traits.objects in {call.objects, b""}), self.at_place(call))
+        ahead = [*self._ahead[call.name, call.lane].values()]
+        if call.any_lane and not ahead:
+            ahead = [made for (name, _), lane in self._ahead.items() if name == call.name for made in lane.values()]
+        return next((made for made in ahead if made.traits.objects in {call.objects, b""}), ahead[0] if ahead else None)
 
     def choose(self, call: Call, *, has_acted: bool) -> Made | None:
         """The record for a call that equals none. None: it is done anew."""
-        if (
-            made := self.nearest(call)
-        ) is None or not made.traits.objects:  # records of released versions have no topic
+        made = self.nearest(call)
+        if made is None or not made.traits.objects:  # records of released versions have no topic
             return made
         # If two calls have the same input now, the first may have taken the record of the second without having moved.
         moved = set() if (call.name, call.intent) in self._found else self._moved.get(call.name, set())
@@ -72,7 +76,7 @@ class Inputs:
         if may_take and made.position in self._ends:
             return made
         call.slot = _slot(made)
-        del self._ahead[call.name, call.lane][call.slot]
+        del self._ahead[call.name, made.traits.lane][call.slot]
         return None
 
     def takes(self, call: Call, made: Made) -> None:

@@ -368,7 +368,8 @@ class Call(msgspec.Struct, kw_only=True):
     harmless: bool = False
     slot: int | None = None
     by_input: bool = False
-    """See `participant.agents.steps.inputs`."""
+    any_lane: bool = False
+    """This and the one before: see `participant.agents.steps.inputs`."""
     traits: Traits | None = None
     """Set when it has its place."""
     course: Course | None = None

@@ -1,4 +1,4 @@
-"""Places the calls that are known by their input (`participant.agents.steps.inputs`), and tells of each guess."""
+"""Places the calls that are known by their input (`participant.agents.steps.inputs`), and warns of guesses."""
 
 from __future__ import annotations
 

@@ -72,3 +72,12 @@ def test_an_input_that_holds_itself_or_is_long_has_a_digest():
     ring = []
     ring += [ring] * 30
     assert input_of(ring) != input_of([*range(10**5)]) != input_of([*range(10**5 + 1)])
+
+
+@pytest.mark.parametrize(("any_lane", "has_acted", "ordinal"), [(True, True, 0), (True, False, 1), (False, True, 1)])
+def test_only_a_graph_that_may_have_paid_takes_a_reworded_record_of_another_lane(any_lane, has_acted, ordinal):
+    old, new = call(pay, "ann"), call(pay, "Ann", lane=".1")
+    made = Made(old.position, old.intent, Traits(old.holds, old.owner, "", True, 0, 0, 0, objects=b"ann"))
+    new.by_input, new.any_lane, new.objects = True, any_lane, b"Ann"
+    Matcher([made], {old.position: old.intent}, by_order=False).at_last(new, has_acted=has_acted)
+    assert new.ordinal == ordinal
