@@ -57,6 +57,7 @@ ASKED_FOR: Final = (
     "cancels",
     "sub-agents",
     "any-order",
+    "sooner",
     "mixed",
     "mixed-unchanged",
     "fleet",

@@ -62,6 +62,7 @@ class SeedRange(click.ParamType[range]):
             "cancels",
             "sub-agents",
             "any-order",
+            "sooner",
             "mixed",
             "mixed-unchanged",
             "fleet",

@@ -31,7 +31,7 @@ def draw_same_way(seed: int, workload: str = SAME_WAY) -> Run:
     options = draw_run(seed, recovery=True, workload="calls", turns=turns, deploys=deploys, elsewhere=elsewhere).options
     options.nodes, options.spares, options.coordinators = 2, min(options.spares, 1), random.pick((1, 1, 1, 3))
     options.faults_ns = log_uniform(random, 5 * SECOND, 8 * SECOND)
-    if workload != SAME_WAY:
+    if workload not in {SAME_WAY, "sooner"}:
         options.faults_ns, options.coordinators = options.faults_ns * 3 // 5, 1  # a job has several turns
     options.interval_ns, options.store_ns = max(options.interval_ns, 700 * MS), min(options.store_ns, 20 * MS)
     options.lease_ns, options.deep, options.disk = 1500 * MS, False, options.disk and bool(random.chance(1, 4))

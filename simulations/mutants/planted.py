@@ -1326,6 +1326,18 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "matched-by-number": Mutant(
         what="a step is known by its name and its number alone", patch=at_same_way.matched_by_number, **_SAME_WAY
     ),
+    "guessed-place-kept": Mutant(
+        what="a step that is given up keeps the place of another",
+        patch=at_same_way.guessed_place_kept,
+        blind=False,
+        workload="sooner",
+    ),
+    "any-pause-ends": Mutant(
+        what="a pause that has lost its race ends while another lane is behind",
+        patch=at_same_way.any_pause_ends,
+        blind=False,
+        workload="sooner",
+    ),
     "lanes-unnamed": Mutant(what="`ctx.lane` has no effect", patch=at_same_way.lanes_unnamed, **_SAME_WAY),
     "left-over-ignored": Mutant(
         what="a new step is done although an old one is left over", patch=at_same_way.left_over_ignored, **_SAME_WAY

@@ -47,6 +47,18 @@ def matched_by_number(patcher: Patcher) -> None:
     )
 
 
+def guessed_place_kept(patcher: Patcher) -> None:
+    """A step that is given up keeps the place of the fallback behind it."""
+    patcher.method(Matcher, "give_back", lambda _: lambda self, call, has_begun: None)
+
+
+def any_pause_ends(patcher: Patcher) -> None:
+    """A run that waits for one lane lets the pauses of all lanes end."""
+    patcher.method(
+        Order, "_when_stuck", lambda stuck: lambda self, *given, **more: stuck(self, *given, **{**more, "only": None})
+    )
+
+
 def lanes_unnamed(patcher: Patcher) -> None:
     """`Context.lane` has no effect."""
     patcher.method(Lane, "named", lambda _: lambda self, name: self)

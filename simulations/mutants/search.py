@@ -326,6 +326,8 @@ MEANT_FOR: Final = {
     "caught-error-forgotten": "P11",
     "ends-as-they-come": "P11",
     "matched-by-number": "P11",
+    "guessed-place-kept": "P11",
+    "any-pause-ends": "P11",
     "lanes-unnamed": "P11",
     "left-over-ignored": "P11",
     "question-keeps-token": "P11",

@@ -23,7 +23,7 @@ from simulations.workloads.ring import Ring
 from simulations.workloads.rota import Rota
 from simulations.workloads.ruled import Ruled
 from simulations.workloads.same_way.long_turns import LongTurns
-from simulations.workloads.same_way.workload import SameWay
+from simulations.workloads.same_way.workload import SameWay, Sooner
 from simulations.workloads.sub_agents import SubAgents
 from simulations.workloads.undo import Undoing
 from simulations.workloads.waiters import Waiters
@@ -68,6 +68,7 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "cancels": Cancels,
     "sub-agents": SubAgents,
     "any-order": AnyOrder,
+    "sooner": Sooner,
     "mixed": Mixed,
     "rules": Ruled,
     "rota": Rota,

@@ -47,6 +47,14 @@ def test_a_seed_gives_the_same_run_under_other_hash_seeds():
     assert len(set(first)) == 5
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", range(6))
+def test_handlers_take_the_same_way_although_their_pauses_differ(seed):
+    outcome = run(draw_same_way(seed, "sooner"))
+    assert outcome.ok, outcome.text
+    assert outcome.probes["way.jitter"]
+
+
 def test_only_those_who_ask_for_the_workload_get_it(capsys):
     assert all(draw_run(seed).options.workload != "same-way" for seed in range(300))
     assert cleancut(["simulate", "sweep", "--workload", "same-way", "--seeds", "3..3", "--json"]) == 0

@@ -8,6 +8,9 @@ A call is first matched by what it is, and by its number second:
    For the requests and runs of a framework, `participant.agents.steps.inputs` decides that.
 4. Else it is new, and gets an ordinal that no run has used.
 
+Rule 3 is a guess. A step that a time limit had kept out may be reached this time, and take the place of the fallback behind
+it. So a call that is given up leaves such a place to an equal call.
+
 Turns that a version without trails has begun are matched by the order of their calls alone, as their tokens were made.
 """
 
@@ -16,6 +19,8 @@ from __future__ import annotations
 from collections import deque
 from functools import cached_property
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from participant.agents.steps.owners import is_another, is_gone, with_class
 from participant.effects.entries import plain_name
@@ -62,10 +67,12 @@ class Matcher:
     def __init__(
         self, earlier: Iterable[Made], ends: Mapping[Position, bytes] | None = None, *, by_order: bool
     ) -> None:
-        self._ends = ends
+        self._ends = ends or {}
         self.earlier = {made.position: made for made in earlier}
         self.left = dict(self.earlier)
         """Those to which this run has not come."""
+        self.given_back: dict[Hashable, list[Made]] = {}
+        """Not left over, since the call that was given up may have been the same one with new arguments."""
         self._by_order = by_order or not self.earlier
         self._alike: dict[Hashable, deque[Made]] = {}
         self._next: dict[tuple[str, str], int] = {}
@@ -86,7 +93,7 @@ class Matcher:
         """A first run does not need it."""
         from participant.agents.steps.inputs import Inputs
 
-        return Inputs(self.earlier, self._ends or {})
+        return Inputs(self.earlier, self._ends)
 
     def at_once(self, call: Call) -> bool:
         """Give a call its place if no other lane could have a better right to it. Returns whether it has one."""
@@ -97,7 +104,8 @@ class Matcher:
             if self.left:
                 self.left.pop(call.position, None)
             return True
-        return self._take(call, self._first((call.kind, call.name, call.intent, call.holds, call.owner, call.lane)))
+        equal = call.kind, call.name, call.intent, call.holds, call.owner, call.lane
+        return self._take(call, back.pop(0) if (back := self.given_back.get(equal)) else self._first(equal))
 
     def in_any_lane(self, call: Call) -> bool:
         """Give a call the place of an equal one, after the other lanes have had their chance. Returns whether it has one."""
@@ -118,6 +126,22 @@ class Matcher:
         call.ordinal, self._next[kind, name] = free, free + 1
         self._keyed_otherwise(call)
         return None
+
+    def give_back(self, call: Call, *, has_begun: bool) -> Made | None:
+        """A call is given up before it has seen its end. If its place was a guess, returns whose that is."""
+        made = None if call.key or self._by_order else self.earlier.get(call.position)
+        if made is None:
+            return None
+        if has_begun and made.position not in self._ends and (call.repeatable or call.intent == made.intent):
+            return None  # nothing has kept its function from running under that token
+        # A run that has ended in the middle of such a guess has left the wrong intent in the trail.
+        made = replace(made, intent=self._ends.get(made.position, made.intent))
+        its = made.intent, made.traits.holds, made.traits.owner
+        equal = call.kind, call.name, *its, made.traits.lane
+        if its == (call.intent, call.holds, call.owner) or made in self.given_back.get(equal, ()):
+            return None
+        self.given_back.setdefault(equal, []).append(made)
+        return made
 
     def left_over(self, counts: Callable[[Made], bool]) -> Iterator[Made]:
         """Steps to which this run must come before it does a new one."""
@@ -156,7 +180,7 @@ class Matcher:
         if made is not None:
             self.inputs.takes(call, made)
             call.ordinal = made.position[2]
-            del self.left[made.position]
+            self.left.pop(made.position, None)
         return made is not None
 
     def _add(self, made: Made, *groups: Hashable) -> None:

@@ -30,9 +30,9 @@ from participant.runtime.replay.strands import Strands, waits_outside
 from protocol.limits import PAUSES_RECORDED_MAX, REPLAY_PATIENCE_SECONDS, SIGHTS_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Container, Iterable, Mapping
 
-    from participant.agents.trail import Trail
+    from participant.agents.trail import Made, Trail
     from participant.state.in_step import Looks
     from protocol.epochs.journal import Position
 
@@ -100,10 +100,10 @@ class Order:
         """The turn's tasks, but for those that are in a call."""
         self.calls: dict[Position, Wait] = {}
         self.timers: dict[Position, Wait] = {}
-        self.unplaced: list[tuple[Callable[[], bool], Callable[[], None]]] = []
-        """For each call that waits for the other lanes: a way to a place that may fail, and a last one."""
-        self.all_matched = False
-        """The run has come to all calls of earlier runs, so no lane can have a better right to a place."""
+        self.unplaced: list[tuple[str, Callable[[], bool], Callable[[], None]]] = []
+        """For each call that waits for the other lanes: its lane, a way to a place that may fail, and a last one."""
+        self.left: Mapping[Position, Made] = {}
+        """Calls of earlier runs to which this one has not come. Without any, no lane has a better right to a place."""
         self.stalled: dict[asyncio.Future[None], Callable[[], bool]] = {}
         """Each future ends when its condition holds, or when the turn has nothing else to do."""
         self.at_rest: Callable[[], None] | None = None
@@ -264,7 +264,7 @@ class Order:
         """Serve the turn after a commit. The handler's tasks and timers go on."""
         self._seen, self.trail, self.begun, self._stuck_since = seen, None, 0, None
         self.insists = self._strayed = self._raced_early = False
-        self.has_steps_left = bool
+        self.has_steps_left, self.left = bool, {}
         self._pauses.clear()
         self._ready.pop(MARK, None)
         self._give_all()
@@ -398,11 +398,20 @@ class Order:
         coming = [wait for wait in coming if not wait.parks]
         if any(self.insists or wait.rank is not None for wait in coming):
             return False
-        # A pause that is left out goes first. A limit behind it may cancel the call that has no place.
-        if self.unplaced and not (missing and all(sight.of[0] == PAUSE for sight in missing)):
-            return self._when_stuck(trail, self.place)
-        expects = bool(coming) or any(sight.of in self.timers for sight in missing)
-        return self._when_stuck(trail, partial(self._stray, trail, missing), expects=expects)
+        return self._catch_up(trail, missing, expects=bool(coming) or any(each.of in self.timers for each in missing))
+
+    def _catch_up(self, trail: Trail, missing: list[Sight], *, expects: bool) -> bool:
+        from participant.agents.behind import lanes_behind, pauses_in_the_way
+
+        behind = lanes_behind([sight.of for sight in missing], self.left)
+        if any(each.of in self.left for each in missing) and any(lane in behind for lane, _, _ in self.unplaced):
+            return self._when_stuck(trail, partial(self.place, behind))
+        # A limit may cancel the call that has no place. So it goes first, and so does a pause before it that is left out.
+        only_timers = bool(missing) and all(each.of[0] == PAUSE or each.of in self.timers for each in missing)
+        pauses = pauses_in_the_way(self.timers, behind, trail.ahead, only_own=only_timers or bool(self.unplaced))
+        if self.unplaced and not only_timers:
+            return self._when_stuck(trail, self.place, only=pauses)
+        return self._when_stuck(trail, partial(self._stray, trail, missing), expects=expects, only=pauses)
 
     def _stray(self, trail: Trail, missing: list[Sight]) -> bool:
         # A pause that the handler has left out this time is no other way.
@@ -417,11 +426,14 @@ class Order:
             return None
         return wait
 
-    def _when_stuck(self, trail: Trail, go_on: Callable[[], bool], *, expects: bool = False) -> bool:
+    def _when_stuck(
+        self, trail: Trail, go_on: Callable[[], bool], *, expects: bool = False, only: list[Position] | None = None
+    ) -> bool:
         """Go on if the turn has nothing else to do. Tasks that sleep or do I/O of their own are waited for, for a while."""
         # A call without a place may have won against a pause, which must not end before it.
-        timers = () if self.unplaced else self.timers.items()
-        pauses = [wait for of, wait in timers if of[0] == PAUSE and of not in trail.ahead]
+        if only is None:
+            only = [] if self.unplaced else [of for of in self.timers if of[0] == PAUSE and of not in trail.ahead]
+        pauses = [self.timers[of] for of in only]
         now = self.loop.time()
         lost, self._looked_at = max(0.0, now - self._looked_at - _LOOK_COUNTS_SECONDS_MAX), now
         self._stuck_since = now if self._stuck_since is None else self._stuck_since + lost
@@ -430,7 +442,7 @@ class Order:
         # A pause may have lost its race against the call that is expected.
         if not expects and (over := [wait for wait in pauses if wait.of in self._ready]):
             return self._give_new(over)
-        lanes_may_come = not (self.unplaced and self.all_matched)
+        lanes_may_come = bool(self.left) or not self.unplaced
         if not (expects or pauses or (lanes_may_come and self.strands.work_outside(list(self.tasks)))):
             return go_on()
         self.busy = True
@@ -439,11 +451,14 @@ class Order:
         self._alarm = self.loop.call_later(_LOOK_SECONDS, self.wake, context=contextvars.Context())
         return False
 
-    def place(self) -> bool:
-        """Give their places to the calls that wait for the other lanes."""
+    def place(self, lanes: Container[str] | None = None) -> bool:
+        """Give their places to the calls that wait for the other lanes. With `lanes`, only those may guess."""
         unplaced, self.unplaced = self.unplaced, []
-        for at_last in [at_last for if_equal, at_last in unplaced if not if_equal()]:
-            at_last()
+        for lane, if_equal, at_last in [each for each in unplaced if not each[1]()]:
+            if lanes is None or lane in lanes:
+                at_last()
+            else:
+                self.unplaced.append((lane, if_equal, at_last))
         return True
 
     def _unstall(self, *, condition: bool) -> bool:

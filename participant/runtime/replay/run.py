@@ -215,6 +215,7 @@ class Run:
             self.order.insists = any(
                 (made.traits.past, made.traits.failures) == (self._past, trail.failures) for made in trail.calls
             )
+            self.order.left = self.matcher.left
             self.order.has_steps_left = lambda: any(True for _ in self.left_over())
             # Pages of an undone turn go when this run commits. If a crash loses that commit, only a page of its own returns.
             pages = {entry.incarnation for entry in entries if entry.kind is Kind.TRAIL}
@@ -481,9 +482,10 @@ class Run:
             self._placed(begun)
         else:
             begun.placed = begun.placed or self.order.loop.create_future()
-            self.order.unplaced.append((partial(self._place_if_equal, begun), partial(self._place_at_last, begun)))
+            self.order.unplaced.append(
+                (begun.call.lane, partial(self._place_if_equal, begun), partial(self._place_at_last, begun))
+            )
             self.order.changed()
-        self.order.all_matched = not self.matcher.left
         if self.has_threads and not self.matcher.left:
             self.order.place()  # or a thread's call would wait for the task that waits for this thread
 
@@ -519,6 +521,14 @@ class Run:
             self._follow_former_name(begun, call)
         if begun.placed is not None and not begun.placed.done():
             begun.placed.set_result(None)
+        elif begun.placed is not None:
+            self._give_back(begun)
+
+    def _give_back(self, begun: Begun) -> None:
+        if begun.call is None or begun.of is _NOWHERE:
+            return
+        if made := self.matcher.give_back(begun.call, has_begun=self.order.calls.get(begun.of) is begun):
+            self.trail.calls.append(made)
 
     def _follow_former_name(self, begun: Begun, call: StepCall) -> None:
         """A step may be an old one under a new name. It ends at that one's place in the trail, and the table says how."""
@@ -639,6 +649,7 @@ class Run:
                 self._note_effect(begun, None)
             if begun.task is not None or begun.parks:
                 mishaps.given_up(self, begun)
+            self._give_back(begun)
             order.drop(begun)
             order.changed()
             raise
@@ -845,7 +856,10 @@ class Run:
             each: step.name for each, step in journal.items() if step.kind == Kind.STEP and step.state == State.DONE
         }
         left |= {made.position: made.position[1] for made in self.left_over() if made.position in self.earlier.ranks}
-        if names := [name for position, name in left.items() if position not in asked and not step_around(name)]:
+        names = [name for position, name in left.items() if position not in asked and not step_around(name)]
+        given_back = (made for each in self.matcher.given_back.values() for made in each)
+        unclaimed = (made.position for made in given_back if not made.traits.repeatable)
+        if names := names or [position[1] for position in unclaimed if position in self.earlier.ranks]:
             log.warning(
                 "agent %s: an earlier run of this turn has done %d steps to which the last one has not come, such as %s",
                 self._host.id, len(names), names[0],

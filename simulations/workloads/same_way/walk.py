@@ -44,7 +44,8 @@ class Walk:
         """Run a node, and return a digest of all that it has seen."""
         self._life.cluster.probes.hit(f"way.{node.form}")
         found = await getattr(self, f"_{node.form}")(node, given)
-        self._run.decided(node.path or "root", repr(found))
+        if node.form != "jitter":  # a pause that is left out has no place in the order
+            self._run.decided(node.path or "root", repr(found))
         return mixed(given, found)
 
     async def end(self, path: str, what: str, call: Callable[[], Awaitable[Any]], *, is_answer: bool = False) -> Any:  # noqa: ANN401 - the call's own
@@ -105,6 +106,9 @@ class Walk:
 
     async def _pause(self, node: Node, given: str) -> None:
         await asyncio.sleep(node.seconds)
+
+    async def _jitter(self, node: Node, given: str) -> None:
+        await asyncio.sleep(self._workload.random.pick((0, node.seconds)))
 
     async def _sleep(self, node: Node, given: str) -> None:
         await self.end(node.path, "", lambda: self._ctx.sleep(node.seconds))

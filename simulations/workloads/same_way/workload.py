@@ -20,7 +20,7 @@ from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.workloads.outside.bank import Outside, Ways
 from simulations.workloads.outside.shared_ledger import SharedEffects
 from simulations.workloads.same_way.tools import CALLER, People, Tools
-from simulations.workloads.same_way.trees import draw_tree
+from simulations.workloads.same_way.trees import SHAPES, Node, draw_tree
 from simulations.workloads.same_way.walk import Walk, mixed
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform, stream
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from simulations.cluster.participant import ParticipantLife
     from simulations.options import Options
     from simulations.oracles.delivery.same_way import TurnRun
+    from simulations.world.prng import Prng
 
 CHANGED_ONE_OF: Final = 5
 """In one of so many jobs the code changes."""
@@ -103,7 +104,7 @@ class Actor(_Connected, kind="actor"):
         workload, name = self._workload, f"{job.origin}-{job.number}"
         random = stream(workload.options.seed, f"job {name}")
         change = random.pick(("renamed", "reworded")) if random.chance(1, CHANGED_ONE_OF) else ""
-        tree = draw_tree(random)
+        tree = workload.draw(random)
         run = workload.judged.begins(self.life, ctx, name, change or str(tree))
         walk = Walk(workload, self.life, ctx, run)
         if change:
@@ -178,6 +179,10 @@ class SameWay(WorkloadWithoutTotal):
     def effect_ledger(self, life: ParticipantLife) -> SharedEffects | None:
         return SharedEffects(self._ledger, Ways(self._outside, life)) if self.options.elsewhere else None
 
+    def draw(self, random: Prng) -> Node:
+        """The handler of a job."""
+        return draw_tree(random)
+
     def request(self, what: str) -> tuple[str, Request]:
         """The clerk for a matter, and the message."""
         homes = names_of(self.options)
@@ -225,3 +230,18 @@ class SameWay(WorkloadWithoutTotal):
         listed = [asked.question for life in cluster.lives.values() for asked in life.participant.questions()]
         if listed:
             raise Violation("P11", f"all turns have ended, and these questions are still listed: {listed}")
+
+
+class Sooner(SameWay):
+    """The workload `sooner`. Beside each tree runs a lane whose pauses differ from run to run."""
+
+    def draw(self, random: Prng) -> Node:
+        limit, how = log_uniform(random, 30, 500) / 1000, random.pick(SHAPES)
+
+        def late_step(path: str) -> Node:
+            return Node("chain", path, (Node("jitter", f"{path}.0", (), 2 * limit), Node("once", f"{path}.1", how=how)))
+
+        limited = Node("timeout", ".a", (late_step(".a.0"), late_step(".a.1")), limit)
+        both = Node("gather", ".g", (limited, draw_tree(random, ".b", 2)))
+        # Timers before a turn's first call are not recorded.
+        return Node("chain", "", (Node("once", ".first", how="method"), both, Node("ask", ".last")))

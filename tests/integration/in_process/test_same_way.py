@@ -302,6 +302,73 @@ async def test_a_step_that_is_reached_sooner_than_before_takes_no_place_of_anoth
     assert World.done == ["first", "other", "fallback"]
 
 
+@pytest.mark.parametrize("how", HOW)
+@pytest.mark.parametrize("why", ["a longer limit", "a pause before the fallback", "a reworded rival"])
+async def test_a_step_that_is_reached_sooner_and_given_up_leaves_the_fallback_its_record(tmp_path, how, why):
+    """Each reason lets the step look for a place while the only record of its name in its lane is the fallback's."""
+
+    async def think(prompt):
+        return prompt
+
+    async def rival(ctx, limit):
+        await ctx.step(think, f"prompt {bool(World.seen)}", repeatable=True)
+        limit.cancel()
+
+    async def too_late(ctx):
+        await asyncio.sleep(0 if World.seen else 30)
+        await ctx.step(pay, "too late")
+
+    async def body(_agent, ctx, _go):
+        await ctx.step(pay, "first")
+        if why == "a reworded rival":
+            with anyio.CancelScope() as scope:
+                beside = asyncio.create_task(rival(ctx, scope))
+                await too_late(ctx)
+            await beside
+        else:
+            with anyio.move_on_after(0.2 if World.seen and why == "a longer limit" else 0.1):
+                await too_late(ctx)
+        await asyncio.sleep(0.05 if World.seen and why == "a pause before the fallback" else 0)
+        World.seen.append(await ctx.step(pay, "fallback"))
+        return await ctx.ask("Ship?")
+
+    async with waiting_turn(tmp_path, body, how) as (cluster, again):
+        for runs in (2, 3):
+            await again()
+            await until(lambda runs=runs: len(World.seen) == runs or parked(cluster))
+    assert World.done == ["first", "fallback"]
+    assert World.seen == ["receipt for fallback"] * 3
+
+
+@pytest.mark.parametrize("pauses", [(0, 0.3), (0.01, 0)], ids=["a new pause", "a pause left out"])
+async def test_a_pause_that_has_lost_its_race_loses_again_while_another_lane_pauses_otherwise(tmp_path, pauses):
+    async def limited(ctx, paid):
+        await asyncio.sleep(pauses[len(World.seen)])
+        await ctx.step(pay, "other")
+        paid.set()
+
+    async def body(_agent, ctx, _go):
+        await ctx.step(pay, "first")
+        paid = asyncio.Event()
+
+        async def slow():
+            await paid.wait()
+
+        beside = asyncio.create_task(limited(ctx, paid))
+        step = asyncio.ensure_future(ctx.step(slow))
+        patience = asyncio.create_task(asyncio.sleep(0.1 if World.seen else 30))
+        done, _ = await asyncio.wait([step, patience], return_when=asyncio.FIRST_COMPLETED)
+        patience.cancel()
+        await beside
+        World.seen.append(done == {step})
+        return await ctx.ask("Ship?")
+
+    async with waiting_turn(tmp_path, body, "from the log") as (_, again):
+        await again()
+        await until(lambda: len(World.seen) == 2)
+    assert World.seen == [True, True]
+
+
 async def test_a_limit_that_is_held_back_for_a_step_that_new_code_leaves_out_runs_out_after_all(tmp_path, monkeypatch):
     monkeypatch.setattr("participant.runtime.replay.order.REPLAY_PATIENCE_SECONDS", 0.2)
 

@@ -96,3 +96,24 @@ def test_a_call_renames_only_a_step_of_its_lane_with_its_arguments_and_another_n
     old = gone("charge", 5)
     found = Matcher([gone("charge", 7), gone("debit", 5, lane=".1"), gone("pay", 5), old], by_order=False)
     assert list(found.former_names(call(pay, 5))) == [old]
+
+
+def test_a_call_that_is_given_up_leaves_a_guessed_place_to_one_equal_call():
+    found, sooner = matcher({0: call(pay, 5)}), call(pay, 900)
+    assert ordinals(found, sooner) == [0]
+    assert [bool(found.give_back(sooner, has_begun=True)) for _ in range(2)] == [True, False]
+    assert not found.left
+    assert ordinals(found, call(pay, 7), call(pay, 5), call(pay, 5)) == [1, 0, 2]
+
+
+def test_a_call_that_is_given_up_keeps_its_own_place():
+    found, same = matcher({0: call(pay, 5)}), call(pay, 5)
+    ordinals(found, same)
+    assert found.give_back(same, has_begun=True) is None
+
+
+def test_a_call_keeps_a_guessed_place_under_whose_token_it_may_have_run():
+    found, other = matcher({0: call(functools.partial(pay, 5))}), call(functools.partial(pay, 900))
+    assert ordinals(found, other) == [0]
+    assert found.give_back(other, has_begun=True) is None
+    assert found.give_back(other, has_begun=False) is not None

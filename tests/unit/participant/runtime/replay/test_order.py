@@ -20,7 +20,7 @@ async def test_an_end_is_a_race_if_another_call_still_waits_for_its_place(kind, 
     wait.give = given.set
     (order.timers if kind == PAUSE else order.calls)[wait.of] = wait
     if unplaced:
-        order.unplaced.append((lambda: False, lambda: None))
+        order.unplaced.append(("other", lambda: False, lambda: None))
 
     order._give_new([wait])
 
