@@ -11,6 +11,7 @@ from decimal import Decimal
 from enum import Enum
 from itertools import islice
 from pathlib import PurePath
+from types import MemberDescriptorType
 from typing import Any, Final, NamedTuple, cast
 from uuid import NAMESPACE_OID, UUID, uuid5
 
@@ -18,9 +19,12 @@ from blake3 import blake3
 
 from cleancut.adapters.recording.requests import shape_of, timeless
 from cleancut.adapters.turns import Work, awaited, setting
+from cleancut.adapters.values import is_of_the_program
 from participant import current
 from participant.agents.lanes import LANE
 from participant.agents.steps.rules import INNER
+from participant.effects.entries import plain_name
+from participant.state.warn_once import warn_once
 
 _ENDS: Final = 16
 """Of a longer list, so many items count at each end. A long conversation must cost no more than a short one."""
@@ -43,13 +47,17 @@ class Input(NamedTuple):
 
 def input_of(main: object, *also: object) -> Input:
     """The topic is made of `main`, such as the last message. The exact digest has `also`, too, such as the instructions."""
-    text, rest = ("\n".join(islice(_texts(each, _DEPTH_MAX), _VALUES_MAX)) for each in (main, also))
+    text, rest = _text(main), _text(also)
     ends = text if len(text) <= 2 * _TOPIC_CHARS else text[:_TOPIC_CHARS] + text[-_TOPIC_CHARS:]
     return Input(timeless(f"{text}\n{rest}", datetime.now().astimezone()), shape_of(ends))
 
 
-def _texts(value: Any, depth: int) -> Iterator[str]:
-    """The same in each process. So a client counts for nothing, and a message only by what it says."""
+def _text(value: object, *, whole: bool = False) -> str:
+    return "\n".join(islice(_texts(value, _DEPTH_MAX, whole=whole), _VALUES_MAX))
+
+
+def _texts(value: Any, depth: int, *, whole: bool = False) -> Iterator[str]:
+    """A message counts only by what it says. With `whole`, the program's other objects and the middle of lists count, too."""
     yield blake3(value).hexdigest() if type(value) is bytes else str(value) if isinstance(value, _SCALARS) else ""
     if (
         not depth
@@ -58,19 +66,31 @@ def _texts(value: Any, depth: int) -> Iterator[str]:
     ):
         return
     if isinstance(value, list | tuple):
-        for each in value if len(value) <= 2 * _ENDS else (len(value), *value[:_ENDS], *value[-_ENDS:]):
-            yield from _texts(each, depth - 1)
+        for each in value if whole or len(value) <= 2 * _ENDS else (len(value), *value[:_ENDS], *value[-_ENDS:]):
+            yield from _texts(each, depth - 1, whole=whole)
     elif isinstance(value, set | frozenset):
         yield from sorted(str(each) for each in value if isinstance(each, _SCALARS))
     elif isinstance(value, dict):
         for pair in sorted(value.items(), key=lambda each: str(each[0])):
-            yield from _texts(pair, depth)
+            yield from _texts(pair, depth, whole=whole)
     elif is_dataclass(type(value)) or hasattr(type(value), "model_dump"):
-        fields: Mapping[str, Any] = getattr(value, "__dict__", None) or {name: getattr(value, name, None) for name in getattr(value, "__dataclass_fields__", ())}  # fmt: skip
+        fields = _fields(value)
         is_message = type(value).__module__.startswith(("langchain_core.messages", "pydantic_ai.messages"))
-        yield from _texts(
-            [fields[name] for name in _SAYS if name in fields] if is_message else fields, depth - 1 + is_message
-        )
+        said = [fields[name] for name in _SAYS if name in fields] if is_message else fields
+        yield from _texts(said, depth - 1 + is_message, whole=whole)
+    elif whole and is_of_the_program(type(value)):
+        # Its counters and lists change as it is used, so they do not say which object it is.
+        known = [
+            (name, each)
+            for name, each in [*_fields(value).items()]
+            if isinstance(each, str | UUID) or f"_{name}".endswith("_id")
+        ]
+        yield from _texts({name: each for name, each in known if not name.startswith("_")}, depth - 1)
+
+
+def _fields(value: Any) -> Mapping[str, Any]:
+    slots = (each for cls in type(value).__mro__ for each in vars(cls).values() if type(each) is MemberDescriptorType)
+    return getattr(value, "__dict__", None) or {each.__name__: getattr(value, each.__name__, None) for each in slots}
 
 
 class _Name(Work):
@@ -94,16 +114,33 @@ class Naming:
         self._sort, self._step, self._context = sort, _STEP.format(sort), INNER.get()
         self._lane = None if self._context is None else self._context.current_lane()
 
-    async def name(self, main: object, *also: object, blocks: bool = False) -> str:
-        """See `input_of`. "": the run is known by its place, since a handler has started it, or a released version."""
+    async def name(self, main: object, *also: object, settings: object = None, blocks: bool = False) -> str:
+        """See `input_of`. `settings` only tell runs apart that are equal in all else.
+
+        "": the run is known by its place, since a handler has started it, or a released version.
+        """
         if self._context is None or self._context is not INNER.get() or self._is_stored():
             return ""
         given = input_of(main, *also)
         function = (_NameOfGraph if self._sort == "graph" else _Name)(str, shown="()", topic=given.topic).drawn
+        texts = (_text(each, whole=True) for each in (main, *also, settings))
+        whole = timeless("\n".join([given.exact, *texts]), datetime.now().astimezone())
+        self._warn_of_twins(whole)
+        options: dict[str, Any] = {"name": self._step, "repeatable": True, "intent": whole, "diverged": "replay"}
         with setting(LANE, self._lane):
             if blocks:
-                return current().blocking.step(function, given.exact, name=self._step, repeatable=True)
-            return cast("str", await awaited(current().step, function, given.exact, name=self._step, repeatable=True))
+                return current().blocking.step(function, given.exact, **options)
+            return cast("str", await awaited(current().step, function, given.exact, **options))
+
+    def _warn_of_twins(self, digest: str) -> None:
+        """Two runs may differ in what cannot be read, such as a tool's closure or a library's object."""
+        context: Any = self._context
+        with setting(LANE, None):
+            if context.before is not None and context.current_lane().count(digest):
+                warn_once(
+                    f"{plain_name(context.step_name)} runs again, and starts several {self._sort}s whose input looks the same. "
+                    "They get their records by their order. Start them in a fixed order, or put what differs into their input"
+                )
 
     def _is_stored(self) -> bool:
         """Whether steps of this sort are recorded without a name before them, as those of 3126c19 are."""

@@ -63,6 +63,8 @@ from participant.state.warn_once import warn_once
 log = logging.getLogger("cleancut.langgraph")
 _PAD: Final = keys.CONFIG_KEY_SCRATCHPAD
 _INNER_GRAPH: Final = "__cleancut_graph"
+_NOT_SETTINGS: Final = ("__", "checkpoint_", "run_id")
+"""How the keys of ``configurable`` begin that LangGraph and Cleancut set."""
 _FEW: Final = 4
 _OUTCOME: Final = "langgraph outcome"
 _HAS_LANES: Final = "the graph begins"
@@ -138,7 +140,10 @@ class _InnerGraph:
             main = said[-1] if said and isinstance(said, list) else said or task.input
             loop: Any = self._loop()
             also = sorted(loop.nodes), task.name, way.run.part.answers, task.input
-            name = await self._naming.name(main, *also, blocks=way.blocks)
+            conf = task.config[keys.CONF]
+            own = {key: each for key, each in conf.items() if not str(key).startswith(_NOT_SETTINGS)}
+            settings = getattr(conf.get(keys.CONFIG_KEY_RUNTIME), "context", None), own
+            name = await self._naming.name(main, *also, settings=settings, blocks=way.blocks)
             self._name = name if len(loop.tasks) == 1 else None
         return name
 

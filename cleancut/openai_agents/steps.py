@@ -152,7 +152,9 @@ def _begun(agent: agents.Agent[Any], given: Any, options: dict[str, Any]) -> Ite
         run.begun, run.top = True, run is outer
         if inside == "step":
             main = given[-1:] if isinstance(given, list) else given
-            run.naming = partial(Naming("run").name, main, agent.name, given, options.get("context"))
+            run.naming = partial(
+                Naming("run").name, main, agent.name, given, options.get("context"), settings=agent.instructions
+            )
         try:
             check(team(agent, tools=True), run.rules, options)
         except agents.UserError as error:

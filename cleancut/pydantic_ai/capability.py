@@ -304,7 +304,8 @@ async def _prepare_inner_run(agent: Agent[Any, Any], *prompt: Any, **given: Any)
     if rules is not None and not given.get("run_id"):
         past = given.get("message_history") or ()
         main = [*prompt, given.get("user_prompt"), past[-1:]]
-        given["run_id"] = await Naming("run").name(main, agent.name, past, given.get("deps")) or None
+        told = [given.get("instructions"), *map(vars(agent).get, ("_instructions", "_system_prompts"))]
+        given["run_id"] = await Naming("run").name(main, agent.name, past, given.get("deps"), settings=told) or None
     return await _prepare_run(agent, *prompt, **given)
 
 

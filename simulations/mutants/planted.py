@@ -1444,6 +1444,11 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=at_cancels.parking_cuts_tools_off,
         **_SUB_AGENTS,
     ),
+    "new-token-loses-record": Mutant(
+        what="a run whose client has a new token takes the record of another",
+        patch=at_same_way.new_token_loses_record,
+        **_ANY_ORDER,
+    ),
     "known-by-place": Mutant(
         what="a request takes the record of another input", patch=at_same_way.known_by_place, **_ANY_ORDER
     ),

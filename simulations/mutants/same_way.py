@@ -143,6 +143,11 @@ def known_by_input_alone(patcher: Patcher) -> None:
     patcher.method(guesses, "_may_have_acted", lambda _: lambda context: False)
 
 
+def new_token_loses_record(patcher: Patcher) -> None:
+    """A run whose client has a new token looks for its record only in its own lane."""
+    patcher.method(Inputs, "alike", lambda _: lambda self, call: None)
+
+
 def places_count_after_a_move(patcher: Patcher) -> None:
     """A request takes the record at its place, although another has shown that the order has changed."""
     patcher.method(Inputs, "takes", lambda takes: lambda self, *given: takes(self, *given) or self._moved.clear())

@@ -6,7 +6,7 @@ Each must get the answer to its own request, and nobody is paid twice (`particip
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from participant import current
 from simulations.workloads.cancels import Cancels
@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from simulations.workloads.cancels import Work
 
 _PEOPLE: Final = ("ann", "bob", "cid", "dan")
-_WAYS: Final = ("shuffled", "together", "ids", "reworded", "unpaid")
-"""In turn: a loop over a set, which only asks; a ``gather`` over it; a random id in each prompt; new words in each run; and a
-list of those who are not done yet."""
+_WAYS: Final = ("shuffled", "together", "ids", "reworded", "unpaid", "objects", "tokens")
+"""In turn: a loop over a set, which only asks; a ``gather`` over it; a random id in each prompt; new words in each run; a
+list of those who are not done yet; and two more of ``gather``: one prompt with an object for each, and a client's new token."""
 
 
 class _Request:
@@ -56,28 +56,33 @@ class AnyOrder(Cancels):
 
         async def one(who: str) -> None:
             prompt = f"{who} {self._random.between(0, 10**9)}" if way in {"ids", "reworded"} else who
+            prompt = "pay" if way == "objects" else prompt
+            whole = {"objects": who, "tokens": f"{who} {self._random.between(0, 10**9)}"}.get(way)
+            options: dict[str, Any] = {"intent": whole, "diverged": "replay"} if whole else {}
             request = _Request(
-                prompt if way == "reworded" else who, who, self._seconds(300), lambda: self._answers.update(unsynced)
+                who if way == "ids" else prompt, who, self._seconds(300), lambda: self._answers.update(unsynced)
             )
-            about, token = await current().step(request.ask, prompt, name="model", repeatable=True)
+            about, token = await current().step(request.ask, prompt, name="model", repeatable=True, **options)
             expect(about == who, f"{job} ({way}) asks about {who}, and gets the answer about {about}")
             first = self._answers.get((job, who), token)
             (unsynced if way == "ids" else self._answers)[job, who] = first
-            expect(first == token or way == "reworded", f"{job} ({way}) asks about {who} twice")
+            expect(first == token or way in {"reworded", "tokens"}, f"{job} ({way}) asks about {who} twice")
             if way not in {"shuffled", "ids"}:
                 pay = Part(lambda: current().step(self.tool, f"pay {who}", job, idempotent=True))
                 with current().lane(token):
                     await current().step(pay.run, token, name="clerk", repeatable=True)
 
         async def node() -> None:
-            people = [*_PEOPLE]
-            if way in {"shuffled", "together"}:
+            people, together = [*_PEOPLE], way in {"together", "objects", "tokens"}
+            if together and (job, "ann") in self._answers:
+                people.append("eve")  # she has no record, and may come first
+            if together or way == "shuffled":
                 people.sort(key=lambda _: self._random.between(0, 10**9))
             while way == "unpaid" and people[1:] and (job, people[1]) in self._answers:
                 del people[0]
-            if way == "together":
+            if together:
                 await asyncio.gather(*map(one, people))
-            for who in () if way == "together" else people:
+            for who in () if together else people:
                 await one(who)
 
         await ctx.step(Part(node).run, job, name="node", repeatable=True, timeout=None)

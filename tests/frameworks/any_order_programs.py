@@ -74,6 +74,15 @@ def desk(how, work):
     return cleancut.langgraph.kind("desk", graph, cut_off=rules)
 
 
+async def settling(host, reply):
+    while not reply.done():
+        for each in host.parked:
+            print("asked:", each.reason)
+            await host.settle(each.token, DidNotHappen())
+        await asyncio.wait([reply], timeout=0.02)
+    await reply
+
+
 async def talk(folder, how, prompt, names, together=False, stop=False):
     """The answer that each name has got, or why the message was rejected. After a `stop`, the transcript."""
     ask, found = asker(how), {}
@@ -97,13 +106,8 @@ async def talk(folder, how, prompt, names, together=False, stop=False):
         if stop:
             await until(lambda: host.cancel("desk/ann"))
             stopped.set()
-        while not reply.done():
-            for each in host.parked:
-                print("asked:", each.reason)
-                await host.settle(each.token, DidNotHappen())
-            await asyncio.wait([reply], timeout=0.02)
         try:
-            await reply
+            await settling(host, reply)
         except Rejected as rejected:
             return str(rejected)
         except CallCancelled:
@@ -158,3 +162,40 @@ def inputs_of_two_pictures(_folder):
         *(BinaryContent(each, media_type="image/png") for each in (b"a", b"b")),
     ]
     return len({input_of(["What is this?", each]).exact for each in pictures})
+
+
+class Customer:
+    def __init__(self, name):
+        self.name = name
+
+
+async def with_one_prompt(folder, how, where, names, together):
+    """Sub-agents whose customer is only in `where`. With ``prompt``, they have a client whose token each process gets anew."""
+    found, client = {}, Customer(uuid.uuid4().hex)
+
+    async def one(name):
+        async def pay() -> str:
+            """Pay the customer."""
+            return await buy(name)
+
+        clerk, text = made(how, [pay]), f"{name * (where == 'prompt')} DO pay()"
+        context, told = {"object": Customer(name), "prompt": client}.get(where), name if where == "settings" else None
+        if how == "pydantic_ai":
+            found[name] = (await clerk.run(text, deps=context, instructions=told)).output
+        elif how == "openai_agents":
+            found[name] = (await agents.Runner.run(clerk.clone(instructions=told), text, context=context)).final_output
+        else:
+            state = await clerk.ainvoke({"messages": text}, {"configurable": {"user": told}}, context=context)
+            found[name] = state["messages"][-1].text
+
+    async def work() -> str:
+        """Pay all."""
+        if together:
+            await asyncio.gather(*map(one, names.split()))
+        for name in () if together else names.split():
+            await one(name)
+        return await current().step(act, "tell", repeatable=True)
+
+    async with Participant(hosts=[desk(how, work)], folder=folder) as host:
+        await settling(host, asyncio.create_task(host.call("desk/ann", "DO work()", token="1")))
+    return found

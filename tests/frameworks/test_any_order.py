@@ -171,8 +171,87 @@ def test_requests_of_threads_differ_by_a_message_in_the_middle_of_a_long_prompt(
     assert rig.run(PARTS, [bob, ann]) == ["bob", "ann"]
 
 
+ONE_PROMPT = TALK.replace(":talk", ":with_one_prompt")
+FRAMEWORKS = ["graph", "pydantic_ai", "openai_agents"]
+
+
+@pytest.mark.thorough(
+    but=[
+        "graph-prompt-True",
+        *(f"{each}-{where}" for each in FRAMEWORKS for where in ("object-True", "settings-False")),
+    ]
+)
+@pytest.mark.parametrize("together", [False, True])
+@pytest.mark.parametrize("where", ["object", "settings", "prompt"])
+@pytest.mark.parametrize("how", FRAMEWORKS)
+def test_runs_are_told_apart_by_objects_and_settings_but_a_new_token_loses_no_record(rig, how, where, together):
+    rig.kill_at("tell", ONE_PROMPT, how, where, "ann bob", together)
+    process = rig.start(ONE_PROMPT, how, where, "cid bob ann" if together else "bob cid ann", together)
+    assert_own(process.result(), "ann bob cid")
+    assert rig.tool_calls() == {"buy ann": 1, "buy bob": 1, "buy cid": 1, "tell": 1}
+    assert ("is left over" in process.output) == (how != "graph" and not together)
+    assert ("It gets that record" in process.output, "looks the same" in process.output) == (where == "prompt", False)
+
+
+def test_the_log_says_when_runs_differ_in_nothing_that_can_be_read(rig):
+    rig.kill_at("tell", ONE_PROMPT, "graph", "closure", "ann bob", True)
+    process = rig.start(ONE_PROMPT, "graph", "closure", "ann bob", True)
+    assert_own(process.result(), "ann bob")
+    assert "node node runs again, and starts several graphs whose input looks the same" in process.output
+
+
 def test_a_picture_is_a_part_of_an_input(rig):
     assert rig.run(TALK.replace(":talk", ":inputs_of_two_pictures")) == 4
+
+
+class Account:
+    __slots__ = ("calls", "owner_id")
+
+    def __init__(self, owner_id, calls):
+        self.owner_id, self.calls = owner_id, calls
+
+
+@pytest.mark.parametrize(
+    ("make", "follows"),
+    [(lambda n: Account(n, 0), True), (lambda n: [*[0] * 20, n, *[0] * 20], True), (lambda n: Account(0, n), False)],
+    ids=["an id", "the middle of a list", "a counter"],
+)
+async def test_what_tells_two_runs_with_one_prompt_apart(make, follows):
+    found = []
+
+    async def tool():
+        found.append([await Naming("run").name("pay", make(each)) for each in ((2, 1) if found else (1, 2))])
+        if len(found) == 1:
+            raise ConnectionError
+
+    class Desk(Agent, kind="desk"):
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> None:
+            await ctx.step(tool, repeatable=True, retry=Retry(attempts=2, backoff=Backoff(first=0)))
+
+    async with Cluster(hosts=[Desk]) as cluster:
+        await cluster.call("desk/ann", Say("go"))
+    assert len({*found[0]}) == 2
+    assert found[1] == (found[0][::-1] if follows else found[0])
+
+
+async def test_a_reworded_run_keeps_its_name_if_the_step_around_it_has_its_end():
+    found = []
+
+    async def node():
+        found.append(await Naming("run").name("again " * len(found)))
+
+    class Desk(Agent, kind="desk"):
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> None:
+            await ctx.step(node, intent=ctx.attempt, repeatable=True, diverged="again")
+            await ctx.step(str, name="pay")
+            if ctx.attempt == 1:
+                raise ConnectionError
+
+    async with Cluster(hosts=[Desk]) as cluster:
+        await cluster.call("desk/ann", Say("go"))
+    assert found == found[:1] * 2
 
 
 class Bank(Agent, kind="bank"):

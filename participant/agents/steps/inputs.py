@@ -9,6 +9,9 @@ ids, as `Traits.objects`. It takes a record of its lane
 
 Neither holds once a call has found its own record at another place, which shows that the order has changed.
 
+The input of a run also has the program's objects and its settings. These may name a customer, or hold a token that each
+process gets anew. So a run first takes a record of any lane that is equal without them, as `Traits.holds` tells.
+
 With `Call.any_lane`, a call whose lane has no record looks in the others, since a deploy may have put it into a task. A graph
 needs that: its payments are inside its nodes, where a new run would not see that they are left over.
 
@@ -33,6 +36,10 @@ def _slot(made: Made) -> int:
     return made.position[2] if made.traits.slot is None else made.traits.slot
 
 
+def _is_alike(call: Call, made: Made) -> bool:
+    return bool(call.holds) and call.holds == made.traits.holds
+
+
 class Inputs:
     """For one run. `ends` has the intents with which the `earlier` calls have ended."""
 
@@ -43,8 +50,13 @@ class Inputs:
         newest = {(position[1], _slot(made)): made for position, made in sorted(earlier.items()) if not position[3]}
         for (name, slot), made in sorted(newest.items()):
             self._ahead[name, made.traits.lane][slot] = made
+        self._alike: defaultdict[tuple[str, bytes], dict[Position, Made]] = defaultdict(dict)
+        """By name and `Traits.holds`: the records that no call has taken, but for claims that were made anew."""
+        for position, made in sorted(earlier.items()):
+            if made.traits.holds and (position in ends or newest.get((position[1], _slot(made))) is made):
+                self._alike[position[1], made.traits.holds][position] = made
         self._moved: dict[str, set[bytes]] = {}
-        """By name: the topics of the calls that have found their records out of place."""
+        """By name: the topics, and `Traits.holds`, of the calls that have found their records out of place."""
         self._found: set[tuple[str, bytes]] = set()
         self._lent: set[tuple[str, bytes]] = set()
         """Names and intents of the ends that their own calls have got, and of those that others have."""
@@ -57,8 +69,15 @@ class Inputs:
         """What was done inside a call counts like an end of it."""
         self._ends.setdefault(made.position, made.intent)
 
+    def alike(self, call: Call) -> Made | None:
+        """A record that differs only in objects or settings, of its own lane if there is one."""
+        found = self._alike[call.name, call.holds].values()
+        return min(found, key=lambda made: made.traits.lane != call.lane, default=None)
+
     def nearest(self, call: Call) -> Made | None:
-        """The next record of its lane that has its topic, or else the one at its place."""
+        """A record that differs only in objects, or the next one of its lane that has its topic, or the one at its place."""
+        if alike := self.alike(call):
+            return alike
         ahead = [*self._ahead[call.name, call.lane].values()]
         if call.any_lane and not ahead:
             ahead = [made for (name, _), lane in self._ahead.items() if name == call.name for made in lane.values()]
@@ -71,23 +90,28 @@ class Inputs:
             return made
         # If two calls have the same input now, the first may have taken the record of the second without having moved.
         moved = set() if (call.name, call.intent) in self._found else self._moved.get(call.name, set())
-        may_take = call.objects not in moved if made.traits.objects == call.objects else has_acted and not moved
+        shared = call.holds if _is_alike(call, made) else call.objects
+        may_take = shared not in moved if made.traits.objects == call.objects else has_acted and not moved
         # A claim without an end keeps its intent, so it would pass this call's result off as that of the other input.
         if may_take and made.position in self._ends:
             return made
+        if _is_alike(call, made) and made.position not in self._ends:
+            self.takes(call, made)  # its own claim shows whether it has moved
         call.slot = _slot(made)
-        del self._ahead[call.name, made.traits.lane][call.slot]
+        self._ahead[call.name, made.traits.lane].pop(call.slot, None)
         return None
 
     def takes(self, call: Call, made: Made) -> None:
         """A call gets a record."""
         if call.by_input and self.is_guess(call, made):
             self._lent.add((call.name, self._ends[made.position]))
-        elif call.by_input and made.intent == call.intent:
+        is_own = made.intent == call.intent and not self.is_guess(call, made)
+        if call.by_input and (is_own or _is_alike(call, made)):
             self._found.add((call.name, call.intent))
             if self.at_place(call) is not made:
-                self._moved.setdefault(call.name, set()).add(call.objects)
+                self._moved.setdefault(call.name, set()).update((call.objects, call.holds if is_own else b""))
         call.slot = made.traits.slot
+        self._alike[call.name, made.traits.holds].pop(made.position, None)
         self._ahead[call.name, made.traits.lane].pop(_slot(made), None)
 
     def is_guess(self, call: Call, made: Made) -> bool:

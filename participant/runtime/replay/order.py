@@ -22,7 +22,7 @@ import contextvars
 from collections import defaultdict
 from functools import partial
 from itertools import islice, takewhile
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.agents.cancelling import MARK
 from participant.agents.trail import LIMIT, PAUSE, Sight
@@ -76,6 +76,15 @@ class Wait:
         """It was held, and may go on."""
 
 
+class Unplaced(NamedTuple):
+    """A call that waits for the other lanes, with its three ways to a place. The first two return whether it has one."""
+
+    lane: str
+    if_equal: Callable[[], bool]
+    if_alike: Callable[[], bool]
+    at_last: Callable[[], None]
+
+
 class Order:
     """The order of one run of a turn.
 
@@ -100,8 +109,7 @@ class Order:
         """The turn's tasks, but for those that are in a call."""
         self.calls: dict[Position, Wait] = {}
         self.timers: dict[Position, Wait] = {}
-        self.unplaced: list[tuple[str, Callable[[], bool], Callable[[], None]]] = []
-        """For each call that waits for the other lanes: its lane, a way to a place that may fail, and a last one."""
+        self.unplaced: list[Unplaced] = []
         self.left: Mapping[Position, Made] = {}
         """Calls of earlier runs to which this one has not come. Without any, no lane has a better right to a place."""
         self.stalled: dict[asyncio.Future[None], Callable[[], bool]] = {}
@@ -404,7 +412,7 @@ class Order:
         from participant.agents.behind import lanes_behind, pauses_in_the_way
 
         behind = lanes_behind([sight.of for sight in missing], self.left)
-        if any(each.of in self.left for each in missing) and any(lane in behind for lane, _, _ in self.unplaced):
+        if any(each.of in self.left for each in missing) and any(each.lane in behind for each in self.unplaced):
             return self._when_stuck(trail, partial(self.place, behind))
         # A limit may cancel the call that has no place. So it goes first, and so does a pause before it that is left out.
         only_timers = bool(missing) and all(each.of[0] == PAUSE or each.of in self.timers for each in missing)
@@ -454,11 +462,12 @@ class Order:
     def place(self, lanes: Container[str] | None = None) -> bool:
         """Give their places to the calls that wait for the other lanes. With `lanes`, only those may guess."""
         unplaced, self.unplaced = self.unplaced, []
-        for lane, if_equal, at_last in [each for each in unplaced if not each[1]()]:
-            if lanes is None or lane in lanes:
-                at_last()
+        unplaced = [each for each in unplaced if not each.if_equal()]
+        for call in [each for each in unplaced if not each.if_alike()]:
+            if lanes is None or call.lane in lanes:
+                call.at_last()
             else:
-                self.unplaced.append((lane, if_equal, at_last))
+                self.unplaced.append(call)
         return True
 
     def _unstall(self, *, condition: bool) -> bool:

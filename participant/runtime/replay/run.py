@@ -29,7 +29,7 @@ from participant.runtime.replay.attempt import Attempt
 from participant.runtime.replay.begun import Begun
 from participant.runtime.replay.cancellation import Cancellation
 from participant.runtime.replay.earlier import Earlier, read_earlier
-from participant.runtime.replay.order import Order
+from participant.runtime.replay.order import Order, Unplaced
 from participant.runtime.replay.supervision import end_parked, watch_strand
 from participant.runtime.user_code.hooks import WAITS
 from participant.state.warn_once import warn_once
@@ -482,9 +482,8 @@ class Run:
             self._placed(begun)
         else:
             begun.placed = begun.placed or self.order.loop.create_future()
-            self.order.unplaced.append(
-                (begun.call.lane, partial(self._place_if_equal, begun), partial(self._place_at_last, begun))
-            )
+            equal, alike = partial(self._place_if_equal, begun), partial(self._place_if_alike, begun)
+            self.order.unplaced.append(Unplaced(begun.call.lane, equal, alike, partial(self._place_at_last, begun)))
             self.order.changed()
         if self.has_threads and not self.matcher.left:
             self.order.place()  # or a thread's call would wait for the task that waits for this thread
@@ -493,6 +492,11 @@ class Run:
         assert begun.call is not None, "only steps and questions are matched"
         if found := self.matcher.in_any_lane(begun.call):
             self._placed(begun)
+        return found
+
+    def _place_if_alike(self, begun: Begun) -> bool:
+        if found := bool(begun.call and begun.call.by_input and self.matcher.inputs.alike(begun.call)):
+            self._place_at_last(begun)
         return found
 
     def _place_at_last(self, begun: Begun) -> None:

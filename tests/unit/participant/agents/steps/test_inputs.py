@@ -12,13 +12,18 @@ from tests.unit.participant.agents.steps.test_matching import call, pay
 
 
 def last_run(*runs):
-    """Whose answer each request of the last run gets. The digits of a word are an id, ``!`` pays, and ``?`` is cut off."""
+    """Whose answer each request of the last run gets. The digits of a word are an id, ``!`` pays, and ``?`` is cut off.
+
+    What follows a ``/`` is in an object.
+    """
     earlier, ends, answers, has_acted = {}, {}, {}, False
     for run in runs:
         matcher, got, acted_before = Matcher(earlier.values(), {**ends}, by_order=False), [], has_acted
         for number, word in enumerate(run.split()):
             new = call(pay, text := word.strip("!?"))
-            new.by_input, new.objects, new.ordinal = True, text.strip("0123456789").encode(), number
+            prompt, has_object, _ = text.encode().partition(b"/")
+            new.by_input, new.objects, new.ordinal = True, prompt.strip(b"0123456789"), number
+            new.holds = has_object and prompt
             if not matcher.at_once(new):
                 if matcher.inputs.was_lent(new):
                     return " ".join([*got, "refused"])
@@ -47,6 +52,10 @@ def last_run(*runs):
         (["ann bob", "Ann bob cid!", "ANN bob CID"], "Ann bob cid"),
         (["order1?", "order2", "order2 order1"], "order2 new"),
         (["monday! tuesday!", "tuesday tuesday"], "tuesday monday"),
+        (["pay/ann! pay/bob!", "pay/bob pay/cid pay/ann"], "pay/bob new pay/ann"),
+        (["pay/ann!", "pay/bob pay/ann"], "pay/ann refused"),
+        (["ann/old! bob/old!", "bob/new cid/new ann/new"], "bob/old new ann/old"),
+        (["order1/old! order2/same!", "order2/same order1/new"], "order2/same order1/old"),
     ],
 )
 def test_each_rule(runs, got):
@@ -81,3 +90,10 @@ def test_only_a_graph_that_may_have_paid_takes_a_reworded_record_of_another_lane
     new.by_input, new.any_lane, new.objects = True, any_lane, b"Ann"
     Matcher([made], {old.position: old.intent}, by_order=False).at_last(new, has_acted=has_acted)
     assert new.ordinal == ordinal
+
+
+def test_a_run_with_a_new_token_finds_its_record_in_another_lane_and_behind_an_unknown_call():
+    new, position = call(pay, "new token", lane=".1"), ("step", "pay", 1, b"")
+    made = Made(position, b"old token", Traits(b"ann", new.owner, ".2", True, 0, 0, 0, objects=b"ann"))
+    new.by_input, new.holds, new.objects = True, b"ann", b"ann"
+    assert Matcher([made], {position: made.intent}, by_order=False).at_last(new) is made

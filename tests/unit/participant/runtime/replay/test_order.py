@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from participant.agents.trail import PAUSE, Sight, Trail
-from participant.runtime.replay.order import Order, Wait
+from participant.runtime.replay.order import Order, Unplaced, Wait
 
 
 @pytest.mark.parametrize("kind", ["step", PAUSE])
@@ -20,7 +20,7 @@ async def test_an_end_is_a_race_if_another_call_still_waits_for_its_place(kind, 
     wait.give = given.set
     (order.timers if kind == PAUSE else order.calls)[wait.of] = wait
     if unplaced:
-        order.unplaced.append(("other", lambda: False, lambda: None))
+        order.unplaced.append(Unplaced("other", bool, bool, bool))
 
     order._give_new([wait])
 
