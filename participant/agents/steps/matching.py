@@ -104,12 +104,11 @@ class Matcher:
             if self.left:
                 self.left.pop(call.position, None)
             return True
-        equal = call.kind, call.name, call.intent, call.holds, call.owner, call.lane
-        return self._take(call, back.pop(0) if (back := self.given_back.get(equal)) else self._first(equal))
+        return self._take(call, self._equal(call, call.lane))
 
     def in_any_lane(self, call: Call) -> bool:
         """Give a call the place of an equal one, after the other lanes have had their chance. Returns whether it has one."""
-        return self._take(call, self._first((call.kind, call.name, call.intent, call.holds, call.owner)))
+        return self._take(call, self._equal(call))
 
     def at_last(self, call: Call, *, has_acted: bool = True) -> Made | None:
         """Give a call its place, after all calls that equal an earlier one have theirs. Returns whose that was."""
@@ -138,7 +137,7 @@ class Matcher:
         # A run that has ended in the middle of such a guess has left the wrong intent in the trail.
         made = replace(made, intent=self._ends.get(made.position, made.intent))
         its = made.intent, made.traits.holds, made.traits.owner
-        equal = call.kind, call.name, *its, made.traits.lane
+        equal = call.kind, call.name, *its
         if its == (call.intent, call.holds, call.owner) or made in self.given_back.get(equal, ()):
             return None
         self.given_back.setdefault(equal, []).append(made)
@@ -176,6 +175,14 @@ class Matcher:
         """New code may have given the call a key, or taken it away."""
         if self.left and (made := self._first((str(call.kind), call.name, call.intent, not call.key))) is not None:
             del self.left[made.position]
+
+    def _equal(self, call: Call, *lane: str) -> Made | None:
+        equal = call.kind, call.name, call.intent, call.holds, call.owner
+        for made in self.given_back.get(equal, ()):
+            if not lane or made.traits.lane in lane:
+                self.given_back[equal].remove(made)
+                return made
+        return self._first((*equal, *lane))
 
     def _take(self, call: Call, made: Made | None) -> bool:
         if made is not None:

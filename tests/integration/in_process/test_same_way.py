@@ -340,6 +340,32 @@ async def test_a_step_that_is_reached_sooner_and_given_up_leaves_the_fallback_it
     assert World.seen == ["receipt for fallback"] * 3
 
 
+@pytest.mark.parametrize("fallback", ["at once", "in a task", "never"])
+async def test_a_new_step_that_is_cancelled_and_not_awaited_leaves_the_next_one_its_record(tmp_path, caplog, fallback):
+    async def before(_agent, ctx, _go):
+        await ctx.step(str, "prompt", name="think", repeatable=True)
+        await ctx.step(pay, "fallback")
+        return await ctx.ask("Ship?")
+
+    async def pays(ctx):
+        World.seen.append(await ctx.step(pay, "fallback"))
+
+    async def deployed(_agent, ctx, _go):
+        hedge = asyncio.ensure_future(ctx.step(pay, "hedge"))
+        await ctx.step(str, "new prompt", name="think", repeatable=True)
+        hedge.cancel()
+        if fallback != "never":
+            await (pays(ctx) if fallback == "at once" else asyncio.create_task(pays(ctx)))
+        return await ctx.ask("Ship?")
+
+    async with waiting_turn(tmp_path, before, "from a cut in the turn") as (cluster, again):
+        World.body = deployed
+        await again()
+        await answer_all(cluster)
+    assert (World.done, World.seen) == (["fallback"], ["receipt for fallback"] * (fallback != "never"))
+    assert ("to which the last one has not come, such as pay" in caplog.text) == (fallback == "never")
+
+
 @pytest.mark.parametrize("pauses", [(0, 0.3), (0.01, 0)], ids=["a new pause", "a pause left out"])
 async def test_a_pause_that_has_lost_its_race_loses_again_while_another_lane_pauses_otherwise(tmp_path, pauses):
     async def limited(ctx, paid):
