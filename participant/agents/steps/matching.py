@@ -61,13 +61,19 @@ class Matcher:
     Args:
         earlier: Calls of earlier runs. Of two at one position, the later one counts.
         ends: The intents with which they have ended.
+        claims: The calls as the effect ledger has them. No guess of a later run changes these.
         by_order: Some calls of earlier runs are not among them, since their traits were not recorded.
     """
 
     def __init__(
-        self, earlier: Iterable[Made], ends: Mapping[Position, bytes] | None = None, *, by_order: bool
+        self,
+        earlier: Iterable[Made],
+        ends: Mapping[Position, bytes] | None = None,
+        claims: Mapping[Position, Made] | None = None,
+        *,
+        by_order: bool,
     ) -> None:
-        self._ends = ends or {}
+        self._ends, self._claims = ends or {}, claims or {}
         self.earlier = {made.position: made for made in earlier}
         self.left = dict(self.earlier)
         """Those to which this run has not come."""
@@ -132,9 +138,10 @@ class Matcher:
         made = None if call.key or self._by_order else self.earlier.get(call.position)
         if made is None:
             return None
+        # After a crash the trail may have the call that guessed, in place of the one that was made.
+        made = self._claims.get(made.position, made)
         if has_begun and made.position not in self._ends and (call.repeatable or call.intent == made.intent):
             return None  # nothing has kept its function from running under that token
-        # A run that has ended in the middle of such a guess has left the wrong intent in the trail.
         made = replace(made, intent=self._ends.get(made.position, made.intent))
         its = made.intent, made.traits.holds, made.traits.owner
         equal = call.kind, call.name, *its

@@ -58,6 +58,7 @@ def read_earlier(
     known = {made.position: made for made in trail.calls}
     ends = {step.position: step.intent for step in journal.values() if step.kind in _OWN_RECORDS}
     by_order = False
+    claims: dict[Position, Made] = {}
     for position, step in journal.items():
         found.alike.setdefault((step.kind, step.name, step.intent, bool(step.key)), []).append(position)
     found.failed = {step.position for step in journal.values() if step.state != State.DONE}
@@ -75,7 +76,7 @@ def read_earlier(
         if not entry.traits:
             by_order = by_order or position not in known
             continue
-        made = Made(position, entry.intent, decode_traits(entry.traits))
+        made = claims[position] = Made(position, entry.intent, decode_traits(entry.traits))
         trail.failures = max(trail.failures, made.traits.failures)
         if position not in known:
             known[position] = made
@@ -84,7 +85,7 @@ def read_earlier(
     found.ended.update(ends, ((CALL, "", 0, step.key) for step in journal.values() if _has_answer(step)))
     raised = {position: known[position].intent for position in trail.errors.keys() & known.keys()}
     by_order = by_order or not ends.keys() <= known.keys()
-    return found, trail, Matcher(known.values(), raised | ends, by_order=by_order)
+    return found, trail, Matcher(known.values(), raised | ends, claims, by_order=by_order)
 
 
 def begun_in(journal: Collection[FinishedStep], entries: Collection[Entry]) -> Before:

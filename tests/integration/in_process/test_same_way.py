@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import contextvars
+import functools
 import itertools
 import logging
 import time
@@ -30,6 +31,7 @@ from cleancut import (
     value,
 )
 from cleancut.testing import Cluster
+from participant.agents.steps.matching import Matcher
 from participant.agents.steps.owners import is_gone
 from tests import drawn_handlers
 from tests.waiting import until
@@ -338,6 +340,64 @@ async def test_a_step_that_is_reached_sooner_and_given_up_leaves_the_fallback_it
             await until(lambda runs=runs: len(World.seen) == runs or parked(cluster))
     assert World.done == ["first", "fallback"]
     assert World.seen == ["receipt for fallback"] * 3
+
+
+@pytest.mark.parametrize("why", ["a longer limit", "a reworded rival"])
+async def test_a_step_that_is_reached_sooner_does_not_begin_before_what_had_cancelled_it(tmp_path, monkeypatch, why):
+    placed, at_last = [], Matcher.at_last
+
+    def note(self, call):
+        placed.append((call.name, len(World.seen)))
+        return at_last(self, call)
+
+    async def rival(ctx, scope):
+        await ctx.step(str, len(World.seen), name="think", repeatable=True)
+        scope.cancel()
+
+    async def body(_agent, ctx, _go):
+        await ctx.step(pay, "first")
+        async with asyncio.TaskGroup() as group:
+            with anyio.move_on_after(0.1 * (1 + len(World.seen)) if why == "a longer limit" else None) as scope:
+                if why == "a reworded rival":
+                    group.create_task(rival(ctx, scope))
+                await asyncio.sleep(0 if World.seen else 30)
+                await ctx.step(pay_by_card, "too late")
+        World.seen.append("gave up")
+        return await ctx.ask("Ship?")
+
+    monkeypatch.setattr(Matcher, "at_last", note)
+    async with waiting_turn(tmp_path, body, "from the log") as (_, again):
+        await again()
+        await until(lambda: len(World.seen) == 2)
+    assert World.done == ["first"]
+    assert ("pay_by_card", 1) not in placed
+
+
+@pytest.mark.parametrize("how", ["from a cut in the turn", "from the log", "moved"])
+async def test_a_record_that_a_sooner_step_gave_back_after_a_commit_reaches_a_thread_after_another_crash(tmp_path, how):
+    fallback = functools.partial(pay, "fallback")
+
+    async def before(_agent, ctx, _go):
+        await ctx.commit()
+        await ctx.step(str, "prompt", name="think", repeatable=True)
+        await ctx.step(fallback)
+        return await ctx.ask("Ship?")
+
+    async def deployed(_agent, ctx, _go):
+        assert ctx.committed
+        hedge = asyncio.ensure_future(ctx.step(functools.partial(pay, "hedge")))
+        await ctx.step(str, "new prompt", name="think", repeatable=True)
+        hedge.cancel()
+        await ctx.ask("Ship?")
+        World.seen.append(await asyncio.to_thread(ctx.blocking.step, fallback))
+
+    async with waiting_turn(tmp_path, before, how) as (cluster, again):
+        World.body = deployed
+        await again()
+        await again()
+        await answer_all(cluster)
+        await until(lambda: World.seen or parked(cluster))
+    assert (World.done, World.seen) == (["fallback"], ["receipt for fallback"])
 
 
 @pytest.mark.parametrize("fallback", ["at once", "in a task", "never"])

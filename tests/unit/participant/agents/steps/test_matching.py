@@ -117,3 +117,11 @@ def test_a_call_keeps_a_guessed_place_under_whose_token_it_may_have_run():
     assert ordinals(found, other) == [0]
     assert found.give_back(other, has_begun=True) is None
     assert found.give_back(other, has_begun=False) is not None
+
+
+def test_a_place_goes_back_to_the_call_that_has_ended_there_although_the_trail_has_the_guess():
+    sooner, fallback = call(pay, 900), call(pay, 5)
+    found = Matcher(matcher({0: sooner}).earlier.values(), {fallback.position: fallback.intent}, by_order=False)
+    assert ordinals(found, sooner) == [0]
+    found.give_back(sooner, has_begun=True)
+    assert ordinals(found, fallback) == [0]
