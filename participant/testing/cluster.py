@@ -423,6 +423,9 @@ class Cluster(GoingBack):
         for _ in range(_TRAVEL_STEPS_MAX):
             await self._settle()
             if not any(participant.outgoing_bytes for participant in self.participants.values()):
+                # A crash loses all turns whose log has not begun, and the speed of the disk must not decide that.
+                for turn_log in filter(None, [_driver(each).turn_log for each in self.participants.values()]):
+                    await turn_log.wait_begun()
                 return
             if any(map(_writes_turns, self.participants.values())):
                 await asyncio.sleep(_STEP_SECONDS)  # the speed of the disk must not decide which timers fire

@@ -13,6 +13,7 @@ import pytest
 from participant import Agent, Context, DeadLetter, Participant, Retry, Stop, handler, keyed, value
 from participant.agents.failures.policies import Backoff
 from participant.runtime.disk.log_files import LogFiles
+from participant.runtime.turn_log.log import TurnLog
 from participant.sinks import FileSink
 from participant.testing import SECRET, Cluster, ManualClock
 from protocol.errors import ConfigError, IllegalName, Overloaded, Refused, StoreError, UnknownAgent, Unsavable
@@ -125,6 +126,27 @@ async def test_cluster_with_logged_turns_resumes_who_crashed(tmp_path) -> None:
         assert cluster["account/a"].cents == 107
         assert cluster.participant_of("account/b").incarnation == 1
         await cluster.epoch()
+
+
+async def test_a_crash_after_idle_loses_no_turn_although_the_log_is_slow_to_begin(tmp_path, monkeypatch) -> None:
+    write_base = TurnLog._write_base
+
+    async def slowly(self) -> None:
+        await asyncio.sleep(0.3)  # a slow disk
+        await write_base(self)
+
+    monkeypatch.setattr(TurnLog, "_write_base", slowly)
+    started = []
+
+    class Heart(Agent, kind="heart"):
+        async def on_start(self, ctx: Context) -> None:
+            started.append(self.id)
+
+    async with Cluster(Heart("a"), local=str(tmp_path), durability="turn") as cluster:
+        await cluster.crash("p1")
+        await cluster.resume()
+        await cluster.idle()
+    assert started == ["heart/a"]
 
 
 async def test_a_log_of_turns_names_what_newer_code_drops_and_is_used(tmp_path, caplog) -> None:
