@@ -191,9 +191,8 @@ def _has_done(host: AgentHost, context: Context, run: Run) -> bool:
 
 def _warn_if_half_way(context: Context, run: Run, committing: set[str]) -> None:
     """Another task may be between two of its steps. To wait for it could take for ever, as it may wait for this one."""
-    if not (lanes := run.order.lanes_at_work() - committing):
-        return
-    steps = (made for made in run.trail.calls if made.position[0] == "step" and not made.traits.repeatable)
+    steps = [made for made in run.trail.calls if made.position[0] == "step" and not made.traits.repeatable]
+    lanes = run.order.lanes_at_work() - committing if steps else ()
     if made := next((made for made in steps if made.traits.lane in lanes), None):
         warn_once(
             f"an agent {context.self_id.partition('/')[0]} commits while another task of its turn is still at work after "
