@@ -11,7 +11,7 @@ import logging
 import re
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from importlib import import_module
@@ -109,6 +109,12 @@ def rules_around() -> ToolRules | None:
     """Below `tool_step`: the rules of the run whose tool this is. A run that begins here is made of steps, and takes them."""
     rules = _RULES.get()
     return rules if rules is not None and in_turn() is not None else None
+
+
+def runs_in_steps(rules: ToolRules) -> AbstractContextManager[None]:
+    """Goes around the program's code in a step that is no tool. A run that begins there is made of steps, as one in a tool is."""
+    _load_adapters()
+    return setting(_RULES, rules)
 
 
 def _load_adapters() -> None:

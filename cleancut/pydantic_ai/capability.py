@@ -27,7 +27,8 @@ from pydantic_ai import (
     messages,
 )
 from pydantic_ai.agent import AbstractAgent, WrapperAgent
-from pydantic_ai.capabilities import AbstractCapability
+from pydantic_ai.capabilities import AbstractCapability, WrapperCapability
+from pydantic_ai.capabilities.abstract import leaf_capabilities
 from pydantic_ai.durable_exec import (
     JSON_CODEC,
     BaseDurabilityCapability,
@@ -53,8 +54,9 @@ from cleancut.adapters import (
 from cleancut.adapters.inputs import Naming
 from cleancut.adapters.second_call import run_has_ended
 from cleancut.adapters.turns import awaited, setting
-from cleancut.pydantic_ai.steps import CALL, REQUEST, RUN, SHARED, Run, Steps, count_for_tools, place
+from cleancut.pydantic_ai.steps import CALL, REQUEST, RUN, SHARED, UNNAMED, Run, Steps, count_for_tools, place
 from participant import Rejected, current
+from participant.state.warn_once import warn_once
 
 _TRIED: Final = {"package": "pydantic-ai-slim", "version": "2.82.0", "extra": "pydantic-ai"}
 _WITHOUT_OPERATIONS: Final[WeakValueDictionary[int, AbstractCapability[Any]]] = WeakValueDictionary()
@@ -156,6 +158,16 @@ class Cleancut(BaseDurabilityCapability[Any]):
         root = agent.root_capability
         if agent.toolsets or (id(root) in _WITHOUT_OPERATIONS and not self._capability_declarations):
             return
+        for each in (
+            each for each in leaf_capabilities(root) if each.id is None and self._has_unbound_operations(each)
+        ):
+            name = type(each).__name__
+            if isinstance(each, WrapperCapability):
+                warn_once(
+                    f"the operations of the capability in {name} are no steps, so a crash repeats them. Give it an id="
+                )
+            else:  # The base refuses operations without an id. Alone the program needs none.
+                object.__setattr__(each, "id", f"{name}{UNNAMED}{id(each)}")
         super()._bind_capability_operations(agent)
         if not self._capability_declarations:
             _WITHOUT_OPERATIONS[id(root)] = root

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -29,6 +30,7 @@ from cleancut.adapters import (
     UNKNOWN,
     Shown,
     ToolRules,
+    aside,
     in_turn,
     model_step,
     rules_around,
@@ -38,12 +40,15 @@ from cleancut.adapters import (
 )
 from cleancut.adapters.inputs import input_of
 from cleancut.adapters.models import in_client
+from cleancut.adapters.tools import runs_in_steps
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from participant import current, report_usage
 from participant.state.warn_once import warn_once
 
 _JSON: Final = durable_exec.JSON_CODEC
+UNNAMED: Final = "-at-"
+"""In the id of a capability that had none, between its class and what differs from process to process."""
 
 
 @dataclass
@@ -201,14 +206,21 @@ async def _step(operation: Any, params: Any, *, config: object = None) -> Any:
             _report(answer)
         return operation.result_codec.dump(result)
 
+    async def of_the_program() -> Any:
+        """It is repeated after a crash. That must not repeat the payments of an agent that it runs."""
+        with runs_in_steps(run.rules if run else rules_around() or ToolRules()), aside():
+            return await body()
+
     if isinstance(what, durable_exec.ToolsetCallToolId):
         return operation.result_codec.load(await _tool(params, body))
     # Neither the prompt nor the model's name says which step this is, so a deploy may change both.
     name = "model" if operation.config_role == "model" else getattr(what, "operation", "check of arguments")
-    about = [ctx.run_id, ctx.run_step, ctx.tool_call_id, getattr(what, "capability_id", "")]
+    capability = re.sub(rf"{UNNAMED}\d{{9,}}$", "", getattr(what, "capability_id", ""))
+    about = [ctx.run_id, ctx.run_step, ctx.tool_call_id, capability]
+    work = body if operation.config_role == "model" else of_the_program
     with current().lane(repr(about)):  # pydantic-ai need not start the same tasks in each run.
         record = await model_step(
-            body, about=about, asked=_asked(getattr(params, "messages", ())), name=name, retry=None
+            work, about=about, asked=_asked(getattr(params, "messages", ())), name=name, retry=None
         )
     if request is None:
         return operation.result_codec.load(record)

@@ -34,6 +34,7 @@ from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.openai import OpenAIChatModel, OpenAIResponsesModel
 from pydantic_ai.providers.openai import OpenAIProvider
 
+from cleancut import Participant
 from cleancut.pydantic_ai import kind
 from tests.frameworks.compare import BREAK, OVERFLOW, Talk, program, warm
 from tests.frameworks.rig import act, act_blocking
@@ -389,3 +390,40 @@ def model_and_settings_for_each_step():
     select = capabilities.SelectModel(lambda ctx: models[ctx.run_step > 1])
     agent = Agent(tools=[buy], capabilities=[select], model_settings=lambda ctx: {"temperature": ctx.run_step / 10})
     return AgentTalk(agent, "DO buy(tea)")
+
+
+@dataclass
+class Toll(capabilities.AbstractCapability):
+    """It has an operation and no id, as the guardrails of pydantic-ai-harness have."""
+
+    work: object = None
+
+    @capabilities.durable_operation("toll")
+    async def toll(self, ctx: RunContext, step: int) -> str:
+        return await self.work(step)
+
+    async def before_model_request(self, ctx, request_context):
+        await self.toll(ctx, ctx.run_step)
+        return request_context
+
+
+@program
+def capabilities_with_operations_and_no_id():
+    tolls = [Toll(lambda step, whom=whom: act(f"toll {whom} {step}")) for whom in ("ann", "bob")]
+    return AgentTalk(Agent(model(), tools=[buy], capabilities=tolls), "DO buy(tea)", repeated=["toll"])
+
+
+@program
+def an_agent_in_an_operation():
+    clerk = Agent(model("clerk"), tools=[buy, pay])
+
+    async def delegate(step):
+        return (await clerk.run(f"DO pay(clerk{step}) | buy(jam{step})")).output
+
+    return AgentTalk(Agent(model(), capabilities=[Toll(delegate, id="toll")]), "hello")
+
+
+async def with_a_wrapped_toll(folder):
+    agent = Agent(model(), capabilities=[capabilities.PrefixTools(Toll(lambda step: act(f"toll {step}")), "a")])
+    async with Participant(hosts=[kind("talk", agent)], folder=folder) as host:
+        return await host.call("talk/ann", "hello")

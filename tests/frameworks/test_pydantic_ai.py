@@ -15,7 +15,13 @@ COMPARED = "tests.frameworks.compared_pydantic_ai"
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", cases(COMPARED, {}))
 def test_a_program_behaves_as_it_does_alone(request, name):
-    check(request, COMPARED, name, P[:-1], in_full={"tools_side_by_side", "mcp_server", "delegation"})
+    check(
+        request,
+        COMPARED,
+        name,
+        P[:-1],
+        in_full={"tools_side_by_side", "mcp_server", "delegation", "an_agent_in_an_operation"},
+    )
 
 
 def rounds(text, count):
@@ -269,3 +275,9 @@ def test_only_a_model_that_cannot_begin_a_stream_is_asked_without_one(rig, begin
 
 def test_the_stored_messages_follow_each_kind_of_change(rig):
     assert rig.run(P + "memory_after_changes") == [[0, "ab"], [2, "abc"], [0, "Abc"], [0, "Ab"], [0, "dbA"]]
+
+
+def test_the_log_names_a_wrapped_capability_whose_operations_are_no_steps(rig):
+    process = rig.start(f"{P}{COMPARED}:with_a_wrapped_toll")
+    assert "hello" in process.result()
+    assert (rig.tool_calls(), "capability in PrefixTools are no steps" in process.output) == ({"toll 1": 1}, True)
