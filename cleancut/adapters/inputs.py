@@ -4,11 +4,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 from dataclasses import is_dataclass
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
+from functools import lru_cache
 from itertools import islice
 from pathlib import PurePath
 from types import MemberDescriptorType
@@ -58,26 +59,23 @@ def _text(value: object, *, whole: bool = False) -> str:
 
 def _texts(value: Any, depth: int, *, whole: bool = False) -> Iterator[str]:
     """A message counts only by what it says. With `whole`, the program's other objects and the middle of lists count, too."""
-    yield blake3(value).hexdigest() if type(value) is bytes else str(value) if isinstance(value, _SCALARS) else ""
-    if (
-        not depth
-        or isinstance(value, _SCALARS)
-        or (isinstance(value, dict | set | frozenset) and len(value) > _VALUES_MAX)
-    ):
+    sort = _sort_of(cast("Hashable", type(value)))
+    yield blake3(value).hexdigest() if type(value) is bytes else str(value) if sort == "scalar" else ""
+    if not depth or sort == "scalar" or (sort in {"dict", "set"} and len(value) > _VALUES_MAX):
         return
-    if isinstance(value, list | tuple):
+    if sort == "list":
         for each in value if whole or len(value) <= 2 * _ENDS else (len(value), *value[:_ENDS], *value[-_ENDS:]):
             yield from _texts(each, depth - 1, whole=whole)
-    elif isinstance(value, set | frozenset):
+    elif sort == "set":
         yield from sorted(str(each) for each in value if isinstance(each, _SCALARS))
-    elif isinstance(value, dict):
+    elif sort == "dict":
         for pair in sorted(value.items(), key=lambda each: str(each[0])):
             yield from _texts(pair, depth, whole=whole)
-    elif is_dataclass(type(value)) or hasattr(type(value), "model_dump"):
+    elif sort == "message":
         fields = _fields(value)
-        is_message = type(value).__module__.startswith(("langchain_core.messages", "pydantic_ai.messages"))
-        said = [fields[name] for name in _SAYS if name in fields] if is_message else fields
-        yield from _texts(said, depth - 1 + is_message, whole=whole)
+        yield from _texts([fields[name] for name in _SAYS if name in fields], depth, whole=whole)
+    elif sort == "record":
+        yield from _texts(_fields(value), depth - 1, whole=whole)
     elif whole and is_of_the_program(type(value)):
         # Its counters and lists change as it is used, so they do not say which object it is.
         known = [
@@ -88,9 +86,21 @@ def _texts(value: Any, depth: int, *, whole: bool = False) -> Iterator[str]:
         yield from _texts({name: each for name, each in known if not name.startswith("_")}, depth - 1)
 
 
+@lru_cache(1024)
+def _sort_of(cls: type) -> str:
+    for sort, bases in (("scalar", _SCALARS), ("list", (list, tuple)), ("set", (set, frozenset)), ("dict", dict)):
+        if issubclass(cls, bases):
+            return sort
+    if not (is_dataclass(cls) or hasattr(cls, "model_dump")):
+        return ""
+    return "message" if cls.__module__.startswith(("langchain_core.messages", "pydantic_ai.messages")) else "record"
+
+
 def _fields(value: Any) -> Mapping[str, Any]:
+    if fields := getattr(value, "__dict__", None):
+        return cast("Mapping[str, Any]", fields)
     slots = (each for cls in type(value).__mro__ for each in vars(cls).values() if type(each) is MemberDescriptorType)
-    return getattr(value, "__dict__", None) or {each.__name__: getattr(value, each.__name__, None) for each in slots}
+    return {each.__name__: getattr(value, each.__name__, None) for each in slots}
 
 
 class _Name(Work):

@@ -107,9 +107,13 @@ class Transcript(Struct):
             calls: The id, the tool and the arguments as JSON of each.
             answer_id: An answer that is there under this id is not added again.
         """
-        self.shown[:] = [each for each in self.shown if not each.whole]
+        self.forget_whole_words()
         if not answer_id or all(each.id != answer_id for each in self._answers()):
             self.entries.append(Answer(text, [Call(*each) for each in calls], answer_id))
+
+    def forget_whole_words(self) -> None:
+        """The framework has the answers of all requests that have ended, so their words need not be kept beside them."""
+        self.shown[:] = [each for each in self.shown if not each.whole]
 
     def ended(self, call_id: str, result: str, tool: str = "") -> None:
         """Add a call's result as the model gets it, also if that is a refusal. A later one replaces it."""
@@ -120,7 +124,8 @@ class Transcript(Struct):
 
     def find(self, call_id: str) -> Call | None:
         """The newest call with this id. Some models number their calls from 0 in each answer."""
-        return next((call for each in self._answers()[::-1] for call in each.calls if call.id == call_id), None)
+        answers = (each for each in reversed(self.entries) if isinstance(each, Answer))
+        return next((call for each in answers for call in each.calls if call.id == call_id), None)
 
     def _answers(self) -> list[Answer]:
         return [each for each in self.entries if isinstance(each, Answer)]
@@ -151,7 +156,7 @@ class Transcript(Struct):
 
     def take_settled(self) -> list[Line]:
         """Take away the lines that no closing can change: those before the last answer, and before any open call."""
-        self.shown[:] = [each for each in self.shown if not each.whole]
+        self.forget_whole_words()
         answers = [(at, each) for at, each in enumerate(self.entries) if isinstance(each, Answer)]
         waiting = (at for at, each in answers if each is answers[-1][1] or any(call.result is None for call in each.calls))  # fmt: skip
         if not answers or (end := next(waiting)) == answers[0][0]:

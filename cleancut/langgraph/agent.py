@@ -9,6 +9,7 @@ import functools
 import inspect
 import logging
 import reprlib
+import weakref
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final
@@ -38,6 +39,7 @@ from cleancut.adapters import (
     Say,
     ToolRules,
     Transcript,
+    in_turn,
     tried_with,
     verdict,
     watch_model_calls,
@@ -47,12 +49,13 @@ from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from cleancut.langgraph.folders import lead_back_ends
 from cleancut.langgraph.memory import ANSWERED, MESSAGES, Part, Writes, closed, list_in, message_of, messages_in, plain
+from cleancut.langgraph.recent import Recent
 from cleancut.langgraph.running import RUNNING, Running
 from cleancut.langgraph.saver import Local
 from cleancut.langgraph.steps import only_writes
 from cleancut.langgraph.threads import Find, Key, Rows, Saved, Thread, Write
 from cleancut.langgraph.tuples import with_lists
-from cleancut.langgraph.values import Recent, Values, ref_of
+from cleancut.langgraph.values import Values, ref_of
 from cleancut.langgraph.writes import can_keep, check_targets
 from participant import Context, Rejected, handler, keyed, message, value
 from participant.state.warn_once import warn_once
@@ -106,8 +109,8 @@ def _without_random_ids(value: Any) -> Any:
 
 
 @functools.lru_cache(64)
-def _warm(_identity: int, _name: str) -> tuple[dict[bytes, bytes], Recent]:
-    """What an agent's next run need not read again. Both go by content, so a rollback cannot make them wrong."""
+def _warm(_participant: int, _kind: object, _agent: str) -> tuple[dict[bytes, bytes], Recent]:
+    """What an agent's next run need not read again, also after its sleep. Both go by content, so no rollback makes them wrong."""
     return {}, Recent()
 
 
@@ -121,7 +124,8 @@ class _Commits(Local):
         super().__init__(serde, Thread(agent.checkpoints, agent.writes, agent.blobs))
         self.serde = agent.graph._apply_checkpointer_allowlist(self).serde  # type: ignore[union-attr]  # noqa: SLF001
         self.agent, self.ctx, self.written = agent, ctx, Transcript()
-        blobs, self.recent = _warm(id(agent), agent.id)
+        kind: object = type(agent)
+        blobs, self.recent = _warm(id(ctx.host.caller), kind, agent.id) if in_turn() else ({}, Recent())
         self.run = Running(agent.graph, self.serde, ToolRules(agent.cut_off), blobs=blobs, recent=self.recent)
         self.known = lambda _: blobs
         self._input: tuple[RunnableConfig, Any] | None = None
@@ -135,7 +139,10 @@ class _Commits(Local):
 
     def meet(self, loop: Any) -> None:
         """Called before LangGraph reads the input."""
-        self.loop, self.run.channels, run_id = loop, loop.channels, loop.config[keys.CONF].get("run_id")
+        self.loop: Any = weakref.proxy(loop)  # a cycle would keep its lists of all messages until a collection
+        self.run.channels, run_id = loop.channels, loop.config[keys.CONF].get("run_id")
+        loop.checkpointer_put_writes = None  # or LangGraph starts a task for each node's writes
+        self.run.recent.share_index(loop.channels.get("messages"))
         if begun := self.agent.begun:  # LangGraph would count the supersteps anew after a crash
             begun.stop = loop.stop = begun.stop or loop.stop
         # LangGraph would give a new message the same id, but only after a look at each old one.

@@ -19,9 +19,9 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMe
 from langgraph.types import Overwrite
 
 from cleancut.adapters import UNKNOWN, Attachment, Say, current_transcript
-from cleancut.adapters.transcript import Answer
+from cleancut.adapters.transcript import Answer, Call
+from cleancut.langgraph.recent import Recent
 from cleancut.langgraph.tuples import with_lists
-from cleancut.langgraph.values import Recent
 
 Writes: TypeAlias = list[tuple[str, Any]]
 Notes: TypeAlias = list[list[Any]]
@@ -164,8 +164,16 @@ def calls_so_far() -> Notes:
 def add_notes(notes: Notes) -> Notes:
     """Write them into the transcript. What is there already is not added again."""
     written = current_transcript()
+    answers = {each.id: each for each in written.entries if isinstance(each, Answer)}
+
+    def answered(key: str, text: str, calls: list[Any]) -> None:
+        """As `Transcript.answered`, which would search all answers for each message of a long input."""
+        written.forget_whole_words()
+        if key not in answers:
+            answers[key] = Answer(text, [Call(*each) for each in calls], key)
+            written.entries.append(answers[key])
+
     for what, key, text, *more in notes:
-        answers = {each.id: each for each in written.entries if isinstance(each, Answer)}
         if what == "user":
             written.said(text)
         elif what == "result":
@@ -173,13 +181,13 @@ def add_notes(notes: Notes) -> Notes:
         elif what == "edit" and key in answers:  # a guardrail has taken something out
             answers[key].text = text
         elif what == "answer":  # a node that runs its model's calls by itself has noted them
-            written.answered(text, [each for each in more[0] if each[0] not in answers], answer_id=key)
+            answered(key, text, [each for each in more[0] if each[0] not in answers])
         elif what == "made" and (call := written.find(key)) is not None:
             call.begun = True
         elif what == "call" and (call := written.find(key)) is not None:  # a person has edited it
             call.arguments = text
         elif what == "call":
-            written.answered("", [(key, more[0], text)], answer_id=key)
+            answered(key, "", [(key, more[0], text)])
     return notes
 
 

@@ -12,8 +12,8 @@ from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from cleancut import adapters
 from cleancut.adapters import ToolRules
 from cleancut.langgraph.memory import Part
+from cleancut.langgraph.recent import Recent
 from cleancut.langgraph.saver import running_loop
-from cleancut.langgraph.values import Recent
 
 
 @dataclasses.dataclass

@@ -17,6 +17,7 @@ from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint import base
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
+from cleancut.langgraph.recent import Recent
 from cleancut.langgraph.threads import (
     BATCH_BYTES,
     INDEX,
@@ -30,7 +31,7 @@ from cleancut.langgraph.threads import (
     Which,
     Write,
 )
-from cleancut.langgraph.values import Recent, Values, reach, ref_of
+from cleancut.langgraph.values import Values, reach, ref_of
 from participant import BlockingClient, Client, Participant
 from protocol import LocalProtocolError
 

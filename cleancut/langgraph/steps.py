@@ -8,6 +8,7 @@ that all of them pass through. The wrappers act only below `GraphAgent.run`, and
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import dataclasses
 import functools
@@ -18,6 +19,7 @@ import logging
 import re
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import Future
 from contextlib import nullcontext, suppress
 from importlib import import_module
 from typing import Any, Final
@@ -34,7 +36,7 @@ from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.constants import START, TAG_NOSTREAM
 from langgraph.errors import GraphInterrupt, ParentCommand, is_invalid_resume
 from langgraph.pregel import Pregel, _runner
-from langgraph.pregel._loop import PregelLoop
+from langgraph.pregel._loop import AsyncPregelLoop, PregelLoop
 from langgraph.pregel._messages import ensure_message_ids
 from langgraph.pregel._write import ChannelWrite
 from langgraph.types import Command
@@ -133,6 +135,10 @@ class _InnerGraph:
         self._loop, self._naming = weakref.ref(loop), Naming("graph")
         self._name: str | None = None
 
+    def streams(self, mode: str) -> bool:
+        loop: Any = self._loop()
+        return loop is not None and loop.stream is not None and mode in loop.stream.modes
+
     async def name(self, way: _Way, task: Any) -> str:
         """Its first task has its input. If it begins with several, each gets a name."""
         if (name := self._name) is None:
@@ -146,6 +152,27 @@ class _InnerGraph:
             name = await self._naming.name(main, *also, settings=settings, blocks=way.blocks)
             self._name = name if len(loop.tasks) == 1 else None
         return name
+
+
+def _meet_inner_graph(loop: Any, run: Running) -> None:
+    if not run.stored:
+        loop.config = patch_configurable(loop.config, {_INNER_GRAPH: _InnerGraph(loop)})
+    if loop.checkpointer is None:
+        # It inherits ``durability="sync"``, with which LangGraph waits for a checkpoint even where it saves none.
+        loop._put_checkpoint_fut = asyncio.Future() if isinstance(loop, AsyncPregelLoop) else Future()
+        loop._put_checkpoint_fut.set_result(None)
+
+
+def _warn_of_listeners(task: Any, where: str) -> None:
+    """A node that has its record does not run, so it gives nothing to code that reads its graph's stream."""
+    conf, manager = task.config[keys.CONF], task.config.get("callbacks")
+    graph = conf.get(_INNER_GRAPH)
+    reads_items = graph is not None and graph.streams("custom")
+    if reads_items or any(hasattr(each, "tap_output_aiter") for each in getattr(manager, "handlers", ())):
+        warn_once(
+            f"the program reads the stream of a graph in {where}. If that runs again after a crash, nodes that had ended "
+            'give it no messages, events or custom items. Take results from stream_mode="values" or "updates", which are whole'
+        )
 
 
 async def _name_of_call(way: _Way, task: Any) -> str:
@@ -256,6 +283,8 @@ async def _node(way: _Way, inner: Callable[..., Any], task: Any, *more: Any, **s
                 why = f": {reason}" if (reason := getattr(answer, "reason", "")) else ""
                 raise Rejected(f"the graph was stopped {when} its node {task.name}{why}")
 
+    if not outermost:
+        _warn_of_listeners(task, run.part.path.partition("/")[0] or "a tool")
     place, command, notes = [str(task.path), conf[_PAD].step if keys.NS_SEP in ns else 0], b"", []
     if name := await _name_of_call(way, task):
         place, where = [name], task.name
@@ -533,8 +562,8 @@ def install() -> None:
 
     def begin(loop: Any, **settings: Any) -> Any:
         getattr(loop.checkpointer, "meet", id)(loop)
-        if (run := running()) is not None and not run.stored and INNER.get() is not None:
-            loop.config = patch_configurable(loop.config, {_INNER_GRAPH: _InnerGraph(loop)})
+        if (run := running()) is not None and INNER.get() is not None:
+            _meet_inner_graph(loop, run)
         return first(loop, **settings)
 
     _runner._acall = call_task

@@ -9,119 +9,19 @@ or a short ``v`` blob itself. A ``v`` blob names its encoding, and after a tab i
 
 from __future__ import annotations
 
-import marshal
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
-from types import NoneType
 from typing import Any, Final
 
 from blake3 import blake3
-from langchain_core.messages import AIMessage, HumanMessage, SystemMessage, ToolMessage
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from msgspec import json, msgpack
 
+from cleancut.langgraph.recent import MEMO, PLAIN_MESSAGES, Recent
 from cleancut.langgraph.tuples import tuples_in, with_tuples
 
 _RUN: Final = 16
 """Refs in one blob. An append writes one blob anew on each level of the tree."""
 _INLINE_BYTES: Final = 32
-_MESSAGES: Final = {cls: set(cls.model_fields) for cls in (AIMessage, HumanMessage, SystemMessage, ToolMessage)}
-"""With their fields. A message that was loaded has set them all, so all such messages share that set."""
-_EMPTY: Final[dict[type, object]] = {dict: {}, list: []}
-_MEMO_BYTES: Final = 64 << 20
-
-
-class _Memo:
-    """The fields of messages that were saved or loaded lately. Comparing and copying them is faster than serializing.
-
-    The objects themselves are not kept, because nodes change messages in place.
-    """
-
-    def __init__(self) -> None:
-        self.by_id: dict[str | None, tuple[dict[str, Any], bytes]] = {}
-        self.by_ref: dict[bytes, tuple[Any, dict[str, Any], tuple[tuple[str, Any], ...], bytes]] = {}
-        self._shapes: dict[Any, Any] = {}
-        self.size = 0
-
-    def note(self, message: Any, ref: bytes, size: int) -> None:
-        if type(message) not in _MESSAGES or message.__pydantic_extra__:
-            return
-        parts = {key: each for key, each in vars(message).items() if type(each) not in {str, NoneType}}
-        empty = tuple((key, type(each)) for key, each in parts.items() if type(each) in _EMPTY and not each)
-        for key, _ in empty:
-            del parts[key]
-        try:
-            nested = marshal.dumps(parts) if parts else b""
-            fields = vars(message) | {key: _EMPTY[cls] for key, cls in empty}
-            fields.update(marshal.loads(nested) if nested else ())  # noqa: S302 - made just above
-            if fields != vars(message):
-                return
-        except ValueError:  # it holds more than plain data
-            return
-        if self.size > _MEMO_BYTES:
-            self.by_id, self.by_ref, self.size = {}, {}, 0
-        self.by_id[message.id] = fields, ref
-        self.by_ref[ref] = type(message), fields, self._shapes.setdefault(empty, empty), nested
-        self.size += size + 1024
-
-    def message(self, ref: bytes) -> Any:
-        if (found := self.by_ref.get(ref)) is None:
-            return None
-        cls, fields, empty, nested = found
-        fields = fields | marshal.loads(nested) if nested else fields.copy()  # noqa: S302 - made in `note`
-        for key, make in empty:
-            fields[key] = make()
-        made, put = cls.__new__(cls), object.__setattr__
-        put(made, "__dict__", fields)
-        put(made, "__pydantic_fields_set__", _MESSAGES[cls])
-        put(made, "__pydantic_extra__", {})
-        put(made, "__pydantic_private__", None)
-        return made
-
-
-_MEMO: Final = _Memo()
-
-
-class Recent:
-    """The long list of messages that one thread has saved last. Its next run gets these objects, if nobody has changed them."""
-
-    def __init__(self) -> None:
-        self.untouched = False
-        """No code of the program has run since they were found unchanged."""
-        self.clear()
-
-    def clear(self) -> None:
-        """Forget the list."""
-        self.ref = b""
-        self.messages: list[Any] = []
-        self.refs: list[bytes] = []
-        self.runs: list[bytes] = []
-        """The lowest level of its tree."""
-        self._by_id: dict[str, Any] = {}
-        self._fields: list[Any] = []
-        self._extras: list[Any] = []
-
-    def add(self, message: Any, ref: bytes) -> None:
-        """The list has grown."""
-        self.messages.append(message)
-        self.refs.append(ref)
-        self._fields.append(_MEMO.by_ref.get(ref, (None, None))[1])
-        self._extras.append(getattr(message, "__pydantic_extra__", None))
-        self._by_id.update(self.by_id([message]))
-
-    def by_id(self, messages: list[Any]) -> Mapping[str, Any]:
-        """Those that have an id. For this list, none is looked at."""
-        with suppress(ValueError):  # a message has got an array
-            if len(messages) > _RUN and messages == self.messages:
-                return self._by_id
-        return {each.id: each for each in messages if getattr(each, "id", None)}
-
-    def begins(self, messages: list[Any]) -> bool:
-        """Whether they begin with this list as it was saved. All loops here run in C."""
-        with suppress(ValueError, TypeError):  # a message has got an array, or an item is no message
-            if messages[: len(self.messages)] == self.messages:
-                return self.untouched or ([*map(vars, self.messages)] == self._fields and not any(self._extras))
-        return False
 
 
 def ref_of(data: bytes) -> bytes:
@@ -190,15 +90,11 @@ class Values:
             return self._tree(b"D", [self.keep(each) for pair in value.items() for each in pair])
         if type(value) is not list or not value or isinstance(value[0], int | float):
             return self._item(value)
-        if (recent := self._recent) is None or len(value) <= _RUN or type(value[0]) not in _MESSAGES:
+        if (recent := self._recent) is None or len(value) <= _RUN or type(value[0]) not in PLAIN_MESSAGES:
             return self._tree(b"L", [*map(self._item, value)])
-        if not (recent.ref in self._known and recent.begins(value)):
-            recent.clear()
-        recent.ref, full = b"", len(recent.refs) // _RUN
-        for each in value[len(recent.refs) :]:
-            recent.add(each, self._item(each))
-        recent.runs[full:] = self._runs(recent.refs[full * _RUN :])
-        recent.ref = self._tree(b"L", recent.runs)
+        if recent.ref not in self._known:
+            recent.ref = b""
+        recent.ref = self._tree(b"L", recent.save(value, self._item, self._runs))
         return recent.ref
 
     def _runs(self, refs: list[bytes]) -> list[bytes]:
@@ -208,8 +104,8 @@ class Values:
         return self._tree(kind, self._runs(refs)) if len(refs) > _RUN else self._add(kind + msgpack.encode(refs))
 
     def _item(self, value: Any) -> bytes:
-        if type(value) in _MESSAGES and not value.__pydantic_extra__:
-            fields, ref = _MEMO.by_id.get(value.id) or (None, b"")
+        if type(value) in PLAIN_MESSAGES and not value.__pydantic_extra__:
+            fields, ref = MEMO.by_id.get(value.id) or (None, b"")
             try:
                 if ref in self._known and fields == value.__dict__:
                     return ref
@@ -217,7 +113,7 @@ class Values:
                 pass
         if len(blob := self.dump(value)) <= _INLINE_BYTES:
             return blob
-        _MEMO.note(value, ref := self._add(blob), len(blob))
+        MEMO.note(value, ref := self._add(blob), len(blob))
         return ref
 
     def _add(self, blob: bytes) -> bytes:
@@ -227,18 +123,23 @@ class Values:
 
     def load(self, ref: bytes) -> Any:
         """The value of a ref, or of what `dump` has returned."""
-        if (value := _MEMO.message(ref)) is not None:
+        if (value := MEMO.message(ref)) is not None:
             return value
-        if (recent := self._recent) is not None and recent.ref == ref and recent.begins(recent.messages):
-            return [*recent.messages]
+        if self._recent is not None and self._recent.ref == ref:
+            return self._recent.load(self.load)
         blob = self._known[ref] if ref[:1] == b"#" else ref
         if blob[:1] == b"v":
             kind, tuples, data = parts_of(blob)
             value = self._serde.loads_typed((kind.decode(), data))
             if blob is not ref:
-                _MEMO.note(value, ref, len(blob))
+                MEMO.note(value, ref, len(blob))
             return with_tuples(value, json.decode(tuples)) if tuples and self._tuples else value
-        items = [self.load(each) for each in self.items(ref)]
+        # Each run goes through all messages many times. That is faster if they lie together in memory, so they are made last.
+        refs = self.items(ref)
+        items = [None if each in MEMO.by_ref else self.load(each) for each in refs]
+        for at, each in enumerate(refs):
+            if items[at] is None or each in MEMO.by_ref:
+                items[at] = self.load(each)
         return items if blob[:1] == b"L" else dict(zip(items[::2], items[1::2], strict=True))
 
     def items(self, ref: bytes) -> list[bytes]:

@@ -534,3 +534,18 @@ def plain_pool_of_threads_in_a_node():
         return {"notes": [llm.invoke(str([paid.result(), said.result().text, *map(last_words, runs)])).content]}
 
     return GraphTalk(StateGraph(Notes).add_node(work).add_edge(START, "work").compile(), {"notes": []})
+
+
+@program
+def subgraphs_without_a_checkpointer():
+    clerk = agent(checkpointer=False)
+
+    async def first(state):
+        return await clerk.ainvoke(state)
+
+    def second(_):
+        return {"messages": clerk.invoke({"messages": "DO pay(ann)"})["messages"][-1:]}
+
+    return GraphTalk(
+        StateGraph(MessagesState).add_sequence([first, second]).add_edge(START, "first").compile(), "DO buy(tea)"
+    )

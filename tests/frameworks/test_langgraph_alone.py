@@ -520,3 +520,17 @@ async def test_a_value_that_grows_in_place_is_named_unless_it_is_returned(lg, ca
     async with Cluster([], hosts=[lg.kind("desk", graph)]) as cluster:
         await cluster.call("desk/ann", lg.Run({"lost": [], "kept": []}))
     assert ("has changed lost in" in caplog.text, "has changed kept in" in caplog.text) == (True, False)
+
+
+@pytest.mark.parametrize("mode", ["messages", "custom", "events", "updates", "values"])
+async def test_the_log_names_a_node_that_reads_a_stream_which_a_crash_would_shorten(lg, llm, caplog, mode):
+    clerk = lg.create_agent(llm, [])
+
+    async def node(state):
+        async for _ in clerk.astream_events(state) if mode == "events" else clerk.astream(state, stream_mode=mode):
+            pass
+
+    node.__name__ = f"reader_of_{mode}"
+    async with Cluster([], hosts=[lg.kind("desk", lg.chain(node))]) as cluster:
+        await cluster.call("desk/ann", "hello")
+    assert (f"reads the stream of a graph in {node.__name__}" in caplog.text) == (mode not in {"updates", "values"})
