@@ -61,22 +61,21 @@ def in_own_lane(make: Callable[..., asyncio.Task[Any]], variables: contextvars.C
     if context is None:
         return make()
     order, lane = run_of(context).order, context.current_lane().task()
-    strands = order.strands
+    lanes = order.strands.lanes
     # A task from before a commit keeps its name, as it would if the handler had started from its top.
-    while context.committed and strands.is_taken(lane.name):
+    while context.committed and (other := lanes.get(lane.name)) is not None and not other.done():
         lane = context.current_lane().task()
     if variables is not None:
         with contextlib.suppress(RuntimeError):  # they are in use, so the task shares its starter's lane
             variables.run(LANE.set, lane)
     before = LANE.set(lane)
     try:
-        task = make(lane_task(context.message_id, lane.name))
+        task = lanes[lane.name] = make(lane_task(context.message_id, lane.name))
     finally:
         LANE.reset(before)
-    strands.add_task(lane.name, task)
     if (starter := asyncio.current_task(order.loop)) is not None:
         order.tasks[starter] = None
-        strands.adopt(task, starter)
+        order.strands.adopt(task, starter)
     order.add_task(task)
     return task
 

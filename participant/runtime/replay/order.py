@@ -167,7 +167,7 @@ class Order:
 
     def lanes_at_work(self) -> set[str]:
         """Lanes that pause, or wait for a thread or a socket of their own."""
-        outside = (lane for lane, task in self.strands.lanes().items() if task in self.tasks and waits_outside(task))
+        outside = (lane for lane, task in self.strands.lanes.items() if task in self.tasks and waits_outside(task))
         return {*outside, *(of[1] for of in self.timers if of[0] == PAUSE)}
 
     # --- from the turn ------------------------------------------------------------------------------------------------

@@ -21,7 +21,7 @@ import inspect
 import threading
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
-from weakref import WeakSet, ref
+from weakref import WeakSet, WeakValueDictionary
 
 from participant.agents.lanes import OF_A_TASK
 
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from types import FrameType
 
 _OF_ASYNCIO: Final = frozenset({"asyncio.tasks", "asyncio.taskgroups", "asyncio.locks", "asyncio.queues"})
-_TASKS_KEPT: Final = 256
 _THREAD: Final[contextvars.ContextVar[ThreadStrand | None]] = contextvars.ContextVar("cleancut thread", default=None)
 """For the threads to which such a thread passes its variables on."""
 _in_thread: Final = threading.local()
@@ -78,39 +77,20 @@ class Strands:
     """The strands of one handler, or of one function of a step. They stay through commits."""
 
     def __init__(self) -> None:
-        # Each task of a turn comes here, and the containers of `weakref` would call Python code for it twice.
-        self._tasks: dict[str, ref[asyncio.Task[Any]]] = {}
-        """Those that it has started, by their lanes."""
-        self._prune_at = _TASKS_KEPT
+        self.lanes: WeakValueDictionary[str, asyncio.Task[Any]] = WeakValueDictionary()
+        """The tasks that it has started, by their lanes."""
         self.thread_calls: dict[asyncio.Task[Any], None] = {}
         """The tasks that make calls for threads now."""
         self.untold: Callable[[], bool] = bool
         """Whether the handler blocks in a thread of its own, and has not got the turn's cancellation yet."""
-        self._threads: WeakSet[ThreadStrand] | tuple[()] = ()
-        self._unaware: WeakSet[object] | None = None
-        """None: the handler has not been cancelled."""
-
-    def lanes(self) -> dict[str, asyncio.Task[Any]]:
-        """The tasks that it has started and that have not ended, by their lanes."""
-        return {lane: task for lane, each in self._tasks.items() if (task := each()) is not None and not task.done()}
-
-    def is_taken(self, lane: str) -> bool:
-        """Whether the task of this lane is still at work."""
-        return lane in self._tasks and (task := self._tasks[lane]()) is not None and not task.done()
-
-    def add_task(self, lane: str, task: asyncio.Task[Any]) -> None:
-        """It has started a task."""
-        self._tasks[lane] = ref(task)
-        if len(self._tasks) > self._prune_at:
-            self._tasks = {name: ref(each) for name, each in self.lanes().items()}
-            self._prune_at = 2 * len(self._tasks) + _TASKS_KEPT
+        self._threads: WeakSet[ThreadStrand] = WeakSet()
+        self._unaware: WeakSet[object] = WeakSet()
 
     def adopt(self, strand: object, starter: object) -> None:
         """A task or a thread has started another strand, which knows as much as it does."""
         if isinstance(strand, ThreadStrand):
-            self._threads = self._threads or WeakSet()
             self._threads.add(strand)
-        if self._unaware is not None and self.is_unaware(starter):
+        if self.is_unaware(starter):
             self._unaware.add(strand)
 
     def call_for(self, thread: ThreadStrand | threading.Thread, task: asyncio.Task[Any]) -> None:
@@ -126,15 +106,14 @@ class Strands:
 
     def cancelled(self, *also: object) -> None:
         """The handler gets its turn's cancellation now. A thread of unknown origin may be its own if it is there already."""
-        strands = (*self.lanes().values(), *self.thread_calls, *self._threads, *threading.enumerate())
-        self._unaware = WeakSet((*(self._unaware or ()), *also, *strands))
+        self._unaware.update((*also, *self.lanes.values(), *self.thread_calls, *self._threads, *threading.enumerate()))
         # A blocking handler learns of it in a call, and may be waiting for the threads that make its calls.
         for task in list(self.thread_calls) if self.untold() else ():
             task.cancel()
 
     def end(self, in_calls: Iterable[asyncio.Task[Any]], *, cut_off: bool) -> None:
         """The run is over. `cut_off`: it has failed, or was parked, cancelled or abandoned."""
-        joining = [task for task in self.lanes().values() if cut_off and any(map(_joins_a_queue, _frames(task)))]
+        joining = [task for task in self.lanes.values() if cut_off and any(map(_joins_a_queue, _frames(task)))]
         for task in (*in_calls, *joining):
             if not task.cancelling() and not task.get_loop().is_closed():
                 task.cancel()
@@ -146,7 +125,7 @@ class Strands:
 
     def is_unaware(self, strand: object) -> bool:
         """Whether it goes on as if the turn were not cancelled."""
-        return strand in (self._unaware or ()) and not (isinstance(strand, asyncio.Task) and strand.cancelling())
+        return strand in self._unaware and not (isinstance(strand, asyncio.Task) and strand.cancelling())
 
 
 def waits_outside(task: asyncio.Task[Any]) -> bool:
