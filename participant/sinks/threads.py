@@ -18,15 +18,17 @@ class OwnThread:
     def __init__(self, name: str) -> None:
         self._name = name
         self._pool: ThreadPoolExecutor | None = None
+        self._closed: ThreadPoolExecutor | None = None
 
     async def run(self, work: Callable[[], _T]) -> _T:
         """Return or raise what `work` does. If the caller is cancelled, `work` still finishes before the next call starts."""
         if self._pool is None:
-            self._pool = ThreadPoolExecutor(1, thread_name_prefix=self._name)
+            # Participants may share a sink. If one has closed it, the old thread may still have a call of another.
+            self._pool = ThreadPoolExecutor(1, self._name, initializer=self._closed.shutdown if self._closed else None)
         return await asyncio.get_running_loop().run_in_executor(self._pool, work)
 
     def close(self) -> None:
         """Take no more work. A call that runs still finishes."""
         if self._pool is not None:
             self._pool.shutdown(wait=False)
-            self._pool = None
+            self._closed, self._pool = self._pool, None
