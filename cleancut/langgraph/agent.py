@@ -141,7 +141,7 @@ class _Commits(Local):
         """Called before LangGraph reads the input."""
         self.loop: Any = weakref.proxy(loop)  # a cycle would keep its lists of all messages until a collection
         self.run.channels, run_id = loop.channels, loop.config[keys.CONF].get("run_id")
-        loop.checkpointer_put_writes = None  # or LangGraph starts a task for each node's writes
+        loop.checkpointer_put_writes = None  # the step of each node has its writes
         self.run.recent.share_index(loop.channels.get("messages"))
         if begun := self.agent.begun:  # LangGraph would count the supersteps anew after a crash
             begun.stop = loop.stop = begun.stop or loop.stop
@@ -169,9 +169,6 @@ class _Commits(Local):
         check_targets([(name, name == keys.TASKS and load(ref)) for name, ref in self.run.refs.items()], self.agent.graph.channels)  # fmt: skip
         update = {name: load(ref) for name, ref in self.run.refs.items() if name in self.untracked}
         return Command(update=update) if update else None
-
-    async def aput_writes(self, config: RunnableConfig, writes: Any, task_id: str, task_path: str = "") -> None:
-        pass
 
     async def aput(self, config: RunnableConfig, checkpoint: Any, metadata: Any, new_versions: Any) -> RunnableConfig:
         if metadata["source"] == "input":  # no commit follows it, so nobody would read it

@@ -23,7 +23,7 @@ PLAIN_MESSAGES: Final = {cls: set(cls.model_fields) for cls in (AIMessage, Human
 _EMPTY: Final[dict[type, object]] = {dict: {}, list: []}
 _MEMO_BYTES: Final = 64 << 20
 _BLOCK: Final = 32
-"""So many messages are compared at once, and stay in the processor's cache meanwhile. It is a whole number of runs."""
+"""So many messages are compared at once, and stay in the processor's cache meanwhile. A multiple of `_RUN` in `values`."""
 
 
 class _Memo:

@@ -134,7 +134,7 @@ class Values:
             if blob is not ref:
                 MEMO.note(value, ref, len(blob))
             return with_tuples(value, json.decode(tuples)) if tuples and self._tuples else value
-        # Each run goes through all messages many times. That is faster if they lie together in memory, so they are made last.
+        # A graph walks its messages many times, which is faster if they lie together in memory. So all are decoded first.
         refs = self.items(ref)
         items = [None if each in MEMO.by_ref else self.load(each) for each in refs]
         for at, each in enumerate(refs):

@@ -158,15 +158,15 @@ class Cleancut(BaseDurabilityCapability[Any]):
         root = agent.root_capability
         if agent.toolsets or (id(root) in _WITHOUT_OPERATIONS and not self._capability_declarations):
             return
-        for each in (
-            each for each in leaf_capabilities(root) if each.id is None and self._has_unbound_operations(each)
-        ):
-            name = type(each).__name__
+        unnamed = [each for each in leaf_capabilities(root) if each.id is None and self._has_unbound_operations(each)]
+        names = [type(each).__name__ for each in unnamed]
+        for each, name in zip(unnamed, names, strict=True):
             if isinstance(each, WrapperCapability):
                 warn_once(
                     f"the operations of the capability in {name} are no steps, so a crash repeats them. Give it an id="
                 )
-            else:  # The base refuses operations without an id. Alone the program needs none.
+            elif names.count(name) == 1:
+                # Two of one class could swap their records at a deploy. They stay without ids, which the base refuses.
                 object.__setattr__(each, "id", f"{name}{UNNAMED}{id(each)}")
         super()._bind_capability_operations(agent)
         if not self._capability_declarations:

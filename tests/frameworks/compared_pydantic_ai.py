@@ -34,10 +34,11 @@ from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.openai import OpenAIChatModel, OpenAIResponsesModel
 from pydantic_ai.providers.openai import OpenAIProvider
 
-from cleancut import Participant
+from cleancut import CallCancelled, Participant, Rejected
 from cleancut.pydantic_ai import kind
 from tests.frameworks.compare import BREAK, OVERFLOW, Talk, program, warm
 from tests.frameworks.rig import act, act_blocking
+from tests.waiting import until
 
 PICTURE = BinaryContent(b"\x89PNG", media_type="image/png")
 
@@ -409,7 +410,7 @@ class Toll(capabilities.AbstractCapability):
 
 @program
 def capabilities_with_operations_and_no_id():
-    tolls = [Toll(lambda step, whom=whom: act(f"toll {whom} {step}")) for whom in ("ann", "bob")]
+    tolls = [Toll(lambda step: act(f"toll ann {step}")), Toll(lambda step: act(f"toll bob {step}"), id="bob")]
     return AgentTalk(Agent(model(), tools=[buy], capabilities=tolls), "DO buy(tea)", repeated=["toll"])
 
 
@@ -427,3 +428,29 @@ async def with_a_wrapped_toll(folder):
     agent = Agent(model(), capabilities=[capabilities.PrefixTools(Toll(lambda step: act(f"toll {step}")), "a")])
     async with Participant(hosts=[kind("talk", agent)], folder=folder) as host:
         return await host.call("talk/ann", "hello")
+
+
+async def with_two_tolls(folder):
+    agent = Agent(model(), capabilities=[Toll(lambda _, whom=whom: act(whom)) for whom in ("ann", "bob")])
+    async with Participant(hosts=[kind("talk", agent)], folder=folder) as host:
+        try:
+            return await host.call("talk/ann", "hello")
+        except Rejected as rejected:
+            return str(rejected)
+
+
+async def with_a_clerk_in_an_operation(folder, words, stop):
+    clerk, may_begin = Agent(model("clerk"), tools=[pay]), asyncio.Event()
+
+    async def delegate(_):
+        await may_begin.wait()
+        return (await clerk.run(words)).output
+
+    async with Participant(hosts=[kind("talk", Agent(model(), capabilities=[Toll(delegate)]))], folder=folder) as host:
+        reply = asyncio.create_task(host.call("talk/ann", "hello", token="1"))
+        await until(lambda: not stop or host.cancel("talk/ann"))
+        may_begin.set()
+        try:
+            return await reply
+        except CallCancelled:
+            return "stopped"

@@ -281,3 +281,16 @@ def test_the_log_names_a_wrapped_capability_whose_operations_are_no_steps(rig):
     process = rig.start(f"{P}{COMPARED}:with_a_wrapped_toll")
     assert "hello" in process.result()
     assert (rig.tool_calls(), "capability in PrefixTools are no steps" in process.output) == ({"toll 1": 1}, True)
+
+
+def test_two_capabilities_of_one_class_need_ids(rig):
+    assert "Toll(id=" in rig.run(f"{P}{COMPARED}:with_two_tolls")
+    assert not rig.tool_calls()
+
+
+@pytest.mark.parametrize("stop", [False, True])
+def test_an_agent_in_an_operation_pays_once_through_a_kill_a_new_prompt_and_a_stop(rig, stop):
+    program = f"{P}{COMPARED}:with_a_clerk_in_an_operation"
+    rig.kill_at("DO pay(ann) #1", program, "DO pay(ann)", False)
+    assert ("stopped" if stop else "hello") in rig.run(program, "Please DO pay(ann)", stop)
+    assert rig.tool_calls() == {"pay ann": 1}

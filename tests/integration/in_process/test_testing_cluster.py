@@ -129,13 +129,20 @@ async def test_cluster_with_logged_turns_resumes_who_crashed(tmp_path) -> None:
 
 
 async def test_a_crash_after_idle_loses_no_turn_although_the_log_is_slow_to_begin(tmp_path, monkeypatch) -> None:
-    write_base = TurnLog._write_base
+    write_base, wait_begun, awaited = TurnLog._write_base, TurnLog.wait_begun, asyncio.Event()
+    begun = asyncio.Event()
 
-    async def slowly(self) -> None:
-        await asyncio.sleep(0.3)  # a slow disk
+    async def only_when_awaited(self) -> None:
+        await awaited.wait()
         await write_base(self)
+        begun.set()
 
-    monkeypatch.setattr(TurnLog, "_write_base", slowly)
+    async def waiting(self) -> None:
+        awaited.set()
+        await wait_begun(self)
+
+    monkeypatch.setattr(TurnLog, "_write_base", only_when_awaited)
+    monkeypatch.setattr(TurnLog, "wait_begun", waiting)
     started = []
 
     class Heart(Agent, kind="heart"):
@@ -143,6 +150,7 @@ async def test_a_crash_after_idle_loses_no_turn_although_the_log_is_slow_to_begi
             started.append(self.id)
 
     async with Cluster(Heart("a"), local=str(tmp_path), durability="turn") as cluster:
+        assert begun.is_set()
         await cluster.crash("p1")
         await cluster.resume()
         await cluster.idle()
