@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import participant.runtime.turn_log.log as turn_log
+from participant.agents.steps.table import Facts
 from participant.runtime.history import Recorder
 from participant.runtime.steps import attempts
 from protocol.epochs.course import RAN, Course
@@ -46,6 +47,11 @@ def awaited_for_ever(patcher: Patcher) -> None:
 def gap_untold(patcher: Patcher) -> None:
     """No alert says that the store lacks records."""
     patcher.method(Recorder, "alerts", lambda _: lambda _self: [])
+
+
+def calls_elsewhere_ignored(patcher: Patcher) -> None:
+    """The effect ledger at hand is believed to know of all calls."""
+    patcher.method(Facts, "may_lack_calls", lambda _: lambda _self: False)
 
 
 def _recorded_as_run(patcher: Patcher) -> None:

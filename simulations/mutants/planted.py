@@ -1039,6 +1039,12 @@ MUTANTS: Final[dict[str, Mutant]] = {
         name: Mutant(what=what, patch=patch, blind=False, recovery=True, workload=workload, world={"history": True})
         for name, (what, patch, workload) in at_history.BUGS.items()
     },
+    "calls-elsewhere-uncounted": Mutant(
+        what="a count of calls stays exact after an agent has left its effect ledger behind",
+        patch=at_history.calls_elsewhere_ignored,
+        world={"history": True, "own_ledgers": True},
+        **_CUT_OFF,
+    ),
     **{
         name: Mutant(what=what, patch=patch, blind=False, workload="left-out")
         for name, (what, patch) in at_left_out.BUGS.items()

@@ -250,6 +250,7 @@ MEANT_FOR: Final = {
     "history-holds-epochs": "L2 L10",
     "history-gap-untold": "I55",
     "undone-unmarked": "I55",
+    "calls-elsewhere-uncounted": "I55",
     **dict.fromkeys(HISTORY_BUGS, "I55"),
     "steps-expire-at-once": "I29",
     "call-asked-again": "I44",

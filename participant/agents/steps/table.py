@@ -115,6 +115,10 @@ class Facts(msgspec.Struct, kw_only=True):
     person_refused: bool = False
     """A person was asked whether it may take an end with other arguments."""
 
+    def may_lack_calls(self) -> bool:
+        """Whether the agent may have made calls of which the effect ledger at hand knows nothing."""
+        return bool(self.unheard) or self.gap is not None
+
     def entry(self, token: str) -> Entry | None:
         """The ledger's entry; None: it has none."""
         if token not in self.entries:

@@ -134,6 +134,7 @@ class StepCaller:
                 await lease.wait()  # before the claim, which would leave the step in doubt at the next host
             if facts is not None and call.course is not None:
                 await self._read_released(step, context, call.course)
+                call.course.exact &= not facts.may_lack_calls()
             fp("effect.before_claim")
             asked_at = ledger.now()
             answer = await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence()))
@@ -159,7 +160,7 @@ class StepCaller:
         claim, moved = verdict.claim, facts is not None and bool(facts.unheard)
         if lease is not None and (moved or (ledger.backend.shared and claim.session != entry.session)):
             await lease.outwait_others(moved=moved or claim.participant != entry.participant)
-        if moved or (facts is not None and facts.gap is not None):
+        if facts is not None and facts.may_lack_calls():
             call.with_steps = call.with_steps and WithSteps(lambda _: False)  # a step inside it may be unknown here
         error = last_error(run_of(context), call, claim.claim_id)
         found = await self._reconcile(step, context, claim.claim_id, f"raised {error}" if error else verdict.doubt)

@@ -37,8 +37,8 @@ class _Truth:
     returned: set[tuple[int, bytes]] = field(default_factory=set)
     resolver_answered: bool = False
     settled: bool = False
-    before_end: int = -1
-    """So many calls had been made when a turn first got the end."""
+    before_end: dict[float, int] = field(default_factory=dict)
+    """So many calls had been made when a turn first got the end of this time. Each effect ledger may have an end of its own."""
 
 
 class StepEnds:
@@ -70,10 +70,10 @@ class StepEnds:
 
         def ended(way: Any, end: FinishedStep) -> object:  # noqa: ANN401 - the dispatcher's own
             if way.claimed is not None:
-                truth, call = self._truths[way.token], way.call
+                truth, call, at = self._truths[way.token], way.call, end.ended / 1_000_000
                 truth.settled |= way.claimed.entry.settled
-                truth.before_end = len(truth.calls) if truth.before_end < 0 else truth.before_end
-                self._tokens[way.host.id, call.name, call.ordinal, end.shown, end.ended / 1_000_000].add(way.token)
+                truth.before_end.setdefault(at, len(truth.calls))
+                self._tokens[way.host.id, call.name, call.ordinal, end.shown, at].add(way.token)
             return outcome(way, end)
 
         vars(steps._caller)["_own"], vars(steps.dispatcher)["_outcome"] = counted, ended  # noqa: SLF001 - as above
@@ -130,7 +130,7 @@ class StepEnds:
         }
         if not reasons.get(step.how or ""):
             return f"that is not how it came about: {truth}"
-        own = sum(turn_id == here[1] for _, turn_id in truth.calls[: truth.before_end])
+        own = sum(turn_id == here[1] for _, turn_id in truth.calls[: truth.before_end[step.ended_ms or 0]])
         if step.runs > len(truth.calls) or (step.runs_exact and step.runs < own):
             return f"its function was called {len(truth.calls)} times: {truth}"
         return ""

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shutil
 import sys
 from collections import Counter
 from dataclasses import dataclass
@@ -57,6 +58,7 @@ class Payout(Agent, kind="payout"):
         options = {
             "busy": {"idempotent": True, "retry": Retry(attempts=2, backoff=QUICKLY)},
             "doubt resolved": {"resolve": lambda token: "T-1"},
+            "rent": {"idempotent": True, "key": "rent"},
             "keyed": {"key": "once"},
             "diverges": {"intent": ctx.attempt},
         }
@@ -159,6 +161,39 @@ async def test_it_says_who_has_retried_dropped_resumed_or_cancelled(folder, clea
             assert await ends(name) == [(f"cancelled {by}", RAN, ("cancelled", None, None))]
         shown = await cleancut("task", "show", "payout/retried")
         assert shown.index("dead-letter") < shown.index("retried by operator") < shown.index("committed")
+
+
+@pytest.mark.parametrize(("lost", "gap"), [("the effect ledger", "main/"), ("all since a backup", "recover/")])
+async def test_a_count_is_a_lower_bound_while_calls_may_be_unknown(folder, cleancut, tmp_path, lost, gap):
+    CALLS.clear()
+
+    async def counted(desk, way, token):
+        await desk.call("payout/a", Pay(way), token=token)
+        (step,) = (await cleancut("task", "show", token, "--json"))["turns"][-1]["steps"]
+        return step["runs"], step["runs_exact"], step["summary"]
+
+    async def open_gaps():
+        return [each["gap"] for each in (await cleancut("status", "--json"))["alerts"]["listed"] if each["gap"]]
+
+    async def none_is_open():
+        return not await open_gaps()
+
+    async with Participant(Payout("a"), folder=folder, durability="epoch") as desk:
+        await cleancut("backup", tmp_path / "copy")
+        assert await counted(desk, "rent", "before") == (1, True, "done")
+    if lost == "the effect ledger":
+        shutil.rmtree(folder / "local")
+    else:
+        shutil.rmtree(folder)
+        await cleancut("recover", "--from", tmp_path / "copy")
+    async with Participant(Payout("a"), folder=folder, durability="epoch") as desk:
+        assert await counted(desk, "rent", "in the gap") == (1, False, "done, ran at least once")
+        assert CALLS["rent"] == 2
+        (name,) = await until(open_gaps)
+        assert name.startswith(gap)
+        await cleancut("effects", "close-gap", name)
+        await until(none_is_open)
+        assert await counted(desk, "plain", "after") == (1, True, "done")
 
 
 async def approve() -> bool:

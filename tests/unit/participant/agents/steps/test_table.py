@@ -271,6 +271,13 @@ def test_cannot_be_known():
     assert verdict(step(idempotent=True), unheard=["p9/0123"]) == Do(call.place)
 
 
+def test_calls_may_be_unknown_after_a_move_or_in_any_gap():
+    lenient = Gap(name="recover/7", why="a backup was put back", at=100, holds=False)
+    assert not Facts(agent="till/a").may_lack_calls()
+    assert Facts(agent="till/a", unheard=["p9/0123"]).may_lack_calls()
+    assert Facts(agent="till/a", gap=lenient).may_lack_calls()
+
+
 def test_cannot_be_known_in_a_gap():
     call, gap = step(), Gap(name="recover/7", why="a backup was put back", at=100)
     assert "a backup was put back (recover/7)" in verdict(call, gap=gap).doubt
