@@ -6,7 +6,7 @@ from functools import partial
 from random import Random
 from secrets import compare_digest
 from types import SimpleNamespace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import coordinator.leader.collector as collector
 import coordinator.ledger.records as records
@@ -49,6 +49,9 @@ if TYPE_CHECKING:
     from protocol.system.uptime import Clocks
     from simulations.options import Options
 
+MEMBER_BYTES: Final = 2048
+"""Twice what a member with shards of three kinds adds to a topology."""
+
 
 class SeededNames:
     """Stands in for `secrets`. Names of effect ledgers get into snapshots, whose digests and sizes steer a run."""
@@ -78,8 +81,9 @@ class Limits:
         self.store_seconds = random.pick((1.0, 4.0)) if random.chance(1, 2) else 60.0
         """Time for one attempt of the leader at the store."""
         self.store_threads = random.pick((1, 2, 6)) if random.chance(1, 2) else driver.OWN_STORE_THREADS
-        self.waiting_bytes = random.pick((4096, 32768)) if random.chance(1, 3) else 32 * MIB
-        """Orders that may wait for a slow participant."""
+        room = random.pick((4096, 32768)) if random.chance(1, 3) else 32 * MIB
+        self.waiting_bytes = max(room, MEMBER_BYTES * (options.nodes + options.spares))
+        """Orders that may wait for a slow participant. As in the product, a topology always fits: else nobody could join."""
         self.idle_seconds = random.pick((3.0, 30.0))
         self.write_seconds = random.pick((2.0, 20.0))
         self._rules = Retention(keep_last=stream(seed, "retention").pick((2, 3)), keep_hourly=0, keep_daily=0)

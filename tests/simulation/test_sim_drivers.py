@@ -91,13 +91,13 @@ def test_whoever_breaks_the_rules_of_the_control_connection_loses_it_and_harms_n
 
 def test_a_participant_that_takes_no_orders_loses_its_connection_and_comes_back():
     """It is stopped while an operator starts and aborts epochs; what waits for it is bounded (`WAITING_BYTES_MAX`)."""
-    limits = Limits(Options(seed=4))
+    options = Options(seed=4, nodes=2, coordinators=1, faults_ns=8 * SECOND, deadline_ns=8 * SECOND)
+    limits = Limits(options)
     assert (limits.waiting_bytes, limits.window) == (4096, 256), "a seed with little room"
     begin, step = 3 * SECOND, 45 * MS
     faults = [Fault(kind="pause", at_ns=begin, for_ns=2800 * MS, who="p1")]
     faults += [Fault(kind="trigger", at_ns=begin + at * step) for at in range(60)]
     faults += [Fault(kind="abort", at_ns=begin + at * step + 30 * MS) for at in range(60)]
-    options = Options(seed=4, nodes=2, coordinators=1, faults_ns=8 * SECOND, deadline_ns=8 * SECOND)
     outcome = run(Run(options=options, faults=faults))
     assert outcome.ok, outcome.text
     assert outcome.probes["hub.too_slow"]
