@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from participant.effects.entries import Entry
     from participant.runtime.shared.lease import LeaseKeeper
     from participant.runtime.steps.ledger_client import LedgerClient
+    from participant.runtime.steps.places import Places
     from participant.runtime.steps.running import RunningStep
     from participant.runtime.user_code.hooks import Hooks
     from protocol.epochs.course import Course
@@ -82,6 +83,7 @@ class StepCaller:
 
     Args:
         ledger: The effect ledger that records them.
+        places: Knows what undone turns have left.
         pause: Waits between two attempts. Called with the step and nanoseconds.
         hooks: They go around each call of a step's function or resolver.
         lease: Says when a step that must not be repeated may begin; None: always.
@@ -90,6 +92,7 @@ class StepCaller:
     def __init__(
         self,
         ledger: LedgerClient,
+        places: Places,
         pause: Callable[[RunningStep, int], Awaitable[None]],
         hooks: Hooks | None,
         lease: LeaseKeeper | None,
@@ -98,6 +101,7 @@ class StepCaller:
         self._hooks = hooks if hooks is not None and hooks.of_steps else None
         self._instead = None if hooks is None else hooks.instead
         self._ledger = ledger
+        self._places = places
         self._pause = pause
         self._timers = LateTimers()
         self.counts = dict.fromkeys(("steps_done", "steps_replayed", "steps_in_doubt", "steps_diverged"), 0)
@@ -132,9 +136,9 @@ class StepCaller:
         try:
             if lease is not None and not lease.use() and await ledger.ask(lambda: ledger.backend.entry(token)) is None:
                 await lease.wait()  # before the claim, which would leave the step in doubt at the next host
-            if facts is not None and call.course is not None:
+            if call.course is not None:
                 await self._read_released(step, context, call.course)
-                call.course.exact &= not facts.may_lack_calls()
+                call.course.exact &= facts is None or not facts.may_lack_calls()
             fp("effect.before_claim")
             asked_at = ledger.now()
             answer = await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence()))
@@ -168,8 +172,9 @@ class StepCaller:
 
     async def _read_released(self, step: RunningStep, context: Context, course: Course) -> None:
         """A new claim replaces a released one, which alone may know of earlier calls, and of who has released it."""
-        run = run_of(context)
-        if run.has_past and step.call.position not in run.earlier.ranks:
+        run, call = run_of(context), step.call
+        without_end = run.has_past and call.position not in run.earlier.ranks
+        if without_end or self._places.was_released(call.turn_id, step.token):
             entry = await self._ledger.ask(partial(self._ledger.backend.entry, step.token))
             if entry is not None and entry.state is State.RELEASED:
                 meet(course, entry)

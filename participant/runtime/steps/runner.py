@@ -124,7 +124,7 @@ class StepRunner(Part):
         self._places = Places(self._ledger, hosts)
         self._running = RunningSteps(self._ledger, self)
         self.stay = self._running.stay
-        self._caller = StepCaller(self._ledger, self._running.pause, hooks, lease)
+        self._caller = StepCaller(self._ledger, self._places, self._running.pause, hooks, lease)
         self.times = self._caller.times
         self.questions = Questions(self._ledger, hosts, clock, self, listener.question_asked)
         self.trails = Trails(self._ledger, self._places, cluster, self.spawn)

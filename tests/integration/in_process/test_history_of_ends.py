@@ -43,6 +43,8 @@ def transfer(way: str) -> str:
     CALLS[way] += 1
     if way == "busy" and CALLS[way] < 4:
         raise NotDone("busy")
+    if CALLS["closed"]:
+        raise NotDone("closed")
     if way == "declined" and CALLS[way] == 1:
         raise StepFailed("declined")
     if way.startswith("doubt") and CALLS[way] == 1:
@@ -134,6 +136,20 @@ async def test_after_a_restore_a_payment_and_an_answer_are_listed_once(folder, c
             ("committed", RAN, ("answered", None, "program")),
             ("committed", RECORDED, ("recorded", None, "program")),
         ]
+
+
+@pytest.mark.parametrize(("kind", "calls"), [(Strict, 2), (Payout, 3)])
+async def test_after_a_restore_the_calls_that_did_not_happen_still_count(folder, cleancut, ends, kind, calls):
+    async with Participant(kind("a"), folder=folder) as desk:
+        await cleancut("epoch", "trigger", "--name", "before")
+        CALLS["closed"] = 1
+        await desk.ingest(f"{kind.kind}/a", Pay("late"), token="t")
+        await until(lambda: desk.stopped or desk.dead_letters)
+        CALLS["closed"] = 0
+        await cleancut("epoch", "restore", "before", "--yes")
+        await desk.wait_quiet()
+        assert (await ends("t"))[-1] == ("committed", ("ran", calls, None))
+        assert CALLS["late"] == calls
 
 
 async def test_it_says_who_has_retried_dropped_resumed_or_cancelled(folder, cleancut, ends):

@@ -71,6 +71,7 @@ SLOW = {
     "stand-in-after-recover-from-an-older-ledger",
     "stand-in-takes-the-log-back",
     "stand-ins-that-end-before-they-begin",
+    "step-released-before-a-rollback",
     "topology-larger-than-the-queue",
     "turns-of-a-twin-whose-log-is-closed",
     "twin-finds-the-base-of-one-that-left",
