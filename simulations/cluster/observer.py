@@ -281,6 +281,7 @@ class ParticipantObserver:
         self._judged(self._life.ghost.recovered, self._found, *told)
 
     def log_claimed(self, number: int) -> None:
+        self._history.claimed(self._life)
         self._judged(self._life.ghost.claimed, number)
 
     def log_begun(self, number: int) -> None:

@@ -298,6 +298,10 @@ class Turns:
         line.by_stand_in, line.raced = True, None
         return line
 
+    def is_raced(self, life: GhostLife) -> bool:
+        """Whether an earlier process has written its last record after this one started."""
+        return any(line.raced is life for line in self._lines.values())
+
     def claimed(self, life: GhostLife, number: int) -> None:
         """A process has written a record of its own behind what it has read. No other process can write behind that.
 

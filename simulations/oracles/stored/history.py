@@ -95,6 +95,8 @@ class TurnHistory:
         """Participant -> the last record that all replays of its log have found, since its agents last started."""
         self._found: dict[ParticipantLife, int] = {}
         """Process -> the last record that its own replay has found. It counts if a twin has started the agents since."""
+        self._raced: set[ParticipantLife] = set()
+        """Processes whose replay counts only once they have written."""
         self._puts: dict[ParticipantLife, _Puts] = {}
         self._order: list[_Happened] = []
         self._ends = StepEnds(cluster)
@@ -137,6 +139,19 @@ class TurnHistory:
         if recovered is None:
             return  # it goes on from no log, and another process may still begin one
         self._found[life] = number
+        # Records that came while it read may keep it from writing. Then it ends, and the next process finds them.
+        if self._cluster.ghost.turns.is_raced(life.ghost):
+            self._raced.add(life)
+        else:
+            self._log_ends(life)
+
+    def claimed(self, life: ParticipantLife) -> None:
+        """A process has written a record of its own behind what it has found."""
+        if life in self._raced:
+            self._log_ends(life)
+
+    def _log_ends(self, life: ParticipantLife) -> None:
+        number = self._found[life]
         self._replayed[life.name] = min(number, self._replayed.get(life.name, number))
 
     def begins(self, life: ParticipantLife, *, resumed: bool) -> None:

@@ -93,7 +93,10 @@ class Code:
             with suppress(FencedError):
                 life.ingest(cashiers(life)[0], Ping())
 
-        healthy = [life for life in self._processes() if life.member and not life.deploying and cashiers(life)]
+        # A rollback waits for code that fits. One that was cut off is still a member until it hears of it.
+        incarnation = self._cluster.oracles.history.incarnation
+        members = [life for life in self._processes() if life.member and life.machine.incarnation == incarnation]
+        healthy = [life for life in members if not life.deploying and cashiers(life)]
         self.pinged = False
         while not self.pinged and any(life.alive for life in healthy):
             if world.now > end:

@@ -78,6 +78,7 @@ SLOW = {
     "twin-reads-between-a-new-log-and-its-base",
     "twin-that-found-no-log",
     "twin-that-slept-through-commits",
+    "twin-that-writes-before-its-successor-does",
     "twin-writes-behind-its-successor",
     "usage-of-an-agent-that-moved-on",
     "write-of-the-dead-after-a-power-loss",
