@@ -136,7 +136,7 @@ class StepCaller:
         try:
             if lease is not None and not lease.use() and await ledger.ask(lambda: ledger.backend.entry(token)) is None:
                 await lease.wait()  # before the claim, which would leave the step in doubt at the next host
-            if call.course is not None:
+            if call.course is not None and (facts is not None or self._places.released):
                 await self._read_released(step, context, call.course)
                 call.course.exact &= facts is None or not facts.may_lack_calls()
             fp("effect.before_claim")
@@ -174,7 +174,7 @@ class StepCaller:
         """A new claim replaces a released one, which alone may know of earlier calls, and of who has released it."""
         run, call = run_of(context), step.call
         without_end = run.has_past and call.position not in run.earlier.ranks
-        if without_end or self._places.was_released(call.turn_id, step.token):
+        if without_end or (call.turn_id, step.token) in self._places.released:
             entry = await self._ledger.ask(partial(self._ledger.backend.entry, step.token))
             if entry is not None and entry.state is State.RELEASED:
                 meet(course, entry)

@@ -63,13 +63,14 @@ class Places:
         self._unsaid: dict[str, tuple[Place, ...]] = {}
         """By token: new places of steps that were undone and are in use again. The ledger does not have these places
         yet."""
-        self._released: set[tuple[bytes, str]] = set()
-        """Message and token of the steps that had not happened when their turns were undone."""
+        self.released: set[tuple[bytes, str]] = set()
+        """Message and token of the steps that had not happened when their turns were undone. Such a step gives the next
+        run no past."""
 
     def rolled_back(self, shards: Shards) -> Expected:
         """Prepare for turns that run again and may come to new places. Run `learn` next, in the task `learning`."""
         self._unsaid.clear()
-        self._released.clear()
+        self.released.clear()
         self._absent, self._expected, self._partial = {}, [], None
         return self.expect(self._hosts, shards)
 
@@ -125,7 +126,7 @@ class Places:
         for entry in entries:
             found.setdefault(history.agent_of(entry), []).append(entry)
             if entry.state is State.RELEASED:
-                self._released.add((entry.message_id, entry.token))
+                self.released.add((entry.message_id, entry.token))
         if partial and undone in self._expected:
             self._partial = history
         for host, each in undone.hosts.items():
@@ -159,10 +160,6 @@ class Places:
     def partial(self) -> bool:
         """Whether `read_ended` is to be called now and then."""
         return self._partial is not None
-
-    def was_released(self, message: bytes, token: str) -> bool:
-        """Whether an undone turn of this message has released the step. That alone gives the next run no past."""
-        return (message, token) in self._released
 
     async def read_ended(self) -> None:
         """Read what ended turns have left in the archive, so that their messages need not be remembered."""
