@@ -26,19 +26,6 @@ def has(program, names):
     block_until(lambda: orders(program) == list(names))
 
 
-def has_after_a_gap(program, cleancut, names):
-    """A participant forgets old steps only every few seconds. Those that it has forgotten by now are in doubt."""
-
-    def settled():
-        if orders(program) == list(names):
-            return True
-        for step in cleancut("effects list --in-doubt")["effects"]:
-            cleancut(f"effects settle {step['token']} --result null")
-        return False
-
-    block_until(settled)
-
-
 def cluster(start, cleancut, count):
     """Makes it. The result starts coordinators by number."""
     ports = free_ports(2 * count)
@@ -162,7 +149,7 @@ def test_without_the_stores_copy_of_the_ledger_the_epochs_are_enough_and_all_are
 
 @pytest.mark.thorough
 def test_a_backup_copies_what_has_changed_and_comes_back_after_retention_has_removed_its_epochs(start, cleancut):
-    program = start("shop")
+    program = start("shop", "expiry=never")
     program.order("a")
     cleancut("epoch trigger --name gold")
     cleancut("backup copy")
@@ -184,7 +171,7 @@ def test_a_backup_copies_what_has_changed_and_comes_back_after_retention_has_rem
     assert (told["epoch"], told["brought_back"]) == (saved, [])
     assert "forgotten by retention" in str(told["warnings"])
     program = start("shop")
-    has_after_a_gap(program, cleancut, "abcdef")
+    has(program, "abcdef")
     assert close_gap(cleancut) == told["gap"]
     cleancut("epoch trigger")
     cleancut("store gc")
@@ -215,7 +202,7 @@ def test_a_slow_backup_keeps_its_epoch_and_a_cluster_that_runs_goes_back_to_it(s
         assert "savepoint backup-" in str(work("bcd")["held"])
         copy(files)
 
-    program = start("shop")
+    program = start("shop", "expiry=never")
     program.order("a")
     cleancut(f"policy set {FEW}")
     copy = FileBackup.copy
@@ -231,7 +218,7 @@ def test_a_slow_backup_keeps_its_epoch_and_a_cluster_that_runs_goes_back_to_it(s
     cleancut("store copy copy/store shop/store")
     assert "forgotten by retention" in str(cleancut(f"epoch restore {saved} --check")["notes"])
     cleancut(f"epoch restore {saved} --yes")
-    has_after_a_gap(program, cleancut, "abcde")
+    has(program, "abcde")
     assert close_gap(cleancut).startswith("restore/")
     work("f")
     assert lines("charges") == list("abcdef")

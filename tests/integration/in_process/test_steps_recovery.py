@@ -27,6 +27,7 @@ from participant import (
     value,
 )
 from participant.agents.failures.policies import Backoff
+from participant.agents.steps.rules import WithSteps
 from participant.effects.backend import MemoryEffects
 from participant.effects.entries import Entry, State
 from participant.effects.ledger import Claimed, Known
@@ -633,6 +634,14 @@ async def test_what_was_done_where_the_ledger_here_does_not_reach_is_found_out_o
             await cluster.idle()
         assert Bank.charges == ["o1", "o2"]
         assert participant.parked == ()
+
+
+async def test_a_step_with_inner_steps_is_not_repeated_where_their_records_may_be_missing(tmp_path: Path):
+    """Its own rule would repeat it, but that rule would see none of the steps that it began at the former host."""
+    Shop.how = {"resolve": WithSteps(lambda _: True)}
+    async with ledgers_of_their_own(tmp_path) as cluster:
+        await gone_elsewhere(cluster, tmp_path, "moved")
+        await in_doubt(cluster)
 
 
 async def crash_with_log(cluster: Cluster, folder: Path, name: str) -> None:
