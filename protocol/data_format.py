@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from typing import Final
 
-DATA_FORMAT: Final = 4
-"""Earlier versions have written 1, and 2 in an encrypted store."""
+DATA_FORMAT: Final = 5
+UNIFIED_FORMAT_MIN: Final = 4
+"""The first number that covers all data. Earlier versions wrote 1, or 2 in an encrypted store."""
 
 
 def too_new(where: object, found: int) -> str:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple, NoReturn
 
 import msgspec
 
-from protocol.data_format import DATA_FORMAT, too_new
+from protocol.data_format import DATA_FORMAT, UNIFIED_FORMAT_MIN, too_new
 from protocol.epochs.digests import FORMAT_KEY, epoch_of_key, manifest_key
 from protocol.epochs.documents import canonical_json, verify_signature
 from protocol.epochs.packs import repack
@@ -72,7 +72,7 @@ def _format_of(store: ObjectStore) -> int:
         number = int(msgspec.json.decode(store.get(FORMAT_KEY, size_max=4 * KIB))["format"])
     except (ObjectMissing, msgspec.MsgspecError, ValueError, LookupError, TypeError, RecursionError):
         return DATA_FORMAT
-    return number if number >= DATA_FORMAT else 1
+    return number if number >= UNIFIED_FORMAT_MIN else 1
 
 
 def _contents(store: ObjectStore, epoch: int, more: dict[str, bytes]) -> Iterator[tuple[str, bytes]]:

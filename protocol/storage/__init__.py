@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from protocol.data_format import DATA_FORMAT, too_new
+from protocol.data_format import DATA_FORMAT, UNIFIED_FORMAT_MIN, too_new
 from protocol.epochs.digests import FORMAT_KEY
 from protocol.epochs.documents import canonical_json
 from protocol.errors import ConfigError, ObjectConflict, ObjectCorrupt, ObjectMissing, SnapshotError
@@ -114,14 +114,14 @@ def ensure_format(
     return _format_of(store, cluster, create=create, mint=mint).identity
 
 
-def raise_format(store: ObjectStore, cluster: ClusterName) -> None:
+def raise_format(store: ObjectStore, cluster: ClusterName, to: int = DATA_FORMAT) -> None:
     """Keep earlier versions of Cleancut out of a store, before this one writes what they would misread. Raises as `ensure_format`.
 
     A store that cannot replace an object in one step keeps its number, because a crash could lose its identity.
     """
     found = store.get(FORMAT_KEY, size_max=4 * KIB)
-    if _checked(store, cluster, found).format < DATA_FORMAT and getattr(store, "atomic_replace", True):
-        store.replace(FORMAT_KEY, canonical_json(msgspec.json.decode(found) | {"format": DATA_FORMAT}))
+    if _checked(store, cluster, found).format < to and getattr(store, "atomic_replace", True):
+        store.replace(FORMAT_KEY, canonical_json(msgspec.json.decode(found) | {"format": to}))
 
 
 def _format_of(store: ObjectStore, cluster: ClusterName, *, create: bool, mint: Callable[[], str]) -> _Format:
@@ -149,7 +149,7 @@ def _checked(store: ObjectStore, cluster: ClusterName, found: bytes) -> _Format:
         ) from None
     if document.format > DATA_FORMAT:
         raise ConfigError("store", too_new(store.url, document.format))
-    if document.format not in {DATA_FORMAT, 2 if document.key else 1}:
+    if document.format < UNIFIED_FORMAT_MIN and document.format != (2 if document.key else 1):
         raise ConfigError(
             "store",
             f"{store.url} has layout version {document.format}, which does not fit the rest of its {FORMAT_KEY}: restore that",

@@ -95,3 +95,13 @@ def test_an_archive_of_a_later_format_is_refused(tmp_path):
     (tmp_path / "later").write_bytes(before + b',"format":9}' + after)
     with (tmp_path / "later").open("rb") as file, pytest.raises(ObjectCorrupt, match="has format 9"):
         Archive(file, "later").verify(None)
+
+
+async def test_a_folder_of_format_4_opens_and_is_raised(own):
+    folder = own.parents[1]
+    await run(folder)
+    for name in MARKS:
+        path = folder / name
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"format": 4}))
+    await run(folder)
+    assert numbers(folder) == [DATA_FORMAT] * 2

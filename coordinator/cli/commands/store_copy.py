@@ -74,7 +74,7 @@ def open_target(session: Session, source: ObjectStore, url: str, name: ClusterNa
     """The store that a copy goes to. It gets the source's ``format.json``, and so the same identity and encryption."""
     import msgspec
 
-    from protocol.data_format import DATA_FORMAT
+    from protocol.data_format import UNIFIED_FORMAT_MIN
     from protocol.epochs.digests import FORMAT_KEY
     from protocol.limits import KIB
     from protocol.storage import connect, ensure_format, raise_format, ready
@@ -105,8 +105,9 @@ def open_target(session: Session, source: ObjectStore, url: str, name: ClusterNa
             renew = True
         if renew:
             target.replace(FORMAT_KEY, described)
-        if msgspec.json.decode(described)["format"] == DATA_FORMAT:
-            raise_format(target, name)
+        source_format = msgspec.json.decode(described)["format"]
+        if source_format >= UNIFIED_FORMAT_MIN:
+            raise_format(target, name, source_format)
     opened = ready(target, name, writable=False, secret_file=session.secret_file)
     if getattr(source, "encrypted", False) and not getattr(opened, "encrypted", False):
         raise Failure(Exit.REFUSED, f"the source is encrypted, and {shown(url)} is not", "copy once without --repair")

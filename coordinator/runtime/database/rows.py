@@ -30,7 +30,8 @@ FROM cleancut_cluster"""
 WRITE: Final = f"""
 WITH allowed AS (
   UPDATE cleancut_cluster
-  SET {", ".join(f"{name} = %({name})s" for name in Head._fields)}, dump = coalesce(%(dump)s::text, dump), renewed = now()
+  SET {", ".join(f"{name} = %({name})s" for name in Head._fields)}, dump = coalesce(%(dump)s::text, dump), renewed = now(),
+    format = greatest(format, {DATA_FORMAT})
   WHERE (term, holder, beat) = (%(old_term)s, %(old_holder)s, %(old_beat)s) AND {UNSAFE} = ''
   AND (%(stamp)s::text IS NULL OR {STAMP} = %(stamp)s) RETURNING one
 ), added AS (
