@@ -321,8 +321,9 @@ class _Model:
             yield event
 
 
-def _get_model(original: Any, agent: Any, run_config: Any) -> Any:
-    model, run = original(agent, run_config), _run()
+def _get_model(original: Any, agent: Any, run_config: Any, *positional: Any, **keywords: Any) -> Any:
+    model = original(agent, run_config, *positional, **keywords)
+    run = _run()
     return model if run is None else _Model(model, agent, run_config, run)
 
 
@@ -366,10 +367,13 @@ async def _tool_step(run: Run, tool: Any, call_id: str, arguments: str, context:
     return output, failed
 
 
-async def _function(original: Any, *, function_tool: Any, context: Any, arguments: str) -> Any:
-    invoke = partial(original, function_tool=function_tool, context=context, arguments=arguments)
+async def _function(original: Any, *positional: Any, **keywords: Any) -> Any:
+    invoke = partial(original, *positional, **keywords)
     if (run := _run()) is None:
         return await invoke()
+    function_tool = keywords["function_tool"]
+    context = keywords["context"]
+    arguments = keywords["arguments"]
 
     async def pair() -> tuple[Any, bool]:
         ctx = current()
@@ -397,9 +401,9 @@ async def _function(original: Any, *, function_tool: Any, context: Any, argument
     return result
 
 
-async def _cancelled(original: Any, **given: Any) -> Any:
+async def _cancelled(original: Any, *positional: Any, **given: Any) -> Any:
     """The runner gives a tool's cancellation to the model. One that leaves a step is Cleancut's own, and ends the run."""
-    return None if RUN.get() else await original(**given)
+    return None if RUN.get() else await original(*positional, **given)
 
 
 async def _native(field: str, original: Any, *, call: Any, **rest: Any) -> Any:
@@ -433,15 +437,16 @@ async def _native(field: str, original: Any, *, call: Any, **rest: Any) -> Any:
     return await original(call=call, **rest)
 
 
-def _cloned(original: Any, items: Any) -> Any:
+def _cloned(original: Any, items: Any, *positional: Any, **keywords: Any) -> Any:
     """Each run begins with a deep copy of its input. With `copy.deepcopy`, that is a third of a turn in a long conversation."""
-    if RUN.get() is not None:
+    if RUN.get() is not None and not positional and not keywords:
         with suppress(ValueError):  # an item is no plain data
             return marshal.loads(marshal.dumps(items))  # noqa: S302 - made in this line
-    return original(items)
+    return original(items, *positional, **keywords)
 
 
 def _wrap(owner: Any, name: str, how: Any) -> None:
+    """Route a function of the SDK through `how`, which must forward the arguments that it does not know."""
     original = getattr(owner, name)
     setattr(owner, name, lambda *arguments, **keywords: how(original, *arguments, **keywords))
 
