@@ -159,6 +159,7 @@ class Wiring(ABC):
             ca_file=config.ca_file,
             authority=getattr(resources.control, "authority", None),
             wake=self.wake,
+            running=lambda task: self.scheduler.running_in(task),
             rests=isinstance(resources.clock, LoopClock),
         )
         # A part gets the parts that were made before it. Of a later one it gets a single function, in a lambda.

@@ -32,12 +32,12 @@ class Worker(Agent, kind="worker"):
     def on_hold(self, ctx: Context, hold: Hold) -> None:
         with (FOLDER / "lock").open() as lock:
             if hold.how == "long":
-                fcntl.flock(lock, fcntl.LOCK_SH)  # long
+                fcntl.flock(lock, fcntl.LOCK_SH)
             elif hold.how == "gil":
                 # The monitor can look only once the GIL is free, so the handler stays in this line until it is named.
-                _ = ctypes.PyDLL(None).flock(lock.fileno(), fcntl.LOCK_SH), WARNINGS.get(timeout=30)  # gil
+                _ = ctypes.PyDLL(None).flock(lock.fileno(), fcntl.LOCK_SH), WARNINGS.get(timeout=30)
             elif lock.read():
-                time.sleep(0.7)  # short
+                time.sleep(0.7)
                 ctx.send(ctx.self_id, hold)
                 return
         self.done.append(hold.how)

@@ -15,7 +15,7 @@ from tests.waiting import block_until
 
 pytestmark = pytest.mark.timeout(180)
 
-PROGRAM = Path(__file__).with_name("busy_process.py")
+NAMED = "Worker.on_hold holds the event loop"
 LONGER_THAN_A_LEASE = 3.5
 
 
@@ -38,11 +38,6 @@ def held(cluster, how):
         (cluster.folder / f"hold.{how}").touch()
         yield
         lock.truncate(0)
-
-
-def named(how):
-    line = next(n for n, text in enumerate(PROGRAM.read_text().splitlines(), 1) if text.endswith(f"# {how}"))
-    return f"Worker.on_hold holds the event loop at {PROGRAM}:{line}"
 
 
 def alerts(cluster):
@@ -68,19 +63,19 @@ def test_a_call_that_holds_the_gil_keeps_its_session_over_a_change_of_leader(clu
         cluster.start("c1")
         block_until(lambda: alerts(cluster) == [(None, GIL_HELD)])
     assert commit(cluster) == ["gil"]
-    assert f"agent worker/a: {named('gil')}" in log(cluster, "busy")
+    assert f"agent worker/a: {NAMED}" in log(cluster, "busy")
     block_until(lambda: alerts(cluster) == [])
 
 
 def test_short_blocks_let_epochs_commit_a_long_one_is_named_and_a_frozen_process_is_lost(cluster):
     with held(cluster, "short"):
-        block_until(lambda: alerts(cluster) == [("worker/a", named("short"))])
+        block_until(lambda: alerts(cluster) == [("worker/a", NAMED)])
         assert commit(cluster) == []
     process = cluster.running["busy"]
     with held(cluster, "long"):
-        block_until(lambda: alerts(cluster) == [("worker/a", named("long"))])
+        block_until(lambda: alerts(cluster) == [("worker/a", NAMED)])
         time.sleep(LONGER_THAN_A_LEASE)
-        assert named("long") in cluster.cleancut("status").stdout
+        assert NAMED in cluster.cleancut("status").stdout
         assert "participant-lost" not in log(cluster, "c1")
         process.send_signal(signal.SIGSTOP)
         block_until(lambda: "participant-lost" in log(cluster, "c1"))

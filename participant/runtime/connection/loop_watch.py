@@ -4,7 +4,7 @@ Three things follow. The watchdog keeps the session. The log and the coordinator
 turn begins for a moment afterwards: a new connection or an epoch needs many rounds of the loop, and would otherwise get
 one round for each long turn.
 
-`holder_of` finds in the stack of the event loop's thread which agent, handler and line hold the loop.
+The monitor thread reads only what the scheduler publishes. Reading a running thread's frames can crash the interpreter.
 """
 
 from __future__ import annotations
@@ -12,22 +12,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import selectors
-import sys
-import threading
-from pathlib import Path
 from time import monotonic
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
-from participant.agents.agent import Agent
-from participant.agents.turn import Turn
 from participant.runtime.connection.monitor import MONITOR
 from participant.runtime.connection.watchdog import BUSY_SECONDS_MAX, NAMED_SECONDS, SILENT_SECONDS, Report
 from protocol.control.alerts import one_line
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-    from types import FrameType
 
 log = logging.getLogger("cleancut.participant.loop")
 
@@ -43,9 +36,6 @@ CATCH_UP_SECONDS: Final = 1.0
 REPEAT_SECONDS: Final = 60.0
 """The log names the same handler at most this often."""
 
-_PACKAGES: Final = Path(__file__).parents[3]
-_LIBRARIES: Final = (f"{Path(os.__file__).parent}/", f"{_PACKAGES}/participant/", f"{_PACKAGES}/protocol/", "<frozen")
-
 
 class LoopWatch:
     """Watches the running loop for one participant.
@@ -58,6 +48,8 @@ class LoopWatch:
         ca_file: The authority of HTTPS coordinators; None: those that this machine trusts.
         authority: The same as PEM, in place of a file.
         wake: Called when turns may begin again.
+        running: Returns the agent and the handler that run in a task, or outside of tasks for None. Both are empty
+            for other code. It is called in the monitor thread.
         rests: Whether turns rest after the loop was held. On a test's clock they do not: a pause of the process would
             decide what the test sees.
     """
@@ -72,10 +64,11 @@ class LoopWatch:
         ca_file: str | None,
         authority: str | None = None,
         wake: Callable[[], None],
+        running: Callable[[asyncio.Task[object] | None], tuple[str, str]],
         rests: bool,
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._thread = threading.get_ident()
+        self._running = running
         self._wake = wake
         self._rests = rests
         self._free = Report(
@@ -91,7 +84,9 @@ class LoopWatch:
         self._late_at = float("inf")
         self._ran_at = self._punctual_at = monotonic()
         self._busy_until = 0.0
-        self._holder: Holder | None = None
+        self._blocker: dict[str, str] = {}
+        """The `agent` and `sentence` to report while the loop is busy."""
+        self._checked_at = 0.0
         self._logged_at: dict[str, float] = {}
 
     def start(self) -> None:
@@ -132,81 +127,43 @@ class LoopWatch:
 
     def _look(self) -> Report:
         now = monotonic()
-        held, behind = now - self._ran_at, now - self._punctual_at
+        held = now - self._ran_at
+        behind = now - self._punctual_at
+        was_late = self._checked_at > self._late_at
+        self._checked_at = now
         if behind > SILENT_SECONDS and held < BUSY_SECONDS_MAX and not self._loop.is_closed():
             self._busy_until = now + CATCH_UP_SECONDS
         if now >= self._busy_until:
-            self._holder = None
+            self._blocker = {}
             return self._free
         if behind > NAMED_SECONDS and now > self._late_at:
-            holder = holder_of(self._thread)
-            # Short delays in a row are named only if an agent causes them. An overloaded machine has them, too.
-            if holder is not None and (holder.agent or held > NAMED_SECONDS):
-                self._holder = holder
-                self._log(holder, behind, now)
+            task = asyncio.current_task(self._loop)
+            agent, handler = self._running(task)
+            if agent:
+                self._name_blocker(agent, handler, behind, now)
+            elif held > NAMED_SECONDS and was_late:
+                # An overloaded machine causes short delays too, and a paused process is late for a single check.
+                self._name_blocker("", _describe(task), behind, now)
         report = self._free.copy()
         report["busy"] = True
-        if self._holder is not None:
-            report["message"] = {**report["message"], "agent": self._holder.agent, "sentence": _sentence(self._holder)}
+        report["message"] = report["message"] | self._blocker
         return report
 
-    def _log(self, holder: Holder, seconds: float, now: float) -> None:
-        if now - self._logged_at.get(holder.function, -REPEAT_SECONDS) >= REPEAT_SECONDS:
-            self._logged_at[holder.function] = now
+    def _name_blocker(self, agent: str, function: str, seconds: float, now: float) -> None:
+        sentence = one_line(f"{function} holds the event loop")
+        self._blocker = {"agent": agent, "sentence": sentence}
+        if now - self._logged_at.get(function, -REPEAT_SECONDS) >= REPEAT_SECONDS:
+            self._logged_at[function] = now
             log.warning(
                 "%s%s, for %.1f s so far. Other agents here and epochs wait meanwhile: use @handler(blocking=True), "
                 "ctx.step or asyncio.to_thread",
-                f"agent {holder.agent}: " if holder.agent else "",
-                _sentence(holder),
+                f"agent {agent}: " if agent else "",
+                sentence,
                 seconds,
             )
 
 
-def _sentence(holder: Holder) -> str:
-    return one_line(f"{holder.function} holds the event loop at {holder.line[-150:]}")
-
-
-class Holder(NamedTuple):
-    """The code that holds an event loop."""
-
-    agent: str
-    """"": the code belongs to no agent."""
-    function: str
-    """The handler, if there is one."""
-    line: str
-    """``file:number`` of the innermost call that is not in a library."""
-
-
-def holder_of(thread: int) -> Holder | None:
-    """What a thread runs now; None: it waits for events, or has ended."""
-    frame = sys._current_frames().get(thread)  # noqa: SLF001 - documented, in spite of its name
-    stack: list[FrameType] = []
-    # The frames outside of the loop's callback only started the loop.
-    while frame is not None and frame.f_code.co_qualname != "Handle._run":
-        stack.append(frame)
-        frame = frame.f_back
-    if not stack or (frame is None and stack[0].f_code.co_filename == selectors.__file__):
-        return None
-    agent, handler = _agent_in(stack)
-    # An agent may be installed like a library.
-    home = None if agent is None else type(agent).__module__
-    own = next((each for each in stack if each.f_globals.get("__name__") == home or not _in_library(each)), stack[0])
-    line = f"{own.f_code.co_filename}:{own.f_lineno}"
-    return Holder(getattr(agent, "id", ""), handler or own.f_code.co_qualname, line)
-
-
-def _agent_in(stack: list[FrameType]) -> tuple[Agent | None, str]:
-    """The agent whose code runs, and its handler. A task that a handler started, or a migration, has an agent and no handler."""
-    for frame in reversed(stack):
-        for name in ("turn", "self", "agent"):
-            found = frame.f_locals.get(name) if name in frame.f_code.co_varnames + frame.f_code.co_cellvars else None
-            if isinstance(found, Turn):
-                return getattr(found.context.host, "agent", None), found.handler_name
-            if isinstance(found, Agent):
-                return found, ""
-    return None, ""
-
-
-def _in_library(frame: FrameType) -> bool:
-    file = frame.f_code.co_filename
-    return file.startswith(_LIBRARIES) or "-packages/" in file
+def _describe(task: asyncio.Task[object] | None) -> str:
+    if task is None:
+        return "code outside of handlers"
+    return f"the task {getattr(task.get_coro(), '__qualname__', task.get_name())}"

@@ -31,7 +31,7 @@ NAMED_SECONDS: Final = 1.0
 BUSY_SECONDS_MAX: Final = 3600.0
 """A process whose event loop is held for this long without a break counts as frozen. It may be in a deadlock."""
 REQUEST_SECONDS: Final = 2.0
-GIL_HELD: Final = "a call into C code holds the GIL, and with it the event loop. If it was made on the loop, the log names its line afterwards"
+GIL_HELD: Final = "a call into C code holds the GIL, and with it the event loop. Move that call to another process"
 
 
 class Report(TypedDict):

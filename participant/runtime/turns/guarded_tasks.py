@@ -43,6 +43,11 @@ def guard_tasks() -> None:
         split_default_pool(loop)
 
 
+def agent_of(task: asyncio.Task[Any]) -> str:
+    """The agent whose turn started a task, or "" for any other task. Safe to call from any thread."""
+    return getattr(task, "cleancut_agent", "")
+
+
 class _Installer:
     """Stands for ``set_task_factory``, and keeps ours the outermost. Libraries for tracing set theirs at any time."""
 
@@ -69,12 +74,18 @@ class _Factory:
     def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:  # noqa: ANN401 - asyncio's own
         context = options.get("context")
         turn = TURN_CONTEXT.get() if context is None else context.get(TURN_CONTEXT)
-        # The participant's own task for a step sees to exits by itself.
-        if turn is None or not self.outermost or (LANE.get() is NO_LANE and not IN_STEP.get() and WATCH.get() is None):
+        if turn is None or not self.outermost:
             return self._make(loop, coroutine, options)
-        if asyncio.iscoroutine(coroutine):
-            coroutine = _Guarded(coroutine, WATCH.get() if context is None else context.get(WATCH))
-        return in_own_lane(partial(self._make, loop, coroutine, options), context)
+        if LANE.get() is NO_LANE and not IN_STEP.get() and WATCH.get() is None:
+            # The participant's own task for a step handles exits itself.
+            task = self._make(loop, coroutine, options)
+        else:
+            if asyncio.iscoroutine(coroutine):
+                coroutine = _Guarded(coroutine, WATCH.get() if context is None else context.get(WATCH))
+            task = in_own_lane(partial(self._make, loop, coroutine, options), context)
+        if isinstance(turn, Context):
+            task.cleancut_agent = turn.self_id
+        return task
 
     def _make(self, loop: asyncio.AbstractEventLoop, coroutine: Any, options: dict[str, Any], task: Any = None) -> Any:  # noqa: ANN401 - as above
         if self._before is not None:

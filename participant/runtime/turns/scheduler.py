@@ -41,7 +41,7 @@ from participant.runtime.turns.blocking import BlockingTurns
 from participant.runtime.turns.calls import CallRunner
 from participant.runtime.turns.cancelling import Cancelling
 from participant.runtime.turns.commits import Commits
-from participant.runtime.turns.guarded_tasks import guard_tasks
+from participant.runtime.turns.guarded_tasks import agent_of, guard_tasks
 from participant.runtime.turns.only_waiting import waits_of
 from participant.runtime.user_code.exits import EXITS, contained
 from participant.runtime.user_code.tracebacks import traceback_of
@@ -160,6 +160,8 @@ class TurnScheduler(Part):
         """Ends an agent whose turn has called `Context.forget`."""
         self.suspects: Suspects | None = None
         """Finds messages that kill the process; None: nobody does."""
+        self._inline_agent = ""
+        """The agent whose turns `run` is executing without a task."""
         self._dropped_wakes = 0
         self._noted: dict[AgentHost, None] = {}
         """See `troubled`."""
@@ -211,6 +213,18 @@ class TurnScheduler(Part):
     def waiting(self) -> int:
         """Number of agents with a message that waits for its next attempt."""
         return sum(1 for host in self.troubled() if host.next_retry() is not None)
+
+    def running_in(self, task: asyncio.Task[Any] | None) -> tuple[str, str]:
+        """The agent and handler that run in a task, or outside of tasks for None. Both are empty for other code.
+
+        Another thread calls this, so each attribute is read once.
+        """
+        agent = self._inline_agent if task is None else agent_of(task)
+        runner = self._runners.get(agent)
+        turn = None if runner is None else runner.host.turn
+        if turn is None:
+            return "", ""
+        return agent, turn.handler_name
 
     def troubled(self) -> list[AgentHost]:
         """Agents that may have failed messages or wait for people. Heartbeats ask only these, however many are awake."""
@@ -364,12 +378,14 @@ class TurnScheduler(Part):
                         break
                 runner = ready.popleft()
                 runner.queued = False
+                self._inline_agent = runner.host.id
                 self._burst(runner, self._clock.now(), lap, end)
                 # Check the time after a turn, not before it. So each slice runs at least one turn, however slow the
                 # computer is.
                 if (lap := stopwatch()) >= end:
                     break
         finally:
+            self._inline_agent = ""
             if self.suspects is not None:
                 self.suspects.rest()
             self._hand_in()
