@@ -145,8 +145,8 @@ class CoordinatorConfig:
     join: bool = False
     """This coordinator comes into a running group by `cleancut coordinators add`, which sets this. It never founds a group; `peers` only
     says where it finds one. Leave it set."""
-    lease_ms: int = 3_000
-    """A participant that is silent for this long is lost. At least 1000."""
+    lease_ms: int = 0
+    """Overrides the policy's `silence_timeout_ms` while this coordinator leads. At least 1000; 0: no override."""
     fences: Mapping[str, str] = field(default_factory=dict)
     """Sinks that must know of a rollback before the first agent is restored, so that they refuse processes of before. Name -> place:
     ``file:/path`` of a `FileSink`, ``sqlite:/path#sink`` of a `SqlSink`, or a URL that takes ``PUT {"incarnation": n}``. The same at
@@ -165,7 +165,8 @@ class CoordinatorConfig:
             raise ConfigError("store", "is empty: name the folder that holds the epochs")
         if self.timing not in TIMINGS:
             raise ConfigError("timing", f"{self.timing!a} is not one of {', '.join(TIMINGS)}")
-        _whole_number("lease_ms", self.lease_ms, 1_000)
+        if self.lease_ms != 0:
+            _whole_number("lease_ms", self.lease_ms, 1_000)
         for name in ("log_json", "allow_plain_http", "rejoin", "join"):
             if not isinstance(getattr(self, name), bool):
                 raise ConfigError(name, "must be true or false")

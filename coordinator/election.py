@@ -7,12 +7,15 @@ Rules:
     * A command counts when the write that has it is confirmed.
     * A write that is not confirmed ends the term, whatever became of it. Its writer reads the rows like anybody else, and may
       begin the next term at once. Nobody acts on what was only read before a write of their own is confirmed on top of it.
-    * The lease is free when it was given up, or when its beat has stood still for `LEAD_NS` on the reader's own clock.
-    * A leader counts its lease from when it sent the last confirmed write. So it stops before another one begins, even if it
-      hears nothing. The ledger does not need that, but participants take a leader's word that their agents are still theirs.
-    * A leader that has the database, and that none of two or more other workers reaches, stands back. Otherwise one machine
-      with a wrong address or a closed firewall would keep all others out. For the same reason a worker that has long been
-      without a session lets the others go first.
+    * The lease is free when it was given up, or when its beat has stood still for the silence timeout on the reader's
+      own clock. If the holder's port is closed, `LEAD_NS` is enough.
+    * A leader counts its lease from when it sent the last confirmed write, so it stops before the silence timeout lets
+      another one begin. It confirms to participants that their agents are still theirs only within `LEAD_NS` of that
+      write. So a port that wrongly looks closed, or a shortened timeout, cannot make it confirm something false.
+    * A leader that no other worker reaches steps down, so that one machine behind a firewall cannot keep all others
+      out. It does so if it can reach one of them, or if there are at least two. The latter does not apply if it could
+      not reach its own predecessor: then the network isolates all workers, and another leader would be no better.
+    * A worker without a session lets those with a session take the lease first.
     * A checksum runs through all entries. A replica that the rows do not continue is read anew from the dump.
 """
 
@@ -22,13 +25,11 @@ import zlib
 from functools import reduce
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from protocol.limits import LEAD_BEAT_NS, LEAD_NS, LEDGER_ROWS_APART, SEAT_NS
+from protocol.limits import LEAD_BEAT_NS, LEAD_NS, LEDGER_ROWS_APART, SEAT_NS, SILENCE_NS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-_HELD_NS: Final = LEAD_NS - LEAD_NS // 20
-"""The clocks of two machines do not run at quite the same rate."""
 _HURRY_NS: Final = LEAD_BEAT_NS // 5
 """Between two looks while another leader is expected."""
 
@@ -93,11 +94,19 @@ class Election:
     Attributes:
         head: As last seen. The replica has exactly its entries.
         url: Of this coordinator's API.
+        silence_ns: The policy's silence timeout.
     """
 
     def __init__(self, holder: str) -> None:
         self.holder, self.url = holder, ""
         self.head = Head()
+        self.silence_ns = SILENCE_NS
+        self._waited_ns = LEAD_NS
+        self._closed: Head | None = None
+        """The row as it was when its holder's port was found closed."""
+        self._renewed_at = 0
+        self._defers_to_members = False
+        self._took_from_outside = False
         self._loaded = False
         self._still_since = self._looked_at = 0
         self._term_max = self._abstains_until = 0
@@ -127,19 +136,49 @@ class Election:
         return True
 
     @property
+    def wants_probe(self) -> bool:
+        """Whether the leader has missed a beat, so that its port should be probed."""
+        return not self.is_free and bool(self.head.url) and self._looked_at - self._still_since > LEAD_BEAT_NS
+
+    def port_closed(self, head: Head) -> None:
+        """Nothing listens at the URL in this row. The holder's next beat cancels that evidence."""
+        self._closed = head
+
+    @property
+    def patience_ns(self) -> int:
+        """How long the holder may be silent. For our own lease: how long its previous holder was waited for."""
+        if self.head.holder == self.holder:
+            return self._waited_ns
+        # A holder without a URL is a command. One with our own URL was an earlier process on this port.
+        if self.head == self._closed or self.head.url in {"", self.url}:
+            return LEAD_NS
+        return max(LEAD_NS, self.silence_ns)
+
+    @property
     def is_free(self) -> bool:
         """Whether the last look has shown that no other coordinator leads."""
-        return self.head.holder in {"", self.holder} or self._looked_at >= self._still_since + LEAD_NS
+        return self.head.holder in {"", self.holder} or self._looked_at >= self._still_since + self.patience_ns
+
+    @property
+    def is_outside(self) -> bool:
+        """Whether this worker has been without a session for much longer than a join takes, while somebody led."""
+        return self._inside_at is not None and self._still_since - self._inside_at > 3 * LEAD_NS
 
     @property
     def may_take(self) -> bool:
         """Whether the lease is free, and the others have had their chance if this one may be out of their reach."""
-        is_outside = self._inside_at is not None and self._still_since - self._inside_at > 3 * LEAD_NS
-        due = max(self._abstains_until, self._still_since + 2 * LEAD_NS if is_outside else 0)
-        return self.is_free and self._looked_at >= due
+        if not self.is_free or self._looked_at < self._abstains_until:
+            return False
+        if self.head.holder == self.holder:
+            return True
+        free_since = self._still_since + (self.patience_ns if self.head.holder else 0)
+        if self.is_outside:
+            return self._looked_at >= free_since + 2 * LEAD_NS
+        return not self._defers_to_members or self._looked_at >= free_since + 2 * LEAD_BEAT_NS
 
-    def own_worker(self, now: int, *, has_session: bool) -> None:
-        """How this coordinator's worker stands in the ledger."""
+    def own_worker(self, now: int, *, has_session: bool, others_have: bool = False) -> None:
+        """Note whether this coordinator's worker has a session, and whether other candidates have one."""
+        self._defers_to_members = others_have and not has_session
         if has_session or self._inside_at is None:
             self._inside_at = now
 
@@ -150,8 +189,8 @@ class Election:
     def pause_ns(self, now: int) -> int:
         """Time until the next statement, if nothing is proposed."""
         if self.leads_until is not None:
-            return max(0, self.leads_until - _HELD_NS + LEAD_BEAT_NS - now)
-        left_ns = self._still_since + LEAD_NS - now
+            return max(0, self._renewed_at + LEAD_BEAT_NS - now)
+        left_ns = self._still_since + self.patience_ns - now
         # Others may have seen the last beat earlier, and take over earlier by so much.
         return min(left_ns, _HURRY_NS) if 0 < left_ns <= LEAD_BEAT_NS else LEAD_BEAT_NS
 
@@ -160,6 +199,9 @@ class Election:
     def take(self, now: int, *, above: int) -> Write:
         """The write that begins a term, above that of the ledger."""
         before = self.head
+        self._waited_ns = self.patience_ns
+        if before.holder != self.holder:
+            self._took_from_outside = self.is_outside
         term = max(self._term_max, above) + 1
         after = before._replace(term=term, holder=self.holder, beat=before.beat + 1, url=self.url)
         return Write(before, after, now)
@@ -186,12 +228,27 @@ class Election:
         """The database has committed a write. The replica is to take it."""
         self.head, self._term_max = write.after, max(self._term_max, write.after.term)
         goes_on = self.leads_until is not None or write.after.term != write.before.term
-        until = write.sent_at + _HELD_NS
+        self._renewed_at = write.sent_at
+        until = write.sent_at + _less_drift(max(LEAD_NS, self.silence_ns))
         self.leads_until = until if goes_on and now < until else None
 
-    def count_others(self, now: int, *, seats: int, heard: bool) -> None:
-        """A leader finds so many other workers listed in the database. `heard`: one of them has a session."""
-        if heard or seats < 2:
+    def is_unrivalled(self, now: int) -> bool:
+        """Whether this coordinator leads, and has committed so recently that no other one can have taken over."""
+        return self.leads_until is not None and now < self._renewed_at + _less_drift(LEAD_NS)
+
+    def count_others(self, now: int, *, seats: int, heard: bool, reaches_one: bool = False) -> None:
+        """Step down if the other workers have been unable to reach this leader for long.
+
+        Args:
+            now: Instant.
+            seats: How many other workers the database lists.
+            heard: One of them has a session, or has asked for one lately.
+            reaches_one: The port of one of them accepts this leader's connections.
+        """
+        if heard:
+            self._took_from_outside = False
+        has_successor = reaches_one or (seats >= 2 and not self._took_from_outside)
+        if heard or not has_successor:
             self._alone_since = None
         elif self._alone_since is None:
             self._alone_since = now
@@ -208,6 +265,11 @@ def begun_anew(head: Head, dump: str) -> Head:
     """The row in which nobody leads, and this dump takes the place of all entries."""
     # No entry has this number, so every replica reads the dump.
     return _with_dump(head._replace(holder="", url="", beat=head.beat + 1, last=head.last + 1), dump)
+
+
+def _less_drift(duration_ns: int) -> int:
+    """Shorten a lease, because the clocks of two machines do not run at quite the same rate."""
+    return duration_ns - duration_ns // 20
 
 
 def _with_dump(head: Head, dump: str) -> Head:

@@ -26,7 +26,7 @@ import msgspec
 from protocol.control.triggers import Triggers
 from protocol.errors import ConfigError
 from protocol.ids import Duration, Instant
-from protocol.limits import CONCURRENT_EPOCHS_MAX, EPOCH_DEADLINE_NS
+from protocol.limits import CONCURRENT_EPOCHS_MAX, EPOCH_DEADLINE_NS, SILENCE_NS
 from protocol.settings import read_choice, read_setting
 
 MILLISECOND_NS: Final = 1_000_000
@@ -63,6 +63,9 @@ class PolicySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     recovery: Literal["auto", "manual", "off"] = "auto"
     """What follows the loss of a participant. ``auto``: a rollback, as soon as all agents have a host. ``manual``: nothing until an
     operator asks for one. ``off``: the others go on, and the state of its agents is lost."""
+    silence_timeout_ns: _Count = SILENCE_NS
+    """A participant, or the leading worker, is replaced after this long without a sign of life. At least one second.
+    A process whose port is closed is replaced without this wait."""
     takeover_after_ns: _Count = 30_000 * MILLISECOND_NS
     """Agents of a lost participant go to others that take their kind after this long. 0: they wait for it to come back."""
     max_rollbacks: _Count = 10
@@ -94,6 +97,9 @@ class PolicySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """For how long the records of turns are kept, counted back from the newest epoch. 0: there is no history."""
 
     def __post_init__(self) -> None:
+        if self.silence_timeout_ns < 1_000 * MILLISECOND_NS:
+            given = self.silence_timeout_ns // MILLISECOND_NS
+            raise ValueError(f"silence_timeout_ms must be at least 1000, got {given}")
         if self.min_interval_ns > self.max_interval_ns:
             low, high = self.min_interval_ns // MILLISECOND_NS, self.max_interval_ns // MILLISECOND_NS
             raise ValueError(f"min_interval_ms ({low}) is more than max_interval_ms ({high}); set both")
@@ -140,6 +146,7 @@ class PolicySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             "tolerable_failures": self.tolerable_failures,
             "max_concurrent": self.max_concurrent,
             "recovery": self.recovery,
+            "silence_timeout_ms": self.silence_timeout_ns // MILLISECOND_NS,
             "takeover_after_ms": self.takeover_after_ns // MILLISECOND_NS,
             "max_rollbacks": self.max_rollbacks,
             "rollback_window_ms": self.rollback_window_ns // MILLISECOND_NS,

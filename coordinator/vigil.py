@@ -7,18 +7,13 @@ A leader that is only busy may share an overloaded machine with them. Then takeo
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from coordinator.leader.events import LeaderLapsed
-from protocol.limits import LEAD_BEAT_NS, LEAD_NS
+from protocol.limits import LEAD_BEAT_NS
 
 if TYPE_CHECKING:
     from coordinator.election import Head
-
-_GAP_NS: Final = 2 * LEAD_BEAT_NS
-"""A longer time between two rounds means that the database has hung."""
-_BUSY_NS: Final = LEAD_NS * 3 // 5
-"""A watchdog speaks more often than this. An older word may be from before the leader's end."""
 
 
 class Vigil:
@@ -26,23 +21,35 @@ class Vigil:
 
     def __init__(self) -> None:
         self._holder = ""
-        self._term = self._answered_at = self._answers_since = self._busy_until = 0
+        self._term = self._answered_at = self._answers_since = 0
+        self._busy_at: int | None = None
         self._lapsed: LeaderLapsed | None = None
 
-    def saw(self, head: Head, now: int, *, ours: bool, failed: bool) -> None:
-        """A round with the database has ended. `ours`: the lease in `head` is this coordinator's."""
-        if failed or now - self._answered_at > _GAP_NS:
+    def saw(self, head: Head, now: int, waited_ns: int, *, ours: bool, failed: bool) -> None:
+        """A round with the database has ended.
+
+        Args:
+            head: The lease row.
+            now: Instant.
+            waited_ns: How long a leader must be silent before it is replaced.
+            ours: The lease is this coordinator's.
+            failed: The database has not answered.
+        """
+        has_hung = now - self._answered_at > waited_ns // 2
+        if failed or has_hung:
             self._answers_since = now
         if head.term != self._term:
             # The first round may end a little after the look from which the lease is counted.
-            watched = ours and self._holder and now - self._answers_since >= LEAD_NS - LEAD_BEAT_NS
-            self._lapsed = LeaderLapsed(silent=self._holder) if watched and now >= self._busy_until else None
+            watched = ours and self._holder and now - self._answers_since >= waited_ns - LEAD_BEAT_NS
+            # An older report of the watchdog may be from before the leader's end.
+            is_busy = self._busy_at is not None and now - self._busy_at < waited_ns * 3 // 5
+            self._lapsed = LeaderLapsed(silent=self._holder) if watched and not is_busy else None
         self._holder, self._term, self._answered_at = "" if ours else head.holder.rpartition(".")[0], head.term, now
 
     def busy(self, worker: str, now: int) -> None:
         """A watchdog says that its worker's process runs, and is held."""
         if worker == self._holder:
-            self._busy_until = now + _BUSY_NS
+            self._busy_at = now
 
     def take(self) -> LeaderLapsed | None:
         """What this coordinator's machine is to learn, once it leads."""

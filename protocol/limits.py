@@ -207,7 +207,7 @@ RAFT_JOURNAL_REWRITE_BYTES_MIN: Final = 16 * MIB
 """A smaller journal is not rewritten to get rid of cut-off entries and old terms."""
 
 LEAD_NS: Final = 2_000_000_000
-"""In a database, another worker leads once the leader has not renewed its lease for so long. A commit must take well under it."""
+"""In a database, no other worker leads for this long after the leader's last commit, even if its port is closed."""
 LEAD_BEAT_NS: Final = LEAD_NS // 4
 """So often the leader renews its lease, and each other worker reads it."""
 LEDGER_ROWS_APART: Final = 256
@@ -225,8 +225,10 @@ MARK_KEPT_MAX: Final = 32
 """Addresses and earlier servers that a database's mark keeps. A worker that has slept through more restarts takes them for a loss."""
 
 SECRET_BYTES_MIN: Final = 32
+SILENCE_NS: Final = 15_000_000_000
+"""Default of the policy's silence timeout. It outlasts a VM migration, CPU throttling or a short network outage."""
 LEASE_NS: Final = 3_000_000_000
-"""A participant whose control connection is silent this long is lost."""
+"""The leader paces its checks, and notices its own pauses, as if the silence timeout were at most this long."""
 RECONNECT_NS: Final = 5_000_000_000
 """What a new leader adds to the first lease of each participant: 1.5 s until it notices that the old one is gone, and 3 s
 that it may hang at a coordinator that is stopped."""
@@ -237,8 +239,6 @@ EFFECT_LEASE_MARGIN_NS: Final = 1_000_000_000
 """A new host waits so much longer, so that a call from the last moment of the old lease reaches its service first."""
 BRIEF_EFFECT_LEASE_NS: Final = 1_000_000_000
 """The effect lease with ``database=``, where a renewal takes one query. Its margin is half as long."""
-WORKER_LEASE_NS: Final = 2_000_000_000
-"""`LEASE_NS` with ``database=``. A worker that is replaced without need only joins again, and nothing is undone."""
 WARY_NS: Final = 60_000_000_000
 """For so long after a worker was lost, its agents note their messages in the database before their turns begin. A client sends
 a message that was not acknowledged again well within that."""

@@ -146,6 +146,7 @@ class Coordinator:
             self.ledger,
             coordinator=self.name,
             client=f"{self.name}.{self.boots}",
+            lease_ns=LEASE_NS,
             policy=self.world.policy,
             fork=self.world.fork,
             identity=self.world.identity,

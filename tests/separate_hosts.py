@@ -10,7 +10,7 @@ from pathlib import Path
 from simulations.real.chaos.network import ROUTER, Network
 from tests import databases
 from tests.worker_program import Add, Pass
-from tests.workers import Workers
+from tests.workers import SHORT_SILENCE, Workers
 
 
 def main(folder):
@@ -22,7 +22,7 @@ def main(folder):
         with closing(Workers(f"postgresql://postgres@{ROUTER}:{server.port}/postgres", folder)) as workers:
             # The first one reaches the server as through a proxy in its own pod.
             beside = f"host={server.data} port={server.port} user=postgres"
-            (first,) = workers.start(before=network.on("a"), database=beside)
+            (first,) = workers.start(before=network.on("a"), database=beside, env=SHORT_SILENCE)
             others = [
                 *workers.start(before=network.on("b")),
                 *workers.start(before=network.on("c"), http="0.0.0.0:7400"),

@@ -19,6 +19,8 @@ from tests.waiting import block_until
 from tests.worker_program import Where
 
 PATIENCE = 120
+SHORT_SILENCE = {"CLEANCUT_POLICY_SILENCE_TIMEOUT_MS": "2000"}
+"""Environment of the first worker, for tests that wait until a silent one is replaced."""
 
 
 class Worker:

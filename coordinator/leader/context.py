@@ -32,7 +32,7 @@ class LeaderContext:
         """For reading only."""
         self.ages = ages if ages is not None else Ages()
         self.proposals = Proposals(client)
-        self.leases = Leases(lease_ns)
+        self.leases = Leases(ledger, lease_ns)
         self.term = 0
         """Of this leader; 0 while it does not lead."""
         self.out: list[Effect] = []

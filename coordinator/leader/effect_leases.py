@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING
 from protocol.control.messages import LeaseRenewed
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from coordinator.leader.context import LeaderContext
     from coordinator.leader.leases import Lease
     from protocol.control.lease import LeaseRule
@@ -19,9 +21,11 @@ class EffectLeases:
     Args:
         context: Shared with the other parts.
         needed: Participants may be cut off from this coordinator.
+        is_unrivalled: See `Leader`.
     """
 
-    def __init__(self, context: LeaderContext, *, needed: bool) -> None:
+    def __init__(self, context: LeaderContext, *, needed: bool, is_unrivalled: Callable[[int], bool] | None) -> None:
+        self._is_unrivalled = is_unrivalled
         self._context = context
         self._needed = needed
         self._takers = -1, False
@@ -50,6 +54,8 @@ class EffectLeases:
 
     def renew(self, lease: Lease, asked_at: int, now: Instant) -> None:
         """Answer a live session, unless this leader may have been replaced without knowing it."""
+        if self._is_unrivalled is not None and not self._is_unrivalled(now):
+            return
         if self._context.leases.was_awake(now):
             self._send(lease.session, asked_at)
 

@@ -116,11 +116,11 @@ from protocol.control.messages import (
     TopologyAccepted,
 )
 from protocol.ids import Instant
-from protocol.limits import LEASE_NS, TOPOLOGY_SETTLE_NS
+from protocol.limits import TOPOLOGY_SETTLE_NS
 from protocol.restore.forks import Fork
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from protocol.control.messages import ToCoordinator
 
@@ -151,7 +151,7 @@ class Leader:
             the numbers of commands then begin at 1 again.
         policy: The first policy, for a ledger that has none yet.
         retention: The rules that come with the first policy; None: the default.
-        lease_ns: A participant that is silent this long is lost.
+        lease_ns: A participant that is silent this long is lost. 0: the policy's silence timeout applies.
         fences: Names of the stores and sinks that must acknowledge each incarnation before it is restored.
         fork: What the store says that this cluster is a fork of.
         identity: Identity with which the store was made. The cluster takes it if nothing has happened in it yet. "": a build
@@ -162,6 +162,7 @@ class Leader:
         effect_leases: Participants need effect leases, because they may be cut off from this coordinator.
         in_database: The ledger and all logs are in one database, so no log can be older than the ledger. The participants
             are equal workers, which may declare the same agents, and have brief effect leases.
+        is_unrivalled: For a leader elected in a database: whether no other worker can be leading at an instant.
     """
 
     def __init__(
@@ -172,7 +173,7 @@ class Leader:
         client: str,
         policy: PolicySettings | None = None,
         retention: Retention | None = None,
-        lease_ns: int = LEASE_NS,
+        lease_ns: int = 0,
         fences: tuple[str, ...] = ("store",),
         fork: Fork | None = None,
         identity: str = "",
@@ -181,10 +182,11 @@ class Leader:
         collects: Pace | None = None,
         effect_leases: bool = True,
         in_database: bool = False,
+        is_unrivalled: Callable[[int], bool] | None = None,
     ) -> None:
         self._context = LeaderContext(ledger, client=client, lease_ns=lease_ns, ages=ages, in_database=in_database)
         self._epochs = Epochs(self._context)
-        self._effect_leases = EffectLeases(self._context, needed=effect_leases)
+        self._effect_leases = EffectLeases(self._context, needed=effect_leases, is_unrivalled=is_unrivalled)
         self._stand_ins = StandIns(self._context)
         self._members = Members(self._context, self._epochs.where, settle_ns, self._effect_leases, self._stand_ins)
         self._rollbacks = Rollbacks(self._context, fences, self._stand_ins)

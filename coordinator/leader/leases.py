@@ -20,12 +20,12 @@ import msgspec
 
 from protocol.control.lease import LeaseRule
 from protocol.ids import Instant
-from protocol.limits import LEASE_CHECKS, RECONNECT_NS
+from protocol.limits import LEASE_CHECKS, LEASE_NS, RECONNECT_NS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from coordinator.ledger import TopologyRecord
+    from coordinator.ledger import Ledger, TopologyRecord
 
 
 class Lease(msgspec.Struct, kw_only=True):
@@ -39,6 +39,8 @@ class Lease(msgspec.Struct, kw_only=True):
     """Why its last connection closed."""
     gone_at: Instant | None = None
     """When this leader saw its connection close; None: it is connected, or has not connected to this leader yet."""
+    listens: bool = False
+    """Its port accepted the last probe, so a closed connection does not mean that the process has ended."""
     newcomer: bool = False
     """It became a member with the current topology version, and this leader saw that."""
     grace_ns: int = 0
@@ -55,10 +57,11 @@ class Lease(msgspec.Struct, kw_only=True):
 
 
 class Leases:
-    """All live sessions that this leader knows."""
+    """All live sessions that this leader knows. `override_ns`, unless 0, replaces the policy's silence timeout."""
 
-    def __init__(self, lease_ns: int) -> None:
-        self.lease_ns = lease_ns
+    def __init__(self, ledger: Ledger, override_ns: int) -> None:
+        self._ledger = ledger
+        self._override_ns = override_ns
         self.next_check = Instant(0)
         """When `silent` wants to be asked next."""
         self._unsure_until = Instant(0)
@@ -72,6 +75,16 @@ class Leases:
         self._topology = 0
         self.topology_since = Instant(0)
 
+    @property
+    def lease_ns(self) -> int:
+        """How long a participant may be silent."""
+        return self._override_ns or self._ledger.policy.silence_timeout_ns
+
+    @property
+    def _pace_ns(self) -> int:
+        """Patience with silence must not delay noticing a closed connection, or this leader's own pause."""
+        return self._override_ns or min(self.lease_ns, LEASE_NS)
+
     # --- leadership -------------------------------------------------------------------------------------------------
 
     def begin(self, sessions: Iterable[tuple[str, int]], now: Instant) -> None:
@@ -81,7 +94,7 @@ class Leases:
             for participant, session in sessions
         }
         self._session_of = dict.fromkeys(self._session_of)
-        self.next_check = Instant(now + self.lease_ns // LEASE_CHECKS)
+        self.next_check = Instant(now + self._pace_ns // LEASE_CHECKS)
 
     def end(self) -> list[int]:
         """Leadership is over; returns the connections, which stay open until they are closed."""
@@ -210,22 +223,23 @@ class Leases:
             self.topology_since = now
 
     def was_awake(self, now: Instant) -> bool:
-        """Whether this leader has run for the last lease. One that has slept may not know yet that another one leads."""
-        return self._unsure_until <= now <= self.next_check + self.lease_ns // 2
+        """Whether this leader has run without a pause lately. One that has slept may not know yet that another one leads."""
+        return self._unsure_until <= now <= self.next_check + self._pace_ns // 2
 
     def silent(self, now: Instant, suspect_ns: int | None = None) -> list[Lease]:
         """Sessions whose lease is over, oldest session first. Ask when `next_check` has come.
 
         Args:
             now: Instant.
-            suspect_ns: Sessions whose connection closed this long ago count as silent, too; None: only the lease decides.
+            suspect_ns: Sessions whose connection closed this long ago count as silent, too, unless their port is open.
+                None: only the lease decides.
         """
         if now < self.next_check:
             return []
         slept_ns = now - self.next_check
-        self.next_check = Instant(now + self.lease_ns // LEASE_CHECKS)
-        if slept_ns > self.lease_ns // 2:
-            self._unsure_until = Instant(now + self.lease_ns)
+        self.next_check = Instant(now + self._pace_ns // LEASE_CHECKS)
+        if slept_ns > self._pace_ns // 2:
+            self._unsure_until = Instant(now + self._pace_ns)
             for lease in self._by_session.values():
                 lease.heard_at, lease.grace_ns = now, RECONNECT_NS
                 lease.gone_at = None
@@ -235,5 +249,10 @@ class Leases:
             lease
             for _, lease in sorted(self._by_session.items())
             if now - lease.heard_at > self.lease_ns + lease.grace_ns
-            or (suspect_ns is not None and lease.gone_at is not None and now - lease.gone_at > suspect_ns)
+            or (
+                suspect_ns is not None
+                and not lease.listens
+                and lease.gone_at is not None
+                and now - lease.gone_at > suspect_ns
+            )
         ]

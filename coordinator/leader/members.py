@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from coordinator.leader.probing import Prober
+from coordinator.leader.probing import Prober, has_port
 from coordinator.ledger import (
     AnnounceCommand,
     DismissCommand,
@@ -31,6 +31,7 @@ from coordinator.ledger import (
 from coordinator.ledger.commands import agents_that_fit, command_bytes, sentence, word
 from coordinator.ledger.records import JOINING
 from coordinator.ledger.registration import other_program
+from protocol.channels.addresses import without_key
 from protocol.channels.resumption import Resumption, UnfitLog
 from protocol.control.gaps import NO_GAPS
 from protocol.control.messages import (
@@ -128,6 +129,9 @@ class Members:
         self._settled_at, self._gaps = None, ledger.state.gaps
         self._prober.clear()
         self._context.leases.begin(((each.id, each.session) for each in ledger.participants.all() if each.live), now)
+        for record in ledger.participants.all():
+            if record.live:
+                self._prober.attached(record.session, record.address, now)
         self._context.leases.topology_set(ledger.state.topology, (), now)
         self._members = {member.id: member.session for member in ledger.state.topology.members}
         self._told = ledger.state.topology.version if ledger.state.incarnation_begun else 0
@@ -229,6 +233,7 @@ class Members:
                 continue
             if known is not None and self._is_replaced(known, message, now):
                 continue
+            self._replace_at_address(message, now)
             epoch, until = self._epoch_first
             if not message.agents and not message.hosts and context.ledger.state.epoch < epoch and now < until:
                 continue
@@ -277,6 +282,20 @@ class Members:
         )
         self._mark_lost(lease, cause, now)
         return True
+
+    def _replace_at_address(self, message: Register, now: Instant) -> None:
+        """A new process has the port of a disconnected one. That one has ended, although probes find its port open."""
+        context = self._context
+        if message.stands_in or not has_port(message.address) or context.ledger.policy.recovery == "off":
+            return
+        for lease in context.leases.all():
+            if lease.connection is not None or not (lease.listens or context.in_database):
+                continue
+            record = context.ledger.state.participants.get(lease.participant)
+            if record is None or record.boot_id == message.boot_id:
+                continue
+            if without_key(record.address) == without_key(message.address):
+                self._mark_lost(lease, f"disconnected, and a new process listens at {without_key(record.address)}", now)
 
     def announced(self, participant: str, result: Result) -> None:
         """A part of a long list of agents is in the ledger: propose the next part."""

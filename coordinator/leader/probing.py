@@ -1,26 +1,26 @@
 """Probes that find out whether a participant is gone, or only its connection.
 
-A closed control connection alone says little, so the participant is only suspected, for `SUSPECT_NS`. But a live process
-listens for its peers, whatever happens to its connection to the coordinators. So the leader connects to that address. If the
-machine refuses the connection, no process listens there, and the participant is lost at once.
+A live process listens for its peers, whatever happens to its control connection. So the leader keeps probing the
+address of each participant that is not connected:
 
-Only a refusal counts, and only from an address that took a connection of this leader earlier in the same session. An address
-of another network (loopback on another machine, say) may refuse for ever, and so may a firewall. In all other cases, above all
-without an answer, `SUSPECT_NS` decides. These are participants behind a proxy, those without an address (MQTT, in memory), and
-those whose port another process has taken. A wrong refusal costs a needless rollback and nothing else, because the ledger
-decides who is lost, and sessions fence a process that was declared lost and lives.
+    * The port is closed: the process has ended, and the participant is lost at once.
+    * The port is open: the process may only be paused, so it gets the whole silence timeout.
+    * No answer, or no address (MQTT, in memory): it is lost `SUSPECT_NS` after its connection closed.
 
-If the leader changes at the same moment, the new one has no earlier connection to compare with. Then leases decide.
+An address of another network, or one behind a firewall, may always refuse. So a refusal counts at once only if the
+address has accepted a probe of this leader, or belongs to a worker of a database, which others must be able to reach.
+Otherwise it counts when the participant has had the time to find this leader. A wrong verdict costs a needless failover
+and nothing else, because a process that was declared lost is fenced.
 """
 
 from __future__ import annotations
 
 from heapq import heappop, heappush
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from coordinator.leader.events import Probe
 from protocol.ids import Instant
-from protocol.limits import PROBE_PAUSE_NS
+from protocol.limits import LEASE_NS, PROBE_PAUSE_NS, RECONNECT_NS, SUSPECT_NS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -29,8 +29,10 @@ if TYPE_CHECKING:
     from coordinator.leader.events import Probed
     from coordinator.leader.leases import Lease
 
-_SCHEME: Final = "ws://"
-"""Scheme of the addresses at which a participant's own process listens."""
+
+def has_port(address: str) -> bool:
+    """Whether a participant's own process listens at this address, unlike behind a broker or in memory."""
+    return address.startswith("ws://")
 
 
 class _Target:
@@ -72,11 +74,11 @@ class Prober:
         self._queue.clear()
 
     def attached(self, session: int, address: str, now: Instant) -> None:
-        """A participant has registered: find out whether its address takes connections."""
+        """A participant has registered, or this leader has inherited its session: probe its address."""
         self._due.pop(session, None)
         target = self._targets.get(session)
         if target is None or target.address != address:
-            if not address.startswith(_SCHEME):
+            if not has_port(address):
                 self._targets.pop(session, None)
                 return
             target = self._targets[session] = _Target(address)
@@ -86,7 +88,7 @@ class Prober:
     def disconnected(self, session: int, now: Instant) -> None:
         """Its connection has closed."""
         target = self._targets.get(session)
-        if target is not None and target.answers:
+        if target is not None:
             target.pause_ns = PROBE_PAUSE_NS
             self._schedule(session, now)
 
@@ -118,12 +120,19 @@ class Prober:
         if event.found == "listens":
             target.answers = True
         lease = self._context.leases.lease(event.session)
-        if lease is None or lease.gone_at is None or not target.answers:
+        record = self._context.ledger.participants.by_session(event.session)
+        if lease is None or record is None:
+            return None
+        # A recovery worker shares the port of its host, which stays open when it ends.
+        lease.listens = event.found == "listens" and not record.stands_in
+        if lease.connection is not None:
             return None
         # Probe again until it is back or the ledger has ended the session, because the command for that may fail, too.
         self._schedule(event.session, Instant(now + target.pause_ns))
-        target.pause_ns *= 2
-        return lease if event.found == "refuses" else None
+        target.pause_ns = min(2 * target.pause_ns, SUSPECT_NS)
+        is_overdue = now - lease.heard_at > LEASE_NS + RECONNECT_NS
+        is_conclusive = target.answers or self._context.in_database or is_overdue
+        return lease if event.found == "refuses" and is_conclusive else None
 
     def next_instant(self) -> Iterator[Instant]:
         """When something here is due without any event."""

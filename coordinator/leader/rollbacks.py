@@ -266,7 +266,7 @@ class Rollbacks:
             return
         suspected = context.leases.suspected()
         if suspected:
-            # Within a second it is back or lost. Wait for that, so that one rollback is enough for all that fail together.
+            # It will soon be back or lost. Wait for that, so that one rollback is enough for all that fail together.
             self.waiting = f"{suspected} is suspected"
             return
         epoch = self.points.choose(self._request)

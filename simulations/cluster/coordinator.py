@@ -33,6 +33,7 @@ from coordinator.runtime.http.errors import ApiError
 from protocol.epochs.digests import digest, snapshot_key
 from protocol.errors import Refused, Unreachable
 from protocol.ids import Instant
+from protocol.limits import SILENCE_NS
 from simulations.cluster.demands import check_one_connection
 from simulations.cluster.loop import DriverLoop, Killed
 from simulations.cluster.sockets import ServerSocket
@@ -49,7 +50,7 @@ from simulations.world.event_queue import Process
 from simulations.world.prng import stream
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from coordinator.leader.events import CutRefused, Effect, Event
     from coordinator.leader.fences import Fence
@@ -194,7 +195,13 @@ class CoordinatorLife(Process):
     """One process of a coordinator."""
 
     def __init__(
-        self, cluster: SimulatedCluster, name: str, number: int, dump: tuple[str, int] | None, place: str = ""
+        self,
+        cluster: SimulatedCluster,
+        name: str,
+        number: int,
+        dump: tuple[str, int] | None,
+        place: str = "",
+        is_unrivalled: Callable[[int], bool] | None = None,
     ) -> None:
         """Start.
 
@@ -204,6 +211,7 @@ class CoordinatorLife(Process):
             number: Of this life, from 1.
             dump: Snapshot of a ledger, and how many entries it has.
             place: The participant of which it is a thread; "": it has a machine of its own.
+            is_unrivalled: See `Leader`.
         """
         super().__init__(cluster.world, stream(cluster.options.seed, f"coordinator:{name}"), name)
         self.cluster, self.place = cluster, place or name
@@ -232,12 +240,13 @@ class CoordinatorLife(Process):
                 max_concurrent=options.max_concurrent,
                 recovery=_policy_word(options),
                 durability="turn" if options.turns else "epoch",
+                silence_timeout_ns=options.lease_ns if options.one_url else SILENCE_NS,
                 takeover_after_ns=options.takeover_ns,
                 max_rollbacks=0,
                 keep_history_ns=options.history << 61,
                 fallback="refuse" if options.refuse and not on("policy-ignored") else "newest-good",
             ),
-            lease_ns=options.lease_ns,
+            lease_ns=0 if options.one_url else options.lease_ns,
             fences=cluster.fences,
             fork=None if cluster.forked is None else cluster.forked.fork,
             identity=cluster.identity,
@@ -245,6 +254,7 @@ class CoordinatorLife(Process):
             collects=PACE if options.collects else None,
             effect_leases=options.leases,
             in_database=options.brisk,
+            is_unrivalled=is_unrivalled,
         )
         self.refusals = Refusals(self)
         self.lines: dict[int, ControlLine] = {}

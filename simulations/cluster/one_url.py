@@ -6,6 +6,7 @@ The product's `RowGroup` elects and commits, with its own statements, and the pr
 
 from __future__ import annotations
 
+import asyncio
 from concurrent.futures import Executor, Future
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 
 from coordinator import election
+from coordinator.policy import PolicySettings
 from coordinator.runtime.database.group import RowGroup
 from coordinator.runtime.database.rows import WRITE, LedgerRows
 from coordinator.vigil import Vigil
@@ -34,6 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from contextlib import ExitStack
 
+    from coordinator.runtime.participants.probes import Found
     from protocol.postgres.pool import Pool
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife
@@ -95,7 +98,14 @@ class WorkerCoordinator(CoordinatorLife):
         self.log = log
         self.vigil = Vigil()
         self._failed_at = -LEAD_NS
-        super().__init__(worker.cluster, f"c{worker.name[1:]}", worker.number, None, place=worker.place)
+        super().__init__(
+            worker.cluster,
+            f"c{worker.name[1:]}",
+            worker.number,
+            None,
+            place=worker.place,
+            is_unrivalled=self._is_unrivalled,
+        )
         self._told = Whereabouts(urls=(self.rows.election.url,))
         self._listeners: dict[ParticipantLife, LeaderNews] = {}
         self.driver.hub.said_busy = lambda name: self.vigil.busy(name, self.now)
@@ -122,9 +132,21 @@ class WorkerCoordinator(CoordinatorLife):
             applied=self._applied,
             leadership=self._leadership,
             candidate=True,
+            first_policy=PolicySettings(silence_timeout_ns=self.cluster.options.lease_ns),
+            probe=self._probe_api,
         )
         self.rows.election.url = f"http://{self.name}:1"
         return self.rows
+
+    def _is_unrivalled(self, now: int) -> bool:
+        return self.rows.election.is_unrivalled(now)
+
+    async def _probe_api(self, url: str) -> Found:
+        await asyncio.sleep(self.cluster.probe_travel() / 1e9)
+        other = self.log.lives.get(url.removeprefix("http://").partition(":")[0])
+        if other is None or self.cluster.control_blocked(self.place, other.name):
+            return ""
+        return "listens" if other.alive else "refuses"
 
     def news_for(self, life: ParticipantLife) -> LeaderNews:
         """Each simulated process has a loop of its own, so each gets the news by itself."""
@@ -153,7 +175,9 @@ class WorkerCoordinator(CoordinatorLife):
 
     def _keep_vigil(self) -> None:
         head, failed = self.rows.election.head, bool(self.rows.trouble)
-        self.vigil.saw(head, self.now, ours=head.holder == self.rows.election.holder, failed=failed)
+        self.vigil.saw(
+            head, self.now, self.rows.election.patience_ns, ours=head.holder == self.rows.election.holder, failed=failed
+        )
         if failed:
             self._failed_at = self.now
         if self.machine.leading and (lapsed := self.vigil.take()) is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from protocol.limits import WORKER_LEASE_NS
+from protocol.limits import LEAD_NS
 from simulations.faults.fleet import draw_fleet
 from simulations.options import LEADER, Fault, Run
 from simulations.oracles.election import LONELY_NS
@@ -29,7 +29,7 @@ def draw_one_url(seed: int) -> Run:
     options = run.options
     options.one_url = options.brisk = True
     options.markers = "in-use"
-    options.lease_ns, options.takeover_ns = WORKER_LEASE_NS, MS
+    options.lease_ns, options.takeover_ns = LEAD_NS, MS
     options.tick_ns, options.interval_ns = max(options.tick_ns, 1500 * MS), max(options.interval_ns, 1500 * MS)
     faults = [each for each in run.faults if each.kind not in _NOT_HERE and random.chance(1, 2)]
     if options.nodes > 2 or not random.chance(1, _BUSY_ONE_OF):

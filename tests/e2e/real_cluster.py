@@ -290,7 +290,7 @@ async def real_cluster(
     policy: dict[str, Any] | None = None,
     odd: dict[str, list[tuple[str, str]]] | None = None,
     places: dict[str, tuple[str, str]] | None = None,
-    lease_ms: int = 0,
+    lease_ms: int = 3_000,
     points: dict[str, str] | None = None,
     variables: dict[str, str] | None = None,
     store: Path | None = None,
@@ -306,7 +306,7 @@ async def real_cluster(
         policy: On top of `MANUAL`.
         odd: Odd agents by participant.
         places: Where participants listen, and under what address they are reached.
-        lease_ms: Of participants; 0: the default.
+        lease_ms: Of participants; 0: the policy's silence timeout.
         points: Failpoints and what they do when their ticket is there.
         variables: For every process.
         store: The store's folder, if not in `folder`.

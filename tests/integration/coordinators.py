@@ -222,6 +222,7 @@ class Cluster:
                     f'raft = "127.0.0.1:{line.port if line else ports[2 * other + 1]}"',
                     f'http = "127.0.0.1:{ports[2 * other]}"',
                 ]
+        policy = {"silence_timeout_ms": 3_000, **policy}
         lines += ["[policy]", *(f"{key} = {json.dumps(value)}" for key, value in policy.items())]
         return "\n".join(lines) + "\n"
 

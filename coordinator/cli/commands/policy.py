@@ -67,6 +67,7 @@ def show(session: Session) -> None:
 @click.option(
     "--recovery", type=click.Choice(["auto", "manual", "off"]), help="What the loss of a participant leads to."
 )
+@click.option("--silence-timeout", type=DURATION, help="A silent participant or leading worker is replaced (15s).")
 @click.option("--takeover-after", type=DURATION, help="Agents of a lost participant go to others (30s); 0s: they wait.")
 @click.option(
     "--max-rollbacks", type=click.IntRange(min=0), help="In one window, then an operator decides; 0: no limit."
@@ -103,6 +104,7 @@ def set_policy(
     tolerable_failures: int | None,
     max_concurrent: int | None,
     recovery: str | None,
+    silence_timeout: int | None,
     takeover_after: int | None,
     max_rollbacks: int | None,
     rollback_window: int | None,
@@ -129,6 +131,7 @@ def set_policy(
         "tolerable_failures": tolerable_failures,
         "max_concurrent": max_concurrent,
         "recovery": recovery,
+        "silence_timeout_ms": silence_timeout,
         "takeover_after_ms": takeover_after,
         "max_rollbacks": max_rollbacks,
         "rollback_window_ms": rollback_window,
@@ -202,6 +205,7 @@ def _print(document: Any, chosen: dict[str, Any] | None) -> None:  # noqa: ANN40
         ("keeps", None if get("keep_all") is None else rules_in_words(document)),
         ("history", None if get("keep_history_ms") is None else _history(get("keep_history_ms"))),
         ("recovery", get("recovery")),
+        ("silence timeout", span(get("silence_timeout_ms"))),
         ("takeover after", span(get("takeover_after_ms")) if get("takeover_after_ms") else "never"),
         ("durability", get("durability")),
         ("damaged epoch", _fallback(get("fallback"))),

@@ -15,16 +15,20 @@ from typing import TYPE_CHECKING, TypeVar
 from coordinator.election import Election
 from coordinator.ledger import Ledger
 from coordinator.ledger.results import understood
+from coordinator.policy import FIRST_POLICY
+from coordinator.runtime.participants.probes import probe
 from protocol.control.embedded import Whereabouts
 from protocol.errors import Refused, StoreError, Unreachable
-from protocol.limits import LEAD_BEAT_NS, LEDGER_ROWS_AT_ONCE_MAX, SEAT_NS
+from protocol.limits import LEAD_BEAT_NS, LEDGER_ROWS_AT_ONCE_MAX, SEAT_NS, SEATS_TOLD_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable, Coroutine, Sequence
     from concurrent.futures import Executor
 
     from coordinator.election import Head, Write
+    from coordinator.policy import PolicySettings
     from coordinator.runtime.database.rows import LedgerRows
+    from coordinator.runtime.participants.probes import Found
 
 log = logging.getLogger("cleancut.service")
 T = TypeVar("T")
@@ -42,6 +46,9 @@ class RowGroup:
         applied: Learns of each entry, of its result, and whether it may be old, as after a start or a pause.
         leadership: Learns whether this coordinator leads, and the term; also after each round.
         candidate: It takes the lease when that is free. Otherwise it only follows.
+        first_policy: Applies until the ledger has a policy.
+        probe: Finds out whether anybody listens at a URL.
+        was_contacted: Whether another worker has asked this leader for a session lately.
 
     Attributes:
         trouble: Why the last round has failed; "": it has not.
@@ -58,6 +65,9 @@ class RowGroup:
         applied: Callable[[str, str, bool], object],
         leadership: Callable[[bool, int], object],
         candidate: bool,
+        first_policy: PolicySettings = FIRST_POLICY,
+        probe: Callable[[str], Awaitable[Found]] = probe,
+        was_contacted: Callable[[], bool] = lambda: False,
     ) -> None:
         self.rows = rows
         self.election = Election(holder)
@@ -74,6 +84,12 @@ class RowGroup:
         self._lapse: asyncio.TimerHandle | None = None
         self._sits_until = 0
         self._ending = False
+        self._first_policy = first_policy
+        self._probe = probe
+        self._was_contacted = was_contacted
+        self._probing: asyncio.Task[None] | None = None
+        self._reached: set[str] = set()
+        """URLs of other workers that accepted this leader's last probe."""
 
     @property
     def leads(self) -> bool:
@@ -138,6 +154,8 @@ class RowGroup:
                             await self._wake.wait()
         finally:
             self._resign()
+            if self._probing is not None:
+                self._probing.cancel()
         with suppress(StoreError):  # the lease and the seat run out by themselves
             if (write := self.election.release(self._now())) is not None:
                 await self._in_thread(self.rows.write, write)
@@ -186,9 +204,9 @@ class RowGroup:
 
     async def _follow(self) -> bool:
         await self.catch_up()
-        if self.election.url:
-            own = self._ledger.state.participants.get(self.election.holder.rpartition(".")[0])
-            self.election.own_worker(self._now(), has_session=own is not None and own.live and not own.stands_in)
+        self._note_sessions()
+        if self.election.wants_probe:
+            self._start_probe(self._probe_leader)
         if not self._candidate or not self.election.may_take or self._ending:
             return True
         confirmed = await self._write(self.election.take(self._now(), above=self._ledger.state.term))
@@ -205,18 +223,50 @@ class RowGroup:
         finally:
             _answer(taken, done=confirmed)
         if self.leads and self.election.url and not entries:
-            self._count_others()
+            self._note_sessions()
+            await self._count_others()
         return confirmed
 
-    def _count_others(self) -> None:
+    def _note_sessions(self) -> None:
+        election = self.election
+        if election.url:
+            records = self._ledger.state.participants.values()
+            workers = {record.id for record in records if record.live and not record.stands_in}
+            own = election.holder.rpartition(".")[0]
+            leader = election.head.holder.rpartition(".")[0]
+            election.own_worker(self._now(), has_session=own in workers, others_have=bool(workers - {own, leader}))
+
+    async def _count_others(self) -> None:
         state, url = self._ledger.state, self.election.url
-        heard = any(each.live and state.leader not in {each.id, each.stands_in} for each in state.participants.values())
-        self.election.count_others(self._now(), seats=len({*self.rows.seats} - {url}), heard=heard)
+        heard = self._was_contacted() or any(
+            record.live and state.leader not in {record.id, record.stands_in} for record in state.participants.values()
+        )
+        others = {*self.rows.seats} - {url}
+        if others and not heard:
+            self._start_probe(self._probe_others)
+        reaches_one = bool(others & self._reached)
+        self.election.count_others(self._now(), seats=len(others), heard=heard, reaches_one=reaches_one)
         if not self.leads:
             log.warning(
                 "no other worker reaches this one at %s, so it lets them lead: see listen=, advertise= and http=", url
             )
             self._resign()
+            if (write := self.election.release(self._now())) is not None:
+                await self._in_thread(self.rows.write, write)
+
+    def _start_probe(self, work: Callable[[], Coroutine[None, None, None]]) -> None:
+        """Probes run beside the rounds, which must not wait for an address that does not answer."""
+        if self._probing is None or self._probing.done():
+            self._probing = asyncio.create_task(work(), name="election probe")
+
+    async def _probe_leader(self) -> None:
+        head = self.election.head
+        if await self._probe(head.url) == "refuses":
+            self.election.port_closed(head)
+
+    async def _probe_others(self) -> None:
+        urls = [url for url in self.rows.seats if url != self.election.url][:SEATS_TOLD_MAX]
+        self._reached = {url for url in urls if await self._probe(url) == "listens"}
 
     async def _write(self, write: Write) -> bool:
         if confirmed := await self._in_thread(self.rows.write, write):
@@ -233,6 +283,7 @@ class RowGroup:
             self._ledger.load(dump or Ledger(self._ledger.state.cluster).dump())
         for entry in entries:
             self._applied(entry, understood(self._ledger.apply(entry)), old)
+        self.election.silence_ns = (self._ledger.state.policy or self._first_policy).silence_timeout_ns
 
     def _resign(self) -> None:
         self.election.resign()

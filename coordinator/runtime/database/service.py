@@ -42,7 +42,7 @@ from protocol.control.hosts import WORKERS_HEADER
 from protocol.errors import RecoveryError, Refused, SnapshotError, Unreachable
 from protocol.host_certificates import server_context
 from protocol.ids import CoordinatorId
-from protocol.limits import LEAD_NS, WORKER_LEASE_NS
+from protocol.limits import LEAD_NS
 from protocol.postgres.cluster import TABLES
 from protocol.postgres.pool import Pool
 from protocol.restore.forks import read_fork
@@ -69,7 +69,7 @@ log = logging.getLogger("cleancut.service")
 POLICY: Final = msgspec.structs.replace(FIRST_POLICY, durability="turn", takeover_after_ns=MILLISECOND_NS)
 """A lost worker is not waited for, since its next process has another id."""
 RELEASE_SECONDS_MAX: Final = 2.0
-"""For giving the lease up. After so long it has run out anyway."""
+"""For giving the lease up. After so long the closed port frees it anyway."""
 _NOWHERE: Final = Path("/nonexistent/cleancut")
 """In place of the files that only other coordinators have."""
 
@@ -107,7 +107,6 @@ class DatabaseService:
             store=cluster.store or url,
             data_dir=_NOWHERE,
             secret_file=_NOWHERE,
-            lease_ms=WORKER_LEASE_NS // MILLISECOND_NS,
         )
         self.secret, self.keys = cluster.secret, cluster.keys
         self.store = open_store(config.store, cluster.name, writable=candidate)
@@ -134,13 +133,14 @@ class DatabaseService:
             applied=self._applied,
             leadership=self._leadership,
             candidate=candidate,
+            first_policy=policy,
         )
         leader = Leader(
             self.ledger,
             coordinator=name,
             client=self.group.election.holder,
             policy=policy,
-            lease_ns=WORKER_LEASE_NS,
+            is_unrivalled=self.group.election.is_unrivalled,
             in_database=True,
             fork=fork,
             identity=ensure_format(self.store, cluster.name, create=False),
@@ -260,7 +260,9 @@ class DatabaseService:
     def _leadership(self, leads: bool, term: int) -> None:  # noqa: FBT001 (the shape of the group's callback)
         election = self.group.election
         ours = election.head.holder == election.holder
-        self._vigil.saw(election.head, self.clock.now(), ours=ours, failed=bool(self.group.trouble))
+        self._vigil.saw(
+            election.head, self.clock.now(), election.patience_ns, ours=ours, failed=bool(self.group.trouble)
+        )
         self.driver.leadership_changed(leads, term)
         self.forward.give_up_others(election.head.url)
         if self.leads and (lapsed := self._vigil.take()) is not None:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 from concurrent.futures import wait
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from coordinator.policy import PolicySettings
 from coordinator.runtime.database.service import POLICY, RELEASE_SECONDS_MAX, DatabaseService
 from coordinator.runtime.embedded.loop_thread import LoopThread
 from protocol.control.embedded import Whereabouts
@@ -19,6 +21,9 @@ if TYPE_CHECKING:
     from protocol.control.embedded import ApiPort, RunningWorker
     from protocol.measures import Measures
     from protocol.postgres.cluster import Cluster
+
+SILENCE_VARIABLE: Final = "CLEANCUT_POLICY_SILENCE_TIMEOUT_MS"
+"""Gives a new cluster its silence timeout, as it does with standalone coordinators."""
 
 
 async def start(
@@ -46,6 +51,9 @@ async def start(
         SnapshotError: The database, the store or a port cannot be used.
     """
     policy = msgspec.structs.replace(POLICY, durability=durability)
+    if silence := os.environ.get(SILENCE_VARIABLE):
+        given = PolicySettings.from_document({"silence_timeout_ms": silence})
+        policy = msgspec.structs.replace(policy, silence_timeout_ns=given.silence_timeout_ns)
     coordinator = WorkerCoordinator(await asyncio.to_thread(DatabaseService, url, cluster, name=name, policy=policy))
     try:
         await coordinator.start(hosts, port, tell)

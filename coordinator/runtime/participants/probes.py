@@ -12,8 +12,10 @@ from urllib.parse import urlsplit
 
 Found: TypeAlias = Literal["listens", "refuses", ""]
 
-PROBE_SECONDS: Final = 1.0
-"""For an answer. A participant is suspected for as long as this anyway."""
+PROBE_SECONDS: Final = 2.0
+"""Time limit of a probe. It allows for one lost packet."""
+HANG_UP_SECONDS: Final = 0.05
+"""A proxy in front of a closed port accepts the connection, and closes it within this time."""
 PROBES_MAX: Final = 64
 """Connections at the same time. All participants of a cluster may come, or lose their connection, at one moment."""
 
@@ -40,10 +42,19 @@ async def probe(address: str) -> Found:
                     attempt.setblocking(False)  # noqa: FBT003 (the shape of the standard library)
                     try:
                         await loop.sock_connect(attempt, place)
-                    except ConnectionRefusedError:
-                        refused += 1
-                    else:
-                        return "listens"
+                        if await _stays_open(attempt):
+                            return "listens"
+                    except (ConnectionRefusedError, ConnectionResetError):
+                        pass
+                    refused += 1
     except (OSError, ValueError, TimeoutError):
         return ""  # no such host, no way there, no answer
     return "refuses" if refused and refused == len(places) else ""
+
+
+async def _stays_open(connection: socket.socket) -> bool:
+    try:
+        async with asyncio.timeout(HANG_UP_SECONDS):
+            return bool(await asyncio.get_running_loop().sock_recv(connection, 1))
+    except TimeoutError:
+        return True

@@ -39,7 +39,14 @@ if TYPE_CHECKING:
     from simulations.real.chaos.outcome import Outcome
 
 COORDINATORS: Final = ("c1", "c2", "c3")
-POLICY: Final = ("--interval=2s", "--deadline=10s", "--takeover-after=1s", "--max-rollbacks=0", "--rollback-window=2s")
+POLICY: Final = (
+    "--interval=2s",
+    "--deadline=10s",
+    "--silence-timeout=3s",
+    "--takeover-after=1s",
+    "--max-rollbacks=0",
+    "--rollback-window=2s",
+)
 WAIT_SECONDS: Final = 90.0
 """For anything that must come. A busy machine needs much."""
 

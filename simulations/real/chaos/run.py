@@ -35,6 +35,7 @@ POLICY = {
     "tolerable_failures": 1_000_000,
     "max_rollbacks": 0,
     "rollback_window_ms": 2_000,
+    "silence_timeout_ms": 3_000,  # so that a freeze of a few seconds leads to a failover
 }
 """The cluster's policy. It has no limit for recoveries in a row and no growing pauses, because a chaos run would exceed any."""
 CALM_SECONDS = 90.0

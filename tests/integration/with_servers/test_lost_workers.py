@@ -13,7 +13,7 @@ from simulations.real.demo.ports import free_ports
 from tests.troubled_worker import Counter, Crash, Desk, Draw, Wait
 from tests.waiting import block_until, until
 from tests.worker_program import Add, Pass, Where
-from tests.workers import PATIENCE
+from tests.workers import PATIENCE, SHORT_SILENCE
 
 pytestmark = pytest.mark.timeout(3 * PATIENCE)
 
@@ -24,7 +24,7 @@ def start(workers):
 
 
 def test_a_frozen_leader_is_replaced_and_joins_again_with_the_call_that_it_had(workers, start):
-    (first,), (second,) = start(desks=["main"]), start(desks=["main"])
+    (first,), (second,) = start(desks=["main"], env=SHORT_SILENCE), start(desks=["main"])
     assert second.call("desk/main", Add()) == 1
     drawn = first.call("desk/main", Draw(), "t")
     first.process.send_signal(signal.SIGSTOP)
@@ -41,7 +41,8 @@ def test_a_frozen_leader_is_replaced_and_joins_again_with_the_call_that_it_had(w
 @pytest.mark.thorough
 def test_a_worker_joins_again_at_its_fixed_ports_while_a_thread_of_its_former_life_runs(workers, start, tmp_path):
     file, (listen, http) = tmp_path / "waits", (f"127.0.0.1:{port}" for port in free_ports(2))
-    (leader,), (paused,) = start(), start(desks=["main"], listen=listen, http=http, local=str(tmp_path / "local"))
+    (leader,) = start(env=SHORT_SILENCE)
+    (paused,) = start(desks=["main"], listen=listen, http=http, local=str(tmp_path / "local"))
     paused.ask("desk/main", Wait(str(file)))
     block_until(file.exists)
     paused.process.send_signal(signal.SIGSTOP)

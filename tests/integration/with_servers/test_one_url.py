@@ -12,7 +12,7 @@ from tests import databases
 from tests.prerequisites import need_namespaces
 from tests.waiting import block_until
 from tests.worker_program import Add, Hold, Pass
-from tests.workers import Workers
+from tests.workers import SHORT_SILENCE, Workers
 
 NAMES = [f"counter/{number}" for number in range(8)]
 
@@ -55,7 +55,7 @@ def test_new_workers_go_on_where_all_earlier_ones_have_ended(workers, count, end
 
 @pytest.mark.thorough
 def test_a_handler_that_holds_the_leaders_process_stops_no_call_elsewhere_and_keeps_its_agents(workers, tmp_path):
-    both = workers.start(2)
+    both = workers.start(2, env=SHORT_SILENCE)
     workers.wait_spread(both)
     agents = {each: workers.agent_at(each) for each in both}
     held = workers.leader(both)
@@ -94,7 +94,7 @@ def test_a_restart_of_the_database_costs_a_pause(tmp_path):
 
 @pytest.mark.thorough
 def test_a_leader_that_wakes_after_its_term_changes_nothing(workers):
-    both = workers.start(2)
+    both = workers.start(2, env=SHORT_SILENCE)
     assert add_to_all(both[0], "before") == {1}
     frozen, term = workers.leader(both), workers.head.term
     (other,) = set(both) - {frozen}

@@ -6,12 +6,14 @@ from protocol.limits import LEAD_NS, LEDGER_ROWS_APART, SEAT_NS
 
 def follower(head, now=0):
     election = Election("b")
+    election.silence_ns = LEAD_NS
     assert election.looked(Found(head, "", ()), now, now)
     return election
 
 
 def leader(now=0):
     election = Election("a")
+    election.silence_ns = LEAD_NS
     election.looked(Found(Head(), "", ()), now, now)
     election.confirmed(election.take(now, above=0), now)
     return election

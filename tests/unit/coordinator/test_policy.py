@@ -45,6 +45,7 @@ def test_document_and_settings_are_the_same():
         "tolerable_failures": 2,
         "max_concurrent": 3,
         "recovery": "manual",
+        "silence_timeout_ms": 4000,
         "takeover_after_ms": 0,
         "max_rollbacks": 4,
         "rollback_window_ms": 5,

@@ -5,17 +5,17 @@ import pytest
 from coordinator.election import Head
 from coordinator.leader.events import LeaderLapsed
 from coordinator.vigil import Vigil
-from protocol.limits import LEAD_BEAT_NS
+from protocol.limits import LEAD_BEAT_NS, LEAD_NS
 
 
 def verdict(rounds=range(10), fails=(), busy=(), holder="old.1", winner="we.1"):
     vigil = Vigil()
     for number in rounds:
         now = (100 + number) * LEAD_BEAT_NS
-        vigil.saw(Head(1, holder), now, ours=holder == "we.1", failed=number in fails)
+        vigil.saw(Head(1, holder), now, LEAD_NS, ours=holder == "we.1", failed=number in fails)
         vigil.busy("old" if number in busy else "another", now)
     for _ in range(2):
-        vigil.saw(Head(2, winner), 110 * LEAD_BEAT_NS, ours=winner == "we.1", failed=False)
+        vigil.saw(Head(2, winner), 110 * LEAD_BEAT_NS, LEAD_NS, ours=winner == "we.1", failed=False)
     found = vigil.take()
     assert vigil.take() is None
     return found

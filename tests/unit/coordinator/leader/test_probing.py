@@ -185,7 +185,7 @@ def test_new_leader_that_never_met_a_participant_waits_for_its_lease():
     world.elect(world.coordinators[1])
     assert seconds_until_lost(world, "b") > LEASE_S
     assert world.now > RECONNECT_NS
-    assert len(world.participants["b"].probes) == asked
+    assert set(world.participants["b"].probes[asked:]) == {"refuses"}
 
 
 def test_new_leader_that_has_met_a_participant_asks_it_too():
