@@ -67,6 +67,7 @@ ASKED_FOR: Final = (
     "waiters",
     "undo",
     "left-out",
+    "routine",
 )
 """Workloads that no seed draws by itself. They draw their own worlds."""
 RECOVERING_WORKLOADS: Final = (*WORKLOADS, "orders", "failing", "calls", "customers", "guests", *ASKED_FOR)
@@ -80,6 +81,8 @@ FEATURES: Final = (
 CHANGES: Final = ("version", "function", "step", "kind", "broken", "taken-back")
 """What new code may bring there: a raised ``state_version``, another name for a step's function or for a step, a new kind,
 a migration that raises, or a raised ``state_version`` whose deploy is taken back after a moment."""
+ADDITIONS: Final = ("kind", "handler", "message-field", "state-field")
+"""What the new release may add in the workload `routine`."""
 
 
 LIMITS: Final = (
@@ -238,6 +241,8 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """With `mixed`: one of `CHANGES`; "": the code stays the same."""
     change_ns: int = 0
     """Processes that start from then on have the new code."""
+    additions: list[str] = msgspec.field(default_factory=list)
+    """With `routine`: some of `ADDITIONS`."""
     namesake: bool = False
     """With `orders`: when the run is over, another cluster of the same name has orders charged at the same bank."""
     refuse: bool = False
@@ -353,6 +358,8 @@ def check_run(run: Run) -> None:
     _known("change", options.change, ("", *CHANGES))
     for feature in options.features:
         _known("feature", feature, FEATURES)
+    for addition in options.additions:
+        _known("addition", addition, ADDITIONS)
     _known("mutant", options.mutant, ("", *MUTANTS))
     for name, (low, high) in BOUNDS.items():
         _between(name, getattr(options, name), low, high)

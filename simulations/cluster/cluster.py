@@ -543,7 +543,8 @@ class SimulatedCluster:
         if life is None or not life.alive:
             self.probes.hit("probe.refused")
             return "refuses"
-        if not self.healing and self._probe_random.chance(1, WRONG_REFUSALS):
+        may_misreport = not self.healing and self.options.workload != "routine"
+        if may_misreport and self._probe_random.chance(1, WRONG_REFUSALS):
             self.probes.hit("probe.refused_wrongly")
             return "refuses"
         return "listens"

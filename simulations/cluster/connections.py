@@ -105,6 +105,10 @@ class Server:
         """Whether this process does not reach it."""
         return "" in self.down or process.place in self.down
 
+    def delays(self, process: Process) -> bool:
+        """Whether statements of this process are held up by an outage, a retry or a slow answer."""
+        return self.is_down(process) or any(thread.life is process and not thread.ended for thread in self._threads)
+
     def go_on(self) -> None:
         """An outage has ended."""
         hanging, self.hanging = self.hanging, []

@@ -95,6 +95,14 @@ class Limits:
         self.segment_bytes = random.pick((1, 2000, 20_000)) if random.chance(3, 4) else log_files.SEGMENT_BYTES
         self.batch_bytes = random.pick((400, 4000)) if random.chance(1, 3) else LOG_BATCH_TARGET_BYTES
         self.wants_epoch_bytes = random.pick((4_000, 40_000)) if random.chance(1, 4) else turn_keeper.WANTS_EPOCH_BYTES
+        if options.workload == "routine":
+            # P16 is promised for production's timeouts. Shorter ones turn a pause into a failure.
+            self.store_seconds = driver.STORE_SECONDS_MAX
+            self.idle_seconds = connections.IDLE_SECONDS_MAX
+            self.write_seconds = connections.WRITE_SECONDS_MAX
+            self.waiting_bytes = connections.WAITING_BYTES_MAX
+            self.wants_epoch_bytes = turn_keeper.WANTS_EPOCH_BYTES
+            self.quick_scrub = False
 
     def _of_logs(self, stack: ExitStack, clocks: Callable[[], Clocks]) -> None:
         """Limits of logs of turns. Batches are small only on a quick disk."""

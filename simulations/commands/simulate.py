@@ -60,6 +60,7 @@ def simulate() -> None:
             "waiters",
             "undo",
             "left-out",
+            "routine",
         ]
     ),
     help="What the agents do.",

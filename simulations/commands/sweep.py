@@ -72,6 +72,7 @@ class SeedRange(click.ParamType[range]):
             "waiters",
             "undo",
             "left-out",
+            "routine",
             ALL,
         ]
     ),

@@ -11,6 +11,7 @@ from coordinator.leader.events import RestoreRequested
 from protocol.errors import SnapshotError
 from simulations.faults.disaster import recover
 from simulations.faults.operators.operator import REASON
+from simulations.faults.routine import OPERATIONS, operate
 from simulations.world.event_queue import MS
 
 if TYPE_CHECKING:
@@ -235,5 +236,6 @@ FLEET_KINDS: Final[dict[str, tuple[Any, Any]]] = {
     "cut-off": (_cut_off, _end_cut_off),
     "database-down": (_down, _end_down),
     "database-unheard": (_unheard, _end_unheard),
+    **dict.fromkeys(OPERATIONS, (operate, None)),
 }
 """As `simulations.faults.injection.KINDS`."""

@@ -21,6 +21,7 @@ from simulations.faults.left_out import draw_left_out
 from simulations.faults.mixed import draw_mixed
 from simulations.faults.one_url import draw_one_url
 from simulations.faults.operators.asking import ASKS_ONE_OF, add_asks
+from simulations.faults.routine import draw_routine
 from simulations.faults.ruled import draw_ruled
 from simulations.faults.same_way import draw_same_way
 from simulations.faults.swarm import draw_faults, draw_rota, draw_run
@@ -55,6 +56,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "waiters": draw_waiters,
     "undo": draw_undo,
     "left-out": draw_left_out,
+    "routine": draw_routine,
 }
 
 

@@ -21,6 +21,7 @@ from simulations.workloads.orders import Orders
 from simulations.workloads.pipeline import Pipeline
 from simulations.workloads.ring import Ring
 from simulations.workloads.rota import Rota
+from simulations.workloads.routine.workload import Routine
 from simulations.workloads.ruled import Ruled
 from simulations.workloads.same_way.long_turns import LongTurns
 from simulations.workloads.same_way.workload import SameWay, Sooner
@@ -75,4 +76,5 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "waiters": Waiters,
     "undo": Undoing,
     "left-out": LeavingOut,
+    "routine": Routine,
 }

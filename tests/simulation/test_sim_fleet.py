@@ -9,6 +9,7 @@ from participant.runtime.ledgers import postgres_ledger
 from participant.runtime.postgres import gone_logs
 from participant.runtime.postgres.folder import DatabaseFolder
 from simulations.faults.hosts import FLEET_KINDS
+from simulations.faults.routine import OPERATIONS
 from simulations.options import decode_run
 from simulations.run import run
 from simulations.storage import tables
@@ -32,7 +33,7 @@ def test_nothing_is_lost_or_undone_in_any_kind_of_world():
     assert {f"database.{each}" for each in troubles} <= reached.keys()
     assert {
         "stand_in.lost_with_host",
-        *(f"fault.{kind}" for kind in FLEET_KINDS.keys() - {"vanish-beginning"}),
+        *(f"fault.{kind}" for kind in FLEET_KINDS.keys() - {*OPERATIONS, "vanish-beginning"}),
     } <= reached.keys()
 
 

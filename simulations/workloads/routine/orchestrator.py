@@ -1,0 +1,187 @@
+"""Starts and stops workers as Kubernetes would, one operation at a time.
+
+An operation is a generator that yields whenever it has to wait, and is resumed at the next poll. The orchestrator never
+repairs anything: a worker that does not join, does not shut down or exits by itself fails the run.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Final
+
+from protocol.errors import SnapshotError
+from simulations.world.event_queue import MS, SECOND
+from simulations.world.prng import stream
+from simulations.world.topologies import names_of
+from simulations.world.violations import LivenessViolation, Violation
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
+    from simulations.options import Fault
+
+POLL_NS: Final = 100 * MS
+_TIMEOUT_NS: Final = 45 * SECOND
+"""Longer than a worker's grace period."""
+_IDLE_NS: Final = 500 * MS
+"""A canary that has been idle this long has recorded the results of its steps."""
+
+
+class Orchestrator:
+    """The orchestrator of one run."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster = cluster
+        self._random = stream(cluster.options.seed, "orchestrator")
+        self.workers = names_of(cluster.options)
+        """The workers that should be running, oldest first."""
+        self._free_names = deque(cluster.spares)
+        self.is_new = dict.fromkeys(self.workers, False)
+        """Whether each worker has the new release."""
+        self._processes: dict[str, ParticipantLife] = {}
+        self.holds_traffic = False
+        """No orders are submitted, so that a canary becomes idle."""
+        self._operations: deque[Iterator[None]] = deque([self._wait_ready(list(self.workers))])
+        cluster.world.after(POLL_NS, self._random, self._poll)
+
+    @property
+    def busy(self) -> bool:
+        """Whether an operation is running or queued."""
+        return bool(self._operations)
+
+    def submit(self, fault: Fault) -> None:
+        """Queue the operation that a fault names (see `simulations.faults.routine`)."""
+        match fault.kind:
+            case "roll-forward" | "roll-back":
+                operation = self._roll(fault, new=fault.kind == "roll-forward")
+            case "scale-up":
+                operation = self._scale_up()
+            case "scale-down":
+                operation = self._scale_down(fault.nth)
+            case "canary":
+                operation = self._crash_canary(fault.for_ns)
+            case _:
+                raise ValueError(f"{fault.kind!r} is not a routine operation")
+        self._operations.append(operation)
+
+    def watch(self, life: ParticipantLife) -> None:
+        """Remember a worker's first process. The simulated supervisor would hide its exit by starting another."""
+        self._processes.setdefault(life.name, life)
+
+    def _poll(self) -> None:
+        for name in self.workers:
+            life = self._processes.get(name)
+            if life is not None and not life.alive:
+                raise Violation("P16", f"worker {name} exited by itself: {life.ended}")
+        if self._operations:
+            try:
+                next(self._operations[0])
+            except StopIteration:
+                self._operations.popleft()
+        self._cluster.world.after(POLL_NS, self._random, self._poll)
+
+    # --- operations ---------------------------------------------------------------------------------------------------
+
+    def _roll(self, fault: Fault, *, new: bool) -> Iterator[None]:
+        outdated = [name for name in self.workers if self.is_new[name] != new]
+        for name in outdated[: fault.nth]:
+            if fault.other == "in-place":
+                yield from self._stop([name])
+                yield from self._wait_ready([self._start(name, new=new)])
+            else:
+                yield from self._wait_ready([self._start(self._free_names[0], new=new)])
+                yield from self._stop([name])
+            yield from self._sleep(fault.for_ns)
+
+    def _scale_up(self) -> Iterator[None]:
+        # One name stays free for the extra worker of a rolling deploy.
+        if len(self._free_names) > 1:
+            yield from self._wait_ready([self._start(self._free_names[0], new=self.is_new[self.workers[-1]])])
+
+    def _scale_down(self, count: int) -> Iterator[None]:
+        survivor = self._random.pick(self.workers)
+        yield from self._stop([name for name in self.workers if name != survivor][:count])
+
+    def _crash_canary(self, lifetime_ns: int) -> Iterator[None]:
+        cluster = self._cluster
+        name = self._start(self._free_names[0], new=True)
+        yield from self._wait_ready([name])
+        yield from self._sleep(lifetime_ns)
+        life = self._processes[name]
+        busy_at = cluster.world.now
+
+        def is_idle() -> bool:
+            nonlocal busy_at
+            has_turn = any(host.turn is not None for host in life.hosts)
+            if has_turn or life.asleep is not None or cluster.fleet.server.delays(life):
+                busy_at = cluster.world.now
+            return cluster.world.now - busy_at >= _IDLE_NS
+
+        # A crash during a step rightly leaves that step in doubt.
+        self.holds_traffic = True
+        yield from self._wait(is_idle, f"canary {name} does not finish its turns")
+        self.holds_traffic = False
+        self._remove(name)
+        life.end("vanished")
+        cluster.probes.hit("routine.canary_crashed")
+
+    # --- workers ------------------------------------------------------------------------------------------------------
+
+    def _start(self, name: str, *, new: bool) -> str:
+        self._free_names.remove(name)
+        self.workers.append(name)
+        self.is_new[name] = new
+        del self._cluster.lasting[name]
+        self._cluster.comes_back(name)
+        return name
+
+    def _remove(self, name: str) -> None:
+        """Keep the simulated supervisor from restarting a worker."""
+        self.workers.remove(name)
+        del self._processes[name]
+        self._cluster.absent[name] = None
+        self._cluster.lasting[name] = None
+
+    def _stop(self, names: list[str]) -> Iterator[None]:
+        lives = [self._processes[name] for name in names]
+        for life in lives:
+            self._remove(life.name)
+            life.deploying = True
+            life.enter(self._terminate, life)
+        yield from self._wait(lambda: not any(life.alive for life in lives), f"workers {names} do not shut down")
+        for life in lives:
+            if life.ended != "left":
+                raise Violation("P16", f"worker {life.name} did not shut down gracefully: {life.ended}")
+        self._free_names.extend(names)
+
+    def _terminate(self, life: ParticipantLife) -> None:
+        async def leave() -> None:
+            try:
+                await life.participant.leave(drain=bool(self._random.chance(1, 2)))
+            except (TimeoutError, SnapshotError) as error:
+                raise Violation("P16", f"worker {life.name} did not shut down gracefully: {error}") from error
+
+        life.note("Terminated", "by the orchestrator")
+        if any(host.turn is not None for host in life.hosts):
+            self._cluster.probes.hit("routine.stopped_during_turn")
+        life.run(leave(), name="leave")
+
+    def _wait_ready(self, names: list[str]) -> Iterator[None]:
+        def ready() -> bool:
+            lives = map(self._cluster.participant, names)
+            return all(life is not None and life.member for life in lives)
+
+        yield from self._wait(ready, f"workers {names} do not join")
+
+    def _wait(self, condition: Callable[[], bool], problem: str) -> Iterator[None]:
+        deadline = self._cluster.world.now + _TIMEOUT_NS
+        while not condition():
+            if self._cluster.world.now > deadline:
+                raise LivenessViolation("P16", f"{problem} within {_TIMEOUT_NS // SECOND} s")
+            yield
+
+    def _sleep(self, duration_ns: int) -> Iterator[None]:
+        for _ in range(duration_ns // POLL_NS):
+            yield

@@ -1,0 +1,169 @@
+"""Connects the shop, its customers, the orchestrator and the oracle. `simulations.faults.routine` generates the runs."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+import msgspec
+
+from protocol.errors import SnapshotError
+from simulations.options import Fault
+from simulations.oracles.routine import RoutineOracle
+from simulations.workloads.awaited import PlainForms, WorkloadWithoutTotal
+from simulations.workloads.routine.agents import Order, classes_with
+from simulations.workloads.routine.orchestrator import POLL_NS, Orchestrator
+from simulations.world.event_queue import SECOND
+from simulations.world.prng import log_uniform, stream
+from simulations.world.state_forms import agent_fields
+from simulations.world.violations import LivenessViolation, Violation
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from participant import Agent
+    from participant.agents.failures.policies import DeadLettered, Stopped
+    from participant.effects.parked import Parked
+    from participant.machine.events import DeadLetter
+    from participant.sinks.base import Sink
+    from protocol.offline.reader import EpochReader
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
+
+_CARTS: Final = 8
+_SHAPES: Final = ("sequence", "sequence", "parallel", "nested", "call")
+_STEP_MS: Final = (100, 3000)
+_STALLED_NS: Final = 40 * SECOND
+"""Time without any finished work after which agents count as stalled. The longest turn takes 9 s."""
+
+
+class _Forms(PlainForms):
+    """Omits the new state field, which an old worker's agents do not show. `RoutineOracle` checks it in each epoch."""
+
+    def stored(self, fields: dict[str, Any]) -> bytes:
+        return super().stored({name: field for name, field in fields.items() if name != "points"})
+
+    def of(self, agent: Agent) -> bytes:
+        fields = agent_fields(agent)
+        fields.pop("points", None)
+        return msgspec.msgpack.encode(fields)
+
+
+class Routine(WorkloadWithoutTotal):
+    """The workload. All agents are hosted on demand."""
+
+    outside_world: ClassVar[bool] = True
+    brief = True
+
+    def connected(self, cluster: SimulatedCluster) -> None:
+        self.forms = _Forms()
+        self.orchestrator = Orchestrator(cluster)
+        self._cluster = cluster
+        self._oracle = RoutineOracle(cluster)
+        self._random = stream(self.options.seed, "routine customers")
+        if self._random.chance(1, 3):
+            self.idle_after = log_uniform(self._random, 300, 3000) / 1000
+        cluster.world.after(POLL_NS, self._random, self._submit_orders)
+
+    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+        if life.host is None:
+            self.orchestrator.watch(life)
+
+    # --- releases -----------------------------------------------------------------------------------------------------
+
+    def agents(self, participant: str) -> list[Agent]:
+        return []
+
+    def hosted_by(self, life: ParticipantLife) -> tuple[type[Agent], ...]:
+        return classes_with(self._additions_of(life))
+
+    def take(self, agent: str) -> Agent:
+        """An agent for the ghost log. The new release can load every state."""
+        return self._make(agent, self.options.additions)
+
+    def take_at(self, life: ParticipantLife, agent: str) -> Agent:
+        return self._make(agent, self._additions_of(life))
+
+    def _additions_of(self, life: ParticipantLife) -> Sequence[str]:
+        worker = life.host or life
+        return self.options.additions if self.orchestrator.is_new[worker.name] else ()
+
+    def _make(self, agent: str, additions: Sequence[str]) -> Agent:
+        kind, _, name = agent.partition("/")
+        cls = next(cls for cls in classes_with(additions) if cls.kind == kind)
+        return cls(name, self._oracle, additions)
+
+    # --- customers ----------------------------------------------------------------------------------------------------
+
+    def _submit_orders(self) -> None:
+        if not self.switch.on:
+            return
+        lives = map(self._cluster.participant, self.orchestrator.workers)
+        ready = [life for life in lives if life is not None and life.member and life.asleep is None]
+        if ready and not self.orchestrator.holds_traffic:
+            for _ in range(self.options.burst):
+                life = self._random.pick(ready)
+                life.enter(self._submit_order, life)
+        self._cluster.world.after(1 + self._random.below(2 * self.options.tick_ns), self._random, self._submit_orders)
+
+    def _submit_order(self, life: ParticipantLife) -> None:
+        random = self._random
+        seconds = tuple(log_uniform(random, *_STEP_MS) / 1000 for _ in range(random.between(2, 3)))
+        order = Order(f"o{len(self._oracle.step_counts)}", seconds, random.pick(_SHAPES))
+        cart = f"cart/{random.below(_CARTS)}"
+        self._oracle.step_counts[order.name] = len(seconds)
+
+        async def submit() -> None:
+            with suppress(SnapshotError):  # a worker that is shutting down refuses input
+                await life.give(cart, order, order.name)
+                self._oracle.acknowledged.add(order.name)
+
+        life.note("Order", f"{cart} {order}")
+        life.run(submit(), name="customer")
+
+    # --- checks -------------------------------------------------------------------------------------------------------
+
+    def put_aside(self, life: ParticipantLife, letter: DeadLettered | Stopped | DeadLetter) -> None:
+        raise Violation("P16", f"a dead letter or a stopped agent on {life.name}: {letter.reason}")
+
+    def parked(self, life: ParticipantLife, turn: Parked) -> None:
+        raise Violation("P16", f"a turn needs an operator ({turn.cause}) on {life.name}: {turn.reason}")
+
+    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+        self._oracle.check_no_rollback()
+        self._oracle.check_epoch(reader.manifest.epoch)
+
+    def healed(self, cluster: SimulatedCluster) -> None:
+        """Finish the operations and the work. Only work that needs the new release may wait for a last deploy."""
+        self._finish_operations()
+        self.switch.on = False
+        self._finish_work(with_new_code=False)
+        awaits_host = any(coordinator.ledger.state.suspended for coordinator in cluster.coordinators())
+        if awaits_host or self._oracle.unfinished(with_new_code=True):
+            self.orchestrator.submit(Fault(kind="roll-forward", nth=len(self.orchestrator.workers)))
+            self._finish_operations()
+            self._finish_work(with_new_code=True)
+
+    def _finish_operations(self) -> None:
+        while self.orchestrator.busy:
+            self._advance()
+
+    def _finish_work(self, *, with_new_code: bool) -> None:
+        """Wait for a new epoch in which all work is done."""
+        cluster = self._cluster
+        epochs_before = cluster.oracles.judged
+        waiting: list[str] | None = None
+        progress_at = cluster.world.now
+        while waiting or cluster.oracles.judged == epochs_before:
+            if cluster.world.now > progress_at + _STALLED_NS:
+                epochs = cluster.oracles.judged - epochs_before
+                raise LivenessViolation("P16", f"work is stalled after {epochs} more epochs: {waiting}")
+            self._advance()
+            unfinished = self._oracle.unfinished(with_new_code=with_new_code)
+            if unfinished != waiting:
+                waiting = unfinished
+                progress_at = cluster.world.now
+
+    def _advance(self) -> None:
+        self._cluster.world.run(self._cluster.world.now + POLL_NS)
+        self._oracle.check_no_rollback()
