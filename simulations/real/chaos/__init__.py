@@ -6,6 +6,7 @@ ledger, the sums in every committed cut, and all manifests offline. It never ask
 
 With ``--hosts`` each process has a host of its own (`network.py`), and the failures are those of the network (`hosts.py`).
 With ``--log postgres`` as well, hosts vanish for good while clients call their agents (`fleet.py`).
+With ``--routine`` there are only routine operations, and none may need an operator (`routine/`).
 """
 
 SECONDS = 120.0

@@ -17,6 +17,7 @@ from protocol.storage.urls import folder_of
 from simulations.real.chaos import SECONDS, fleet, one_url
 from simulations.real.chaos.network import Network
 from simulations.real.chaos.outcome import Outcome
+from simulations.real.chaos.routine.run import RoutineRun
 from simulations.real.chaos.run import host_names, run
 
 
@@ -24,7 +25,7 @@ from simulations.real.chaos.run import host_names, run
 @click.option(
     "--seconds",
     type=click.FloatRange(1, 86_400),
-    help=f"Of failures [{SECONDS:g}; with --database, {one_url.SECONDS:g}].",
+    help=f"Of failures [{SECONDS:g}; with --database or --routine, {one_url.SECONDS:g}].",
 )
 @click.option("--seed", type=int, default=None, help="Of the failures. Without it: another one each time; it is said.")
 @click.option("--participants", type=click.IntRange(2, 16), default=4, show_default=True, help="Participant processes.")
@@ -60,6 +61,12 @@ from simulations.real.chaos.run import host_names, run
     is_flag=True,
     help="Run workers with database= on such hosts. They vanish, stand still and are deployed, and their PostgreSQL fails over.",
 )
+@click.option(
+    "--routine",
+    is_flag=True,
+    help="Only deploys, scaling, pauses and database maintenance, on loopback. Counts what needs an operator. "
+    "Needs PostgreSQL's programs, but not root.",
+)
 @click.option("--durability", type=click.Choice(["epoch", "turn"]), help="Of the cluster [epoch; with postgres, turn].")
 @click.option("--json", "as_json", is_flag=True, help="One JSON document at the end, nothing else on standard output.")
 def main(
@@ -73,18 +80,25 @@ def main(
     hosts: bool,
     log: str,
     database: bool,
+    routine: bool,
     durability: str | None,
     as_json: bool,
 ) -> None:
     """Kill, freeze and double the processes of a whole cluster, then check whether anything was lost or done twice.
 
-    Exit code 4: something was lost or done twice, or with --hosts, a failure was not told.
+    Exit code 4: something was lost or done twice, or with --hosts, a failure was not told,
+    or with --routine, an operator was needed.
     """
+    if routine and any((hosts, database, store, durability, log != "disk", transport != "websocket")):
+        raise click.UsageError(
+            "--routine uses default settings: combine it only with --seconds, --seed, --participants, --dir and --json"
+        )
     if database and (store or durability == "epoch"):
         raise click.UsageError(
             "the workers of --database have the default settings: leave --store and --durability out"
         )
-    hosts, seconds = hosts or database, seconds or (one_url.SECONDS if database else SECONDS)
+    hosts = hosts or database
+    seconds = seconds or (one_url.SECONDS if database or routine else SECONDS)
     if hosts and (transport == "mqtt" or "://" in (store or "").removeprefix("file://")):
         raise click.UsageError(
             "the hosts of --hosts reach no broker and no server: use websocket, and a folder as store"
@@ -108,6 +122,10 @@ def main(
     folder = folder.resolve()
 
     async def work() -> Outcome:
+        if routine:
+            outcome = Outcome(seed=seed, participants=participants, transport=transport)
+            await RoutineRun(folder, outcome, say).run(seconds)
+            return outcome
         if network is None or (log == "disk" and not database):
             return await run(
                 folder,
@@ -133,18 +151,27 @@ def main(
     if as_json:
         click.echo(msgspec.json.encode(outcome).decode())
     else:
-        click.echo(
-            f"{sum(outcome.faults.values())} failures, {outcome.rollbacks} rollbacks, {outcome.epochs_committed} epochs committed, "
-            f"{outcome.charges} charges: {outcome.charges_duplicated} twice, {outcome.charges_lost} lost"
-        )
-        if outcome.inputs:
-            click.echo(f"{outcome.inputs} inputs acknowledged, {outcome.replies} of them answered calls")
-        for problem in outcome.problems:
-            click.echo(f"WRONG: {problem}")
-        click.echo("nothing lost, nothing twice" if outcome.consistent else f"seed {seed}; everything is in {folder}")
+        _print_summary(outcome, folder)
     if made and outcome.consistent:
         shutil.rmtree(folder, ignore_errors=True)
     sys.exit(0 if outcome.consistent else 4)
+
+
+def _print_summary(outcome: Outcome, folder: Path) -> None:
+    events = "failures" if outcome.interventions is None else "operations"
+    click.echo(
+        f"{sum(outcome.faults.values())} {events}, {outcome.rollbacks} rollbacks, {outcome.epochs_committed} epochs committed, "
+        f"{outcome.charges} charges: {outcome.charges_duplicated} twice, {outcome.charges_lost} lost"
+    )
+    if outcome.inputs:
+        click.echo(f"{outcome.inputs} inputs acknowledged, {outcome.replies} of them answered calls")
+    for problem in outcome.problems:
+        click.echo(f"WRONG: {problem}")
+    click.echo(
+        "nothing lost, nothing twice" if outcome.consistent else f"seed {outcome.seed}; everything is in {folder}"
+    )
+    if outcome.interventions is not None:
+        click.echo(f"interventions: {outcome.interventions}")
 
 
 if __name__ == "__main__":

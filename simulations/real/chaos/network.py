@@ -100,7 +100,7 @@ def program(name: str) -> str:
     found = shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin{postgresql}")
     if found is None:
         package = PROGRAMS.get(name, "postgresql")
-        raise ConfigError("--hosts", f"{name} is not installed. On Debian or Ubuntu: apt-get install {package}")
+        raise ConfigError("chaos", f"{name} is not installed. On Debian or Ubuntu: apt-get install {package}")
     return found
 
 

@@ -44,20 +44,20 @@ class OneUrl(Fleet):
         del store, durability
         (self._folder / "logs").mkdir()
         self._pair = await self._stack.enter_async_context(database.pair(self._folder))
-        self._pool = self._stack.enter_context(closing(Pool(database.PAIR_URL)))
+        self._pool = self._stack.enter_context(closing(Pool(self._pair.url)))
         self._bank = await charges.start_bank(self._folder, ROUTER)
         self._stack.push_async_callback(self._bank.child.stop)
         timeout = aiohttp.ClientTimeout(total=3 * ANSWER_SECONDS)
         self._session = await self._stack.enter_async_context(aiohttp.ClientSession(timeout=timeout))
         await self._fill_up(first=True)
-        self._callers = Callers(Client(database=database.PAIR_URL), self._outcome.seed)
+        self._callers = Callers(Client(database=self._pair.url), self._outcome.seed)
         self._stack.push_async_callback(self._callers.stop)
         await self._until("the bank charges", "status", lambda _: bool(self._bank.charges()))
         return self._callers
 
     def _settings(self, name: str) -> tuple[str, ...]:
         del name
-        return "", "", "", database.PAIR_URL
+        return "", "", "", self._pair.url
 
     def _host_of(self, member: dict[str, Any]) -> str:
         address = urlsplit(member["address"]).hostname

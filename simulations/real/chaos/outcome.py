@@ -25,6 +25,8 @@ class Outcome(bank.Result, kw_only=True):
     replies: int = 0
     """Those of them that were calls."""
     longest_waits: dict[str, list[float]] = msgspec.field(default_factory=dict)
-    """With ``--database``: by the kind of failure, the seconds for which the slowest caller has waited each time."""
+    """With ``--database`` or ``--routine``: by the kind of failure, the seconds for which the slowest caller has waited each time."""
+    interventions: int | None = None
+    """With ``--routine``: how many of the problems would have needed an operator."""
     version: int = 1
     """With a log in PostgreSQL: the newest state version that was deployed."""

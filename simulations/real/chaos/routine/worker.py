@@ -1,0 +1,203 @@
+"""A worker with default settings: ``python -m simulations.real.chaos.routine.worker DATABASE BANK RELEASE STYLE ADVERTISE``.
+
+The new release adds a kind, a handler, a message field and a state field. No step is repeatable or has a resolver.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+import sys
+import time
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from participant import Agent, Context, Participant, handler, keyed, message, value
+
+FULL_REFUND: Final = 900
+PARTIAL_REFUND: Final = 5
+_REFUND_SECONDS: Final = 1.0
+
+
+@dataclass(frozen=True)
+class Order:
+    """Asks a cart for three payments: a deposit, the balance and a fee."""
+
+    name: str
+    step_seconds: tuple[float, float, float]
+    promotion: bool
+    """A feature flag. With it, the new release sends messages that the old one cannot read."""
+
+
+@dataclass(frozen=True)
+class Refund:
+    """Refund an order in full."""
+
+    order: str
+
+
+@message("Refund")
+@dataclass(frozen=True)
+class PartialRefund:
+    """`Refund` with a new field. A worker that ignored the field would pay too much."""
+
+    order: str
+    cents: int = FULL_REFUND
+
+
+@dataclass(frozen=True)
+class Voucher:
+    """A message for the new handler."""
+
+    order: str
+
+
+@dataclass(frozen=True)
+class Audit:
+    """A message for the new kind."""
+
+    order: str
+
+
+@dataclass(frozen=True)
+class ShowRecords:
+    """Asks an agent how often it has handled each message."""
+
+
+class ShopAgent(Agent, kind="shop"):
+    """The base of all kinds. The bank is a file with one line for each payment."""
+
+    records = keyed(str, int)
+
+    def __init__(self, name: str, bank: Path) -> None:
+        super().__init__(name)
+        self._bank = bank
+
+    @handler
+    def on_show(self, _ctx: Context, _show: ShowRecords) -> dict[str, int]:
+        """Return the records."""
+        return self._all_records()
+
+    def _all_records(self) -> dict[str, int]:
+        return dict(self.records.items())
+
+    def _record(self, name: str) -> None:
+        self.records[name] = self.records.get(name, 0) + 1
+
+    def _book(self, payment: str, cents: int) -> None:
+        with self._bank.open("a", encoding="utf-8") as ledger:
+            ledger.write(f"{payment} {cents}\n")
+
+    async def _pay(self, payment: str, cents: int, seconds: float) -> None:
+        self._book(payment, cents)
+        await asyncio.sleep(seconds)
+
+    def _pay_in_thread(self, payment: str, cents: int, seconds: float) -> None:
+        self._book(payment, cents)
+        time.sleep(seconds)
+
+    async def _refund(self, ctx: Context, order: str, cents: int) -> None:
+        await ctx.step(self._pay, f"{order}/refund", cents, _REFUND_SECONDS)
+        self._record(f"{order}/refund")
+
+
+class Cart(ShopAgent, kind="cart"):
+    """The cart of the old release."""
+
+    @handler
+    async def on_order(self, ctx: Context, order: Order) -> str:
+        """Make the payments. Returns the release that has committed the turn."""
+        deposit_seconds, balance_seconds, fee_seconds = order.step_seconds
+        await ctx.step(self._pay, f"{order.name}/deposit", 1, deposit_seconds)
+        await asyncio.gather(
+            ctx.step(self._pay_in_thread, f"{order.name}/balance", 1, balance_seconds),
+            ctx.step(self._pay, f"{order.name}/fee", 1, fee_seconds),
+        )
+        self._record(order.name)
+        return self._finish(ctx, order)
+
+    def _finish(self, ctx: Context, order: Order) -> str:
+        ctx.send(f"till/{self.name}", Refund(order.name))
+        return "old"
+
+
+class NewCart(Cart, kind="cart"):
+    """Has a new state field, which old workers must preserve."""
+
+    points = value(int, default=0)
+
+    def _finish(self, ctx: Context, order: Order) -> str:
+        self.points += 1
+        ctx.send(f"auditor/{self.name}", Audit(order.name))
+        if order.promotion:
+            ctx.send(f"till/{self.name}", PartialRefund(order.name, PARTIAL_REFUND))
+            ctx.send(f"till/{self.name}", Voucher(order.name))
+        else:
+            ctx.send(f"till/{self.name}", PartialRefund(order.name))
+        return "new"
+
+    def _all_records(self) -> dict[str, int]:
+        return {**super()._all_records(), f"{self.id}/points": self.points}
+
+
+class Till(ShopAgent, kind="till"):
+    """The till of the old release."""
+
+    @handler
+    async def on_refund(self, ctx: Context, refund: Refund) -> None:
+        """Pay everything back."""
+        await self._refund(ctx, refund.order, FULL_REFUND)
+
+
+class NewTill(ShopAgent, kind="till"):
+    """Has the new message field and the new handler."""
+
+    @handler
+    async def on_refund(self, ctx: Context, refund: PartialRefund) -> None:
+        """Pay the given amount back."""
+        await self._refund(ctx, refund.order, refund.cents)
+
+    @handler
+    def on_voucher(self, _ctx: Context, voucher: Voucher) -> None:
+        """Count the message."""
+        self._record(f"{voucher.order}/voucher")
+
+
+class Auditor(ShopAgent, kind="auditor"):
+    """The new kind."""
+
+    @handler
+    def on_audit(self, _ctx: Context, audit: Audit) -> None:
+        """Count the message."""
+        self._record(f"{audit.order}/audit")
+
+
+_RELEASES: Final[dict[str, tuple[type[ShopAgent], ...]]] = {"old": (Cart, Till), "new": (NewCart, NewTill, Auditor)}
+
+
+async def serve(database: str, bank: str, release: str, style: str, advertise: str) -> None:
+    """Print the worker's id once it has joined, and work until SIGTERM.
+
+    With the style ``run``, Cleancut handles the signal. With ``block``, the program leaves its ``async with`` block, as
+    a web server does.
+    """
+    worker = Participant(
+        hosts={cls: partial(cls, bank=Path(bank)) for cls in _RELEASES[release]}, database=database, advertise=advertise
+    )
+    async with worker:
+        await worker.wait_member()
+        sys.stdout.write(f"{worker.id}\n")
+        if style == "run":
+            await worker.run()
+        else:
+            terminated = asyncio.Event()
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, terminated.set)
+            await terminated.wait()
+
+
+if __name__ == "__main__":
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s")
+    asyncio.run(serve(*sys.argv[1:]))
