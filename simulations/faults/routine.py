@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from protocol.limits import EPOCH_DEADLINE_NS, WORKER_LEASE_NS
+from protocol.limits import EPOCH_DEADLINE_NS, SILENCE_NS
 from simulations.options import ADDITIONS, LEADER, Fault, Options, Run
 from simulations.workloads.routine.workload import Routine
 from simulations.world.event_queue import MS, SECOND
@@ -89,7 +89,7 @@ def _draw_options(seed: int, random: Prng) -> Options:
         tick_ns=burst * 900 * MS,
         interval_ns=random.between(2 * SECOND, 4 * SECOND),
         deadline_ns=EPOCH_DEADLINE_NS,
-        lease_ns=WORKER_LEASE_NS,
+        lease_ns=SILENCE_NS,
         takeover_ns=MS,
         slice_steps=100,
         markers="in-use",
