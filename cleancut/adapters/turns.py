@@ -54,7 +54,7 @@ class Work:
     Args:
         run: Does the work.
         objects: What tells it from another turn's step with the same arguments, such as the object of a method.
-        function: The program's own function behind it, so that it shows if new code has renamed that.
+        function: The program's own function behind it, whose module is part of the step's code version.
         shown: What people see in place of the step's arguments, if those are only ids.
         topic: Of a repeatable step that is known by its input (`cleancut.adapters.inputs`).
     """

@@ -363,9 +363,25 @@ class GraphAgent(Conversation):
             warn_once(f"a run has changed {name} in its graph's context. A crash loses that, so keep it in the state")
         return output
 
+    def __cleancut_program__(self) -> tuple[object, ...]:
+        return type(self), *_node_functions(self._app)
+
     @handler(read_only=True)
     async def _on_get_state(self, ctx: Context, get: GetState) -> Any:
         return plain((await self._app.aget_state(self._config(_Commits(self, ctx)))).values)
+
+
+def _node_functions(graph: Any) -> list[object]:
+    """The functions behind the nodes of a graph and of its subgraphs."""
+    found: list[object] = []
+    for node in getattr(graph, "nodes", {}).values():
+        function = getattr(node.bound, "func", None) or getattr(node.bound, "afunc", None)
+        function = getattr(function, "func", function)  # a functools.partial
+        owner = getattr(function, "__self__", function)
+        found.append(owner if inspect.isfunction(owner) else type(owner))
+        for subgraph in node.subgraphs:
+            found += _node_functions(subgraph)
+    return found
 
 
 def _last_words(output: Any) -> Any:

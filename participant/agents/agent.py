@@ -297,6 +297,10 @@ class Agent:
     def on_undone(self) -> None:
         """Called after an undo, a redo or a copy has changed the saved fields. Renew caches here. It cannot change state."""
 
+    def __cleancut_program__(self) -> tuple[object, ...]:
+        """The classes and functions that determine which steps this agent takes. Its code version covers them."""
+        return (type(self),)
+
     @classmethod
     def __cleancut_code__(cls) -> AgentCode:
         """What the planning of a restore needs to know about this class."""

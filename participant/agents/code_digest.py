@@ -1,10 +1,10 @@
-"""A digest of the code of an agent's class. A stopped agent starts again when it changes.
+"""A digest of the code of an agent's class. A stopped agent starts again when it changes, and steps record it.
 
 It covers the class and its bases, and what their code names: functions, classes and constants, also in other modules of
 the program. Of an installed library it covers the version. Comments, line numbers and paths do not count.
 
-A change that is seen needlessly costs one more try. One that is missed, such as a setting in a file, needs
-``cleancut agent resume``.
+For a stopped agent, a change that is seen needlessly costs one more try. One that is missed, such as a setting in a
+file, needs ``cleancut agent resume``.
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 _CONSTANT: Final = (type(None), int, float, complex, str, bytes, Decimal, re.Pattern, Retry, DeadLetter, Stop)
 _OURS: Final = frozenset({"cleancut", "participant", "protocol"})
+_UNVERSIONED: Final = _OURS | {"simulations"}
+"""Editing Cleancut itself changes neither a program's code version nor the bytes of a simulated run."""
 _OBJECTS_MAX: Final = 50_000
 """So many are looked at, the nearest first. That takes about 50 ms."""
 
@@ -34,6 +36,43 @@ _OBJECTS_MAX: Final = 50_000
 def code_digest(cls: type) -> str:
     """The digest. It is computed once in a process."""
     return _digest([cls, *getattr(cls, "__cleancut_handlers__", ())], cls.__module__)
+
+
+@lru_cache(4096)
+def code_version(program: tuple[object, ...], module: str) -> int:
+    """The code version that is recorded with a step. It is computed once per process, and is never 0.
+
+    Args:
+        program: The result of the agent's ``__cleancut_program__``.
+        module: Defines the step's function, which the class may reach only through an object that it was given.
+    """
+    digests = [_module_digest(module), *map(_part_digest, program)]
+    return int.from_bytes(blake3(" ".join(digests).encode()).digest(length=6)) + 1
+
+
+@lru_cache(1024)
+def _part_digest(part: object) -> str:
+    module = getattr(part, "__module__", None) or ""
+    if module.partition(".")[0] in _UNVERSIONED:
+        return ""
+    return _digest([part], module, with_names=True)
+
+
+def _module_digest(name: str) -> str:
+    """A digest of the functions and methods that a module defines. Its variables do not count."""
+    if name.partition(".")[0] in _UNVERSIONED or name not in sys.modules:
+        return ""
+    members = list(vars(sys.modules[name]).values())
+    for member in tuple(members):
+        if issubclass(type(member), type) and member.__module__ == name:
+            members += vars(member).values()
+    found: list[object] = []
+    for member in members:
+        if type(member) in (FunctionType, staticmethod, classmethod) and getattr(member, "__module__", "") == name:
+            function = inspect.unwrap(member)
+            if type(function) is FunctionType:
+                found += (function.__qualname__, function.__code__)
+    return _digest(found, name)
 
 
 @lru_cache(1024)
@@ -66,7 +105,7 @@ def _of_start(cls: type) -> dict[str, object]:
     return found
 
 
-def _digest(found: list[object], module: str) -> str:
+def _digest(found: list[object], module: str, *, with_names: bool = False) -> str:
     hasher = blake3()
     home = module.partition(".")[0]
     seen: set[int] = set()
@@ -77,6 +116,8 @@ def _digest(found: list[object], module: str) -> str:
         elif id(each) not in seen and len(found) < _OBJECTS_MAX:
             seen.add(id(each))
             found.extend(_parts(each, home))
+            if with_names and type(each) is FunctionType:
+                found.append(each.__qualname__)  # two functions of one library differ in nothing else
     return hasher.hexdigest(length=16)
 
 

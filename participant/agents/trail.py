@@ -73,6 +73,10 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     """Of a step with ``name=``: the name of its function, a space, and that function's owner."""
     slot: int | None = None
     """The ordinal of the first call whose place it has taken over (`participant.agents.steps.inputs`)."""
+    code: int = 0
+    """The code version that first made this call (`participant.agents.code_digest`); 0: it was not recorded."""
+    recovers: bool = False
+    """After an interruption its turn repeats it or asks its resolver, without a person."""
 
 
 class Made(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -1345,6 +1345,9 @@ MUTANTS: Final[dict[str, Mutant]] = {
         workload="sooner",
     ),
     "lanes-unnamed": Mutant(what="`ctx.lane` has no effect", patch=at_same_way.lanes_unnamed, **_SAME_WAY),
+    "code-version-ignored": Mutant(
+        what="changed code may skip the steps of a failed attempt", patch=at_same_way.code_version_ignored, **_SAME_WAY
+    ),
     "left-over-ignored": Mutant(
         what="a new step is done although an old one is left over", patch=at_same_way.left_over_ignored, **_SAME_WAY
     ),

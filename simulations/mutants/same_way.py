@@ -69,6 +69,11 @@ def left_over_ignored(patcher: Patcher) -> None:
     patcher.method(Run, "passes_steps", lambda _: lambda self, call: False)
 
 
+def code_version_ignored(patcher: Patcher) -> None:
+    """Changed code may skip the steps of a failed attempt."""
+    patcher.method(Run, "is_current", lambda _: lambda self, traits: True)
+
+
 def question_keeps_token(patcher: Patcher) -> None:
     """An open question with another text is asked under its old token."""
 

@@ -330,6 +330,7 @@ MEANT_FOR: Final = {
     "guessed-place-kept": "P11",
     "any-pause-ends": "P11",
     "lanes-unnamed": "P11",
+    "code-version-ignored": "P11",
     "left-over-ignored": "P11",
     "question-keeps-token": "P11",
     "new-prompt-diverges": "P11",

@@ -30,7 +30,7 @@ def test_drawn_handlers_of_every_form_take_the_same_way_in_every_kind_of_world()
         assert outcome.ok, f"seed {seed}: {outcome.text}"
         reached.update(outcome.probes)
         worlds.add((what.options.turns, what.options.elsewhere))
-    forms = [*FORMS, *LEAVES, *(f"twins.{how}" for how in TWINS), "renamed", "reworded", "diverged"]
+    forms = [*FORMS, *LEAVES, *(f"twins.{how}" for how in TWINS), "renamed", "fixed", "reworded", "diverged"]
     assert [form for form in forms if not reached[f"way.{form}"]] == []
     assert reached["way.seen_again"] > 200
     assert len(worlds) == 4

@@ -22,29 +22,15 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from participant.agents.steps.owners import is_another, is_gone, with_class
-from participant.effects.entries import plain_name
+from participant.agents.steps.owners import is_another, with_class
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 
     from participant.agents.steps.inputs import Inputs
     from participant.agents.steps.rules import Call
-    from participant.agents.trail import Made
+    from participant.agents.trail import Made, Traits
     from protocol.epochs.journal import Position
-
-
-def was_renamed(made: Made, call: Call | None) -> bool:
-    """Whether new code may have given another name to a step of an earlier run.
-
-    That is so if its function is gone. Nothing shows that a ``name=`` is gone, so `call` counts as the same step if it has
-    the same intent, unless it certainly has another function.
-    """
-    function = made.traits.named or f"{plain_name(made.position[1])} {made.traits.owner}"
-    name, _, owner = function.partition(" ")
-    if (gone := is_gone(owner, name)) or call is None or call.intent != made.intent or call.name == made.position[1]:
-        return bool(gone)
-    return gone is None or function == (call.named or f"{plain_name(call.name)} {call.owner}")
 
 
 def is_twin(made: Made, other: Made | Call) -> bool:
@@ -53,6 +39,18 @@ def is_twin(made: Made, other: Made | Call) -> bool:
     if its is None or not ours.named or other.position[1] == made.position[1]:
         return False
     return (other.intent, its.named, its.holds, its.objects) == (made.intent, ours.named, ours.holds, ours.objects)
+
+
+def replaces(new: Made | Call, old: Made, is_current: Callable[[Traits], bool]) -> bool:
+    """Whether a step seems to be an older one under a new name. This orders a replay, and never hands over a result.
+
+    `is_current` tells whether the running code version first made a call.
+    """
+    if new.traits is None or new.intent != old.intent or new.position[1] == old.position[1]:
+        return False
+    if is_twin(old, new):
+        return True
+    return new.traits.repeatable == old.traits.repeatable and is_current(new.traits) and not is_current(old.traits)
 
 
 class Matcher:
@@ -155,16 +153,13 @@ class Matcher:
         steps = (made for made in self.left.values() if made.position[0] == "step" and not made.traits.repeatable)
         return filter(counts, steps)
 
-    def former_names(self, call: Call) -> Iterator[Made]:
-        """The left-over steps that a call may be a renaming of. They have its lane and arguments, and another name."""
-        in_lane = self._all((str(call.kind), call.lane))
-        steps = (made for made in in_lane if made.intent == call.intent and made.position[1] != call.name)
-        return (made for made in steps if is_twin(made, call) or was_renamed(made, call))
+    def former_names(self, call: Call, is_current: Callable[[Traits], bool]) -> Iterator[Made]:
+        """The left-over steps that a call seems to replace. See `replaces`."""
+        return (made for made in self._all((str(call.kind), call.lane)) if replaces(call, made, is_current))
 
-    def may_come(self, made: Made, known: Iterable[Made]) -> bool:
+    def may_come(self, made: Made, known: Iterable[Made], is_current: Callable[[Traits], bool]) -> bool:
         """Whether this code may still come to a step that is left over. `known` are the calls of all runs."""
-        come_to = (each for each in known if each.position not in self.left)
-        return not was_renamed(made, None) and not any(is_twin(made, each) for each in come_to)
+        return not any(replaces(other, made, is_current) for other in known if other.position not in self.left)
 
     def clashes(self, call: Call) -> bool:
         """Whether the turn has come to a call's key with another function of the same name."""

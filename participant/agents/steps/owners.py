@@ -70,26 +70,10 @@ def _is_another(recorded: str, owner: str) -> bool:
     return digest != now.rpartition(" ")[2] and code is not None and digest in map(_digest, _within(code))
 
 
-@functools.lru_cache(maxsize=1024)
-def is_gone(owner: str, name: str) -> bool | None:
-    """Whether the function of a recorded step is missing from the program as it is now.
-
-    None: nobody can tell. Its module may not be imported yet, and a lambda that is not found may only have been edited.
-    """
-    kind, _, path = owner.partition(" ")
-    if kind == _CLASS:
-        classes = classes_named(path, object)
-        method = name.rpartition(".")[2]
-        has_it = any(hasattr(cls, method) or hasattr(cls, "__getattr__") for cls in classes)
-        return not has_it if classes else None
-    if kind == _FUNCTION:
-        return _find(path) is None if name.isidentifier() and path.partition(":")[0] in sys.modules else None
-    around, _, digest = path.rpartition(" ")
-    if (code := getattr(_find(around), "__code__", None)) is None:
-        return None
-    if any(_digest(each) == digest or each.co_name == name != "<lambda>" for each in _within(code)):
-        return False
-    return True if name.isidentifier() else None
+def module_of(owner: str) -> str:
+    """The module that an owner names, or "" if it names none."""
+    place, colon, _ = owner.partition(":")
+    return place.rpartition(" ")[2] if colon else ""
 
 
 def _find(path: str) -> Any:  # noqa: ANN401 - whatever has that name

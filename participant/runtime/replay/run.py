@@ -11,10 +11,12 @@ from zlib import crc32
 
 from participant.agents.calls.errors import CallFailed
 from participant.agents.cancelling import MARK, later_turns
+from participant.agents.code_digest import code_version
 from participant.agents.inner import top_of
 from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.steps.errors import encode_error
-from participant.agents.steps.matching import Matcher, is_twin, was_renamed
+from participant.agents.steps.matching import Matcher, is_twin
+from participant.agents.steps.owners import module_of
 from participant.agents.steps.rules import (
     Parking,
     QuestionExpired,
@@ -129,6 +131,10 @@ class Run:
         self._keyed: defaultdict[Position, int] = defaultdict(int)
         self._followed: dict[Position, Begun | None] = {}
         """Old steps that seem to be renamed, each with the new step if a person is still to decide about the two."""
+        self._lent: dict[Position, tuple[Begun, Position]] = {}
+        """Old steps whose place in the trail a new step has taken: that step, and its own place."""
+        self.program: tuple[object, ...] = ()
+        """Of a handler's run: the cached result of `Agent.__cleancut_program__`."""
         self._heard: dict[int, None] = {}
         """Each value that `Traits.heard` has had in this run."""
         self._swallowed = 0
@@ -242,10 +248,11 @@ class Run:
         )
 
     def left_over(self, call: Call | None = None, *, after_failures: bool = False) -> Iterator[Made]:
-        """Steps of an earlier run to which this one has not come, although it has had the same to go by.
+        """Steps of an earlier run that this run must reach before it makes the new step `call`.
 
-        The attempt after a failure may take another way. So steps from before count only if new code may have renamed
-        them, perhaps to `call`. With `after_failures`, all count that such an attempt has finished.
+        After a failed attempt, or with other input, the same code may take another branch. Changed code may not: any
+        of its steps could be an old one through another function. With `after_failures`, all steps count that a failed
+        attempt has finished.
         """
         trail = self.trail
 
@@ -255,17 +262,25 @@ class Run:
                 return False
             traits = made.traits
             same = traits.past == self._past and traits.heard in self._heard
-            twin = call is not None and is_twin(made, call)
+            changed = not self.is_current(traits) or (call is not None and is_twin(made, call))
             stands = after_failures and made.position in self.earlier.ranks and made.position not in self.earlier.failed
             if traits.failures != trail.failures and not stands:
                 # Steps inside a step that is done again get new tokens.
                 harmless = traits.harmless and not self.top.have_run - {""}
-                return not harmless and (twin or was_renamed(made, call if same else None))
-            # No order of messages explains a step that was renamed.
+                return changed and not harmless
             begun = made.position in self.earlier.ranks or made.position in self.tokens
-            return begun and (same or twin or was_renamed(made, None))
+            return begun and (same or changed)
 
         return self.matcher.left_over(counts)
+
+    def is_current(self, traits: Traits) -> bool:
+        """Whether the running code version first made a call. A record without a version counts as changed (P14)."""
+        return traits.code == self._code_version(traits)
+
+    def _code_version(self, step: Call | Traits) -> int:
+        top = self.top
+        top.program = top.program or self._host.agent.__cleancut_program__()
+        return code_version(top.program, module_of(step.named or step.owner))
 
     # --- cancelling ---------------------------------------------------------------------------------------------------
 
@@ -521,7 +536,9 @@ class Run:
         if ended is not None and (ended[1] == call.intent or call.diverged == "replay"):
             begun.rank = ended[0]
         self.note(call)
-        if self.matcher.left and begun.of not in self.trail.ahead and isinstance(call, StepCall):
+        if begun.of in self._lent:
+            self._reclaim_place(begun)
+        elif self.matcher.left and begun.of not in self.trail.ahead and isinstance(call, StepCall):
             self._follow_former_name(begun, call)
         if begun.placed is not None and not begun.placed.done():
             begun.placed.set_result(None)
@@ -537,23 +554,45 @@ class Run:
     def _follow_former_name(self, begun: Begun, call: StepCall) -> None:
         """A step may be an old one under a new name. It ends at that one's place in the trail, and the table says how."""
         ahead, is_new = self.trail.ahead, call.position not in self.earlier.ranks and call.position not in self.tokens
-        old = next((made for made in self.matcher.former_names(call) if made.position not in self._followed), None)
+        candidates = self.matcher.former_names(call, self.is_current)
+        old = next((made for made in candidates if made.position not in self._followed), None)
         if old is None:
             return
         # A cancellation that is new ends the turn at a renamed step, so that nobody has to decide about it.
         follows = old.position in ahead and old.position not in self.earlier.failed
         if follows and (self.cancellation is None or self.cancellation.was_seen):
+            self._lent[old.position] = begun, begun.of
             begun.of, self._followed[old.position] = old.position, None
         if is_new and not call.repeatable:
             self._followed[old.position] = begun
 
+    def _reclaim_place(self, begun: Begun) -> None:
+        """The old step has come after all, so the new one was an addition. Two open calls must not share a place."""
+        added, own_place = self._lent.pop(begun.of)
+        if self.order.calls.get(begun.of) is added:
+            begun.of = own_place
+        else:
+            added.of = own_place
+
     def note(self, call: Call) -> None:
         """Write into the trail that the run has come to a step or question."""
         trail, heard = self.trail, next(reversed(self._heard))
+        earlier = self.matcher.earlier.get(call.position) if self.has_past else None
         call.traits = Traits(
-            call.holds, call.owner, call.lane, call.repeatable, trail.failures, self._past, heard, call.harmless,
-            call.objects, call.named, call.slot,
-        )  # fmt: skip
+            holds=call.holds,
+            owner=call.owner,
+            lane=call.lane,
+            repeatable=call.repeatable,
+            failures=trail.failures,
+            past=self._past,
+            heard=heard,
+            harmless=call.harmless,
+            objects=call.objects,
+            named=call.named,
+            slot=call.slot,
+            code=self._code_version(call) if earlier is None else earlier.traits.code,
+            recovers=isinstance(call, StepCall) and (call.idempotent or call.resolve is not None),
+        )
         trail.calls.append(Made(call.position, call.intent, call.traits))
 
     def moved(self, begun: Begun) -> None:
@@ -895,7 +934,8 @@ class Run:
             if run is self:
                 self._note_effect(begun, None)
         again = for_good or trail.at <= self.earlier.sights
-        behind = any(self.matcher.may_come(made, trail.calls) for made in self.left_over(after_failures=True))
+        left = self.left_over(after_failures=True)
+        behind = any(self.matcher.may_come(made, trail.calls, self.is_current) for made in left)
         trail.failed(self._attempt.forgets(error, trail, self.order.begun, again=again, behind=behind))
 
     def close(self) -> None:

@@ -78,6 +78,9 @@ class Desk(Agent, kind="desk"):
         self._workload = workload
         self.life: ParticipantLife
 
+    def __cleancut_program__(self) -> tuple[object, ...]:
+        return (self._workload.release_of(self.life, self.id),)
+
     @handler(read_only=True)
     def on_look(self, ctx: Context, look: Look) -> int:
         """Answer at once."""

@@ -109,10 +109,7 @@ async def pay_fee(what: str, token: str) -> str:
 
 
 def function_named(name: str) -> Callable[[str, str], Awaitable[str]]:
-    """A payment as a function of this module that the module does not have.
-
-    Old and new code share one interpreter here. This way each finds the function of the other one gone, as after a deploy.
-    """
+    """A payment whose function has this name."""
 
     async def pay(what: str, token: str) -> str:
         return await pay_fee(what, token)

@@ -89,6 +89,9 @@ class Mixed(SameWay):
         """That depends on its code."""
         return self.code.hosted(life)
 
+    def release_of(self, life: ParticipantLife, agent: str) -> int:
+        return int(self.code.is_new(life))
+
     def take(self, agent: str) -> Agent:
         """An agent for the ghost log, with code that can load each state."""
         return self._make(agent, (CentsDesk if self.options.change in RAISE_THE_VERSION else Desk, Cashier))

@@ -1,7 +1,8 @@
 """The agents of `same-way`. An actor does one job after the other, each with a handler that the seed draws for it.
 
 In most jobs the code stays the same, and nobody may have to settle anything. In the others it changes when the turn runs
-again: a step is renamed, or a question has another text. If the turn is parked for that, the old code is put back.
+again: a step is renamed, a question has another text, or the fix for a failed attempt pays through another function. If
+the turn is parked for that, the old code is restored.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from simulations.oracles.delivery.same_way import SameWayJudge
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.workloads.outside.bank import Outside, Ways
 from simulations.workloads.outside.shared_ledger import SharedEffects
-from simulations.workloads.same_way.tools import CALLER, People, Tools
+from simulations.workloads.same_way.tools import CALLER, Down, People, Tools
 from simulations.workloads.same_way.trees import SHAPES, Node, draw_tree
 from simulations.workloads.same_way.walk import Walk, mixed
 from simulations.world.event_queue import MS, SECOND
@@ -65,6 +66,10 @@ class _Connected(Agent, kind="connected"):
         self._workload = workload
         self.life: ParticipantLife
 
+    def __cleancut_program__(self) -> tuple[object, ...]:
+        # All releases share one interpreter and one class here, so the workload says which one runs.
+        return (self._workload.release_of(self.life, self.id),)
+
     def _enter(self) -> None:
         """Set a context variable, and never reset it."""
         self._workload.judged.expect(not _USER.get(), f"a turn of {self.id} has the context variable of {_USER.get()}")
@@ -106,8 +111,11 @@ class Actor(_Connected, kind="actor"):
         change = random.pick(("renamed", "reworded")) if random.chance(1, CHANGED_ONE_OF) else ""
         tree = workload.draw(random)
         run = workload.judged.begins(self.life, ctx, name, change or str(tree))
+        workload.fixed.discard((self.life, self.id))
         walk = Walk(workload, self.life, ctx, run)
-        if change:
+        if change == "renamed" and random.chance(1, 2):
+            self.result = await self._fixed(ctx, walk, run)
+        elif change:
             self.result = await self._changed(ctx, walk, run, renamed=change == "renamed")
         else:
             with run:
@@ -119,6 +127,23 @@ class Actor(_Connected, kind="actor"):
             for _ in range(2):
                 ctx.send(workload.request(name)[0], Note())
             ctx.after(0.05, Job(job.origin, job.number + 1))
+
+    async def _fixed(self, ctx: Context, walk: Walk, run: TurnRun) -> str:
+        """Pay and then fail. The retry runs a new release, which pays through another function."""
+        workload = self._workload
+        workload.changing[ctx.message_id] = run.job
+        restored = run.job in workload.put_back
+        is_fixed = ctx.attempt > 1 and not restored
+        if is_fixed:
+            self.life.cluster.probes.hit("way.fixed")
+            workload.fixed.add((self.life, self.id))
+        pay = workload.tools.idempotent if is_fixed else workload.tools.once
+        result = await walk.end(
+            "pay", run.job, lambda: ctx.step(pay, run.job, "", may_fail=False, resolve=workload.tools.find)
+        )
+        if not (is_fixed or restored):
+            raise Down("the receipt has no link")
+        return str(result)
 
     async def _changed(self, ctx: Context, walk: Walk, run: TurnRun, *, renamed: bool) -> str:
         workload, tools = self._workload, self._workload.tools
@@ -151,6 +176,8 @@ class SameWay(WorkloadWithoutTotal):
         """Jobs whose code changes, by the id of their message."""
         self.put_back: set[str] = set()
         """Those among them that have their old code again."""
+        self.fixed: set[tuple[ParticipantLife, str]] = set()
+        """Actors whose current turn runs the release with a fix."""
         self._joined: set[str] = set()
         self._ledger = EffectLedger()
         """The shared effect ledger of worlds in which agents move."""
@@ -178,6 +205,10 @@ class SameWay(WorkloadWithoutTotal):
 
     def effect_ledger(self, life: ParticipantLife) -> SharedEffects | None:
         return SharedEffects(self._ledger, Ways(self._outside, life)) if self.options.elsewhere else None
+
+    def release_of(self, life: ParticipantLife, agent: str) -> int:
+        """The number of the release that an agent runs."""
+        return int((life, agent) in self.fixed)
 
     def draw(self, random: Prng) -> Node:
         """The handler of a job."""

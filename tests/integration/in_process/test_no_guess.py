@@ -1,7 +1,6 @@
 """P14 for steps: another turn's result, a retry, new code and an upgrade never make a payment twice in silence."""
 
 import asyncio
-import sys
 import threading
 from dataclasses import dataclass
 
@@ -22,7 +21,6 @@ from cleancut import (
     once,
 )
 from cleancut.testing import Cluster
-from participant.agents.steps.owners import is_gone
 from participant.state.encoding.message_id import PrintedId
 from tests.waiting import until
 
@@ -44,9 +42,6 @@ class World:
 @pytest.fixture(autouse=True)
 def _fresh_world():
     World.done = []
-    is_gone.cache_clear()
-    yield
-    is_gone.cache_clear()
 
 
 class Till(Agent, kind="till"):
@@ -176,7 +171,7 @@ async def fail_then_deploy(cluster, old, new):
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "gone"),
+    ("old", "new", "deployed"),
     [
         (lambda ctx, owner: ctx.step(charge, owner), lambda ctx, owner: ctx.step(charge_card, owner.upper()), True),
         (
@@ -186,18 +181,18 @@ async def fail_then_deploy(cluster, old, new):
         ),
         (lambda _, owner: once(charge)(owner), lambda _, owner: once(charge_card)(owner), True),
         (lambda ctx, owner: ctx.step(pay, owner, name="a"), lambda ctx, owner: ctx.step(pay, owner, name="b"), False),
-        (lambda ctx, owner: ctx.step(pay, owner), lambda ctx, owner: ctx.step(pay, owner, name="b"), False),
+        (lambda ctx, owner: ctx.step(pay, owner), lambda ctx, owner: ctx.step(pay, owner, name="b"), True),
     ],
     ids=["function", "function and name", "tool", "name", "first name"],
 )
-async def test_a_step_that_is_renamed_after_a_failed_attempt_is_left_over(old, new, gone, monkeypatch):
-    async def old_then_gone(ctx, owner):
+async def test_a_step_that_is_renamed_after_a_failed_attempt_is_left_over(old, new, deployed, monkeypatch):
+    async def old_then_deploy(ctx, owner):
         await old(ctx, owner)
-        if gone:
-            monkeypatch.delattr(sys.modules[__name__], "charge")
+        if deployed:
+            monkeypatch.setattr(Till, "__cleancut_program__", lambda _: (new,))
 
     async with Cluster(Till("a")) as cluster:
-        await fail_then_deploy(cluster, old_then_gone, new)
+        await fail_then_deploy(cluster, old_then_deploy, new)
         (parked,) = cluster.participant_of("till/a").parked
         await cluster.settle(parked.token, TakeRecorded())
         await cluster.idle()
@@ -207,7 +202,7 @@ async def test_a_step_that_is_renamed_after_a_failed_attempt_is_left_over(old, n
 @pytest.mark.parametrize(
     "as_step", [lambda ctx, function: ctx.step(function, "ann"), lambda _, function: once(function)("ann")]
 )
-async def test_a_retry_may_take_another_way_with_functions_that_are_all_there(as_step):
+async def test_a_retry_may_take_another_way_if_the_code_is_the_same(as_step):
     async with Cluster(Till("a")) as cluster:
         await fail_then_deploy(cluster, lambda ctx, _: as_step(ctx, charge), lambda ctx, _: as_step(ctx, charge_card))
         assert World.done == ["ann", "ann"]

@@ -32,7 +32,6 @@ from cleancut import (
 )
 from cleancut.testing import Cluster
 from participant.agents.steps.matching import Matcher
-from participant.agents.steps.owners import is_gone
 from tests import drawn_handlers
 from tests.waiting import until
 
@@ -886,7 +885,7 @@ async def test_no_epoch_commits_while_the_effect_ledger_knows_nothing_of_the_las
         assert (await cluster.epoch()).number > before.number
 
 
-async def test_after_other_messages_a_turn_may_take_another_way_unless_its_function_is_gone(tmp_path, monkeypatch):
+async def test_after_other_messages_a_turn_may_take_another_way_unless_its_code_has_changed(tmp_path, monkeypatch):
     World.body = lambda _agent, ctx, go: ctx.step(pay, go.text) if go.text else asyncio.sleep(0)
     async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
         before = await cluster.epoch()
@@ -900,13 +899,11 @@ async def test_after_other_messages_a_turn_may_take_another_way_unless_its_funct
         await cluster.idle()
         assert (World.done, parked(cluster)) == (["o1", "o1 by card"], ())
 
-        monkeypatch.delitem(globals(), "pay_by_card")
-        is_gone.cache_clear()
+        monkeypatch.setattr(Clerk, "__cleancut_program__", lambda _: (never,))
         World.body = lambda _agent, ctx, go: ctx.step(never, go.text) if go.text else asyncio.sleep(0)
         await cluster.restore(before)
         await until(lambda: parked(cluster))
-        assert parked(cluster)[0].step == "pay_by_card"
-    is_gone.cache_clear()
+        assert parked(cluster)[0].step == "pay"
 
 
 async def test_a_later_attempt_may_take_another_way_and_the_log_says_what_is_left(tmp_path, caplog):

@@ -84,8 +84,8 @@ def test_a_step_that_differs_only_in_its_name_is_a_twin():
 
 def test_a_step_is_still_to_come_until_the_run_has_come_to_its_twin():
     old, new = named("old", 7), named("new", 7)
-    assert Matcher([old, new], by_order=False).may_come(old, [old, new])
-    assert not Matcher([old], by_order=False).may_come(old, [old, new])
+    assert Matcher([old, new], by_order=False).may_come(old, [old, new], lambda _: True)
+    assert not Matcher([old], by_order=False).may_come(old, [old, new], lambda _: True)
 
 
 def test_a_call_renames_only_a_step_of_its_lane_with_its_arguments_and_another_name():
@@ -95,7 +95,11 @@ def test_a_call_renames_only_a_step_of_its_lane_with_its_arguments_and_another_n
 
     old = gone("charge", 5)
     found = Matcher([gone("charge", 7), gone("debit", 5, lane=".1"), gone("pay", 5), old], by_order=False)
-    assert list(found.former_names(call(pay, 5))) == [old]
+    new = call(pay, 5)
+    new.traits = Traits(new.holds, new.owner, "", False, 0, 0, 0, code=2)
+    assert list(found.former_names(new, lambda traits: traits.code == 2)) == [old]
+    assert not list(found.former_names(new, lambda _: True)), "the code has not changed"
+    assert not list(found.former_names(new, lambda _: False)), "the old code had both steps"
 
 
 def test_a_call_that_is_given_up_leaves_a_guessed_place_to_one_equal_call():
