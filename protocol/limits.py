@@ -221,6 +221,8 @@ LEADERS_SEATS_MAX: Final = 32
 SEATS_TOLD_MAX: Final = 4
 """Addresses of workers that are told besides the leader's. One that answers is enough."""
 
+ROLL_CALL_NS: Final = 20_000_000_000
+"""Time for all workers to confirm their commits after a database failover. Noticing a dead connection takes 15 s."""
 MARK_KEPT_MAX: Final = 32
 """Addresses and earlier servers that a database's mark keeps. A worker that has slept through more restarts takes them for a loss."""
 

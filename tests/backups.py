@@ -4,6 +4,7 @@ import itertools
 import shutil
 import subprocess
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -57,6 +58,24 @@ def make_synchronous(primary):
 
 def promote(standby):
     assert sql(standby, "SELECT pg_promote()")[0][0]
+
+
+@contextmanager
+def upgraded(server):
+    """Shut a server down, and start the result of pg_upgrade on its port."""
+    server.shut_down()
+    with databases._folder() as folder:
+        new = databases.PostgreSQL(folder)
+        binaries = Path(program("postgres")).resolve().parent
+        command = [binaries / "pg_upgrade", "-b", binaries, "-d", server.data, "-D", new.data, "-U", "postgres"]
+        subprocess.run(command, user=databases._USER, cwd=folder, check=True)
+        new.port = server.port
+        new.connect = server.connect
+        new.start()
+        try:
+            yield new
+        finally:
+            new.crash()
 
 
 @contextmanager

@@ -16,6 +16,7 @@ import pymysql
 from simulations.real.demo.ports import free_ports
 from tests.prerequisites import program
 from tests.redis_server import _die_with_parent
+from tests.waiting import block_until
 
 _USER = "nobody" if os.getuid() == 0 else None
 """The servers refuse to run as root."""
@@ -75,6 +76,13 @@ class PostgreSQL:
     def start(self, *options):
         command = [program("postgres"), "-D", "data", "-h", "127.0.0.1", "-p", str(self.port), "-k", "", *options]
         self._running.enter_context(_running(command, self.data.parent, self.connect, signal.SIGQUIT))
+
+    def shut_down(self):
+        """Stop gracefully, which sends all commits to the standbys first."""
+        pid_file = self.data / "postmaster.pid"
+        os.kill(int(pid_file.read_text().split()[0]), signal.SIGINT)
+        block_until(lambda: not pid_file.exists())
+        self._running.close()
 
     def crash(self):
         self._running.close()

@@ -121,7 +121,7 @@ def read_cluster(pool: Pool) -> Cluster | None:
     """
     if (cluster := read_unchecked(pool)) is None:
         return None
-    mark = Witness(pool).check(writes=False).now.mark
+    mark = Witness(pool).check(allow_pending=True).now.mark
     # Once more, since a copy may have been given its own store and addresses in between.
     if mark.dry_run and (cluster := read_unchecked(pool)) is not None:
         return msgspec.structs.replace(cluster, is_copy=True)

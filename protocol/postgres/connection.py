@@ -110,8 +110,6 @@ class Connection:
         text, password = str(error), self._options.get("password")
         if isinstance(error, psycopg.errors.InsufficientPrivilege | psycopg.errors.InvalidSchemaName):
             grant = f"have their owner run GRANT SELECT, INSERT, UPDATE, DELETE ON {', '.join(self._tables)} TO {self._role}"
-            if function := re.search(r"pg_control_\w+", text):
-                grant = f"have a superuser run GRANT EXECUTE ON FUNCTION {function[0]} TO {self._role}"
             text = f"{error.diag.message_primary}: {error.diag.message_hint or grant}"
         may_pass = isinstance(error, psycopg.OperationalError | psycopg.errors.ReadOnlySqlTransaction)
         may_pass &= not isinstance(error, psycopg.errors.ProgramLimitExceeded)

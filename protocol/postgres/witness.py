@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
@@ -12,8 +12,11 @@ from protocol.postgres.continuity import Mark, Reading, Site, Verdict
 from protocol.system.disk_space import SERVER_AWAY
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from protocol.postgres.continuity import Seen
     from protocol.postgres.pool import Pool
+    from protocol.postgres.receipts import Receipts
 
 # ruff: noqa: S608 - statements are made of constants
 
@@ -34,23 +37,28 @@ STAMP: Final = (
 )
 """Changes whenever a verdict could, and is cheap. Each statement on the ledger has it, since a pooler hides a new server."""
 _CONTROL: Final = "pg_control_system(), pg_control_checkpoint(), pg_control_recovery(), pg_control_init()"
-# Until its first checkpoint, a promoted server has its timeline only in the second of these places.
-_SITE: Final = f"""system_identifier, {_DATABASE}, 'cleancut_mark'::regclass::oid::bigint,
-  greatest(timeline_id, min_recovery_end_timeline), {_STARTED}"""
 _FROM_BACKUP: Final = """checkpoint_lsn = redo_lsn AND mod(redo_lsn - '0/0', bytes_per_wal_segment) = 40
   AND coalesce((SELECT stats_reset >= pg_postmaster_start_time() FROM pg_stat_archiver), false)"""
 """A base backup that is simply started recovers as after a crash, which resets the statistics, and keeps its timeline. But its log
 ends with a full segment, so the recovery's checkpoint comes right after the next one's header. The next checkpoint hides that."""
-SITE: Final = f"SELECT {_SITE} FROM {_CONTROL}"
+# Until its first checkpoint, a promoted server has its timeline only in the second of these places.
+_WITH_CONTROL: Final = f"""(
+  SELECT system_identifier, greatest(timeline_id, min_recovery_end_timeline), {_FROM_BACKUP} FROM {_CONTROL})"""
+_WITHOUT_CONTROL: Final = "(SELECT NULL::bigint, NULL::integer, false)"
+_SITE: Final = f"""system, {_DATABASE}, 'cleancut_mark'::regclass::oid::bigint, timeline, {_STARTED},
+  nullif(current_setting('neon.timeline_id', true), '')
+FROM {_WITH_CONTROL} AS control (system, timeline, from_backup)"""
+SITE: Final = f"SELECT {_SITE}"
 READ: Final = f"""
-SELECT {STAMP}, mark, beat, {_SYNCHRONOUS}, written <> cleancut_mark.xmin::text, {_FROM_BACKUP}, {_SITE}
-FROM cleancut_mark, cleancut_cluster, {_CONTROL}"""
+SELECT {STAMP}, mark, beat, {_SYNCHRONOUS}, written <> cleancut_mark.xmin::text, from_backup,
+  (extract(epoch FROM now()) * 1000000)::bigint, {_SITE}, cleancut_mark, cleancut_cluster"""
 MARK: Final = (
     f"UPDATE cleancut_mark SET mark = %(mark)s, written = DEFAULT WHERE mark = %(old)s AND {STAMP} = %(stamp)s"
 )
 
 _WAYS_OUT: Final = (
     "If it takes the place of the original, stop all workers and run `cleancut recover --database URL`. "
+    "If it has every commit, as after pg_upgrade, add --lossless. "
     "If the original lives on, add --copy: it then does no steps and delivers no outputs"
 )
 
@@ -62,7 +70,25 @@ def encode(mark: Mark) -> str:
 
 def first_mark(pool: Pool) -> str:
     """That of a new cluster."""
-    return encode(Mark(Site(*pool.run(SITE)[0]), (pool.where,)))
+    return encode(Mark(Site(*_read_site(pool, SITE)[0]), (pool.where,)))
+
+
+def _read_site(pool: Pool, statement: str) -> list[tuple[Any, ...]]:
+    """Run `SITE` or `READ`, without the ``pg_control_*`` functions if the server lacks or denies them."""
+    try:
+        return pool.run(statement)
+    except StoreError as error:
+        # Falling back after any other error could hide a failover.
+        if "pg_control" not in error.reason:
+            raise
+    return pool.run(statement.replace(_WITH_CONTROL, _WITHOUT_CONTROL))
+
+
+class Member(NamedTuple):
+    """The worker for which a witness answers a roll call."""
+
+    id: str
+    receipts: Receipts
 
 
 class Read(NamedTuple):
@@ -76,57 +102,69 @@ class Read(NamedTuple):
 class Witness:
     """What one process has seen of its database.
 
+    Args:
+        pool: Leads to the database.
+        members: Reads from the ledger who must answer a roll call. Without it, the witness writes nothing.
+        member: The worker in this process, if there is one.
+
     Attributes:
         stamp: `STAMP` when the database was last found to be the same; "": it never was.
     """
 
-    def __init__(self, pool: Pool) -> None:
+    def __init__(
+        self, pool: Pool, members: Callable[[], tuple[str, ...]] | None = None, member: Member | None = None
+    ) -> None:
         self._pool = pool
+        self._members = members
+        self._member = member
         self._seen: Seen | None = None
         self.stamp = ""
 
     def read(self) -> Read:
         """Ask the database. Raises `StoreError`."""
-        if not (rows := self._pool.run(READ)):
+        if not (rows := _read_site(self._pool, READ)):
             reason = "cleancut_mark or cleancut_cluster is empty: let the restore finish, with all tables"
             raise StoreError("get", self._pool.where, reason, errno_name=SERVER_AWAY)
-        stamp, text, beat, synchronous, reloaded, from_backup, *site = rows[0]
+        stamp, text, beat, synchronous, reloaded, from_backup, clock, *site = rows[0]
         try:
             mark = msgspec.json.decode(text, type=Mark)
         except msgspec.MsgspecError as error:
             raise StoreError(
                 "get", self._pool.where, f"cleancut_mark is damaged ({error}): put a backup back"
             ) from None
-        now = Reading(mark, Site(*site), beat, self._pool.where, synchronous, reloaded, from_backup)
+        now = Reading(mark, Site(*site), beat, self._pool.where, synchronous, reloaded, from_backup, clock)
         return Read(now, {"stamp": stamp, "old": text})
 
     def follows(self, stamp: str, beat: int) -> bool:
         """Whether a statement has found the database as it was left, or further. If not, `check` is due."""
         if self._seen is None or stamp != self.stamp or beat < self._seen.beat:
             return False
+        if self._member is not None and beat > self._seen.beat:
+            self._member.receipts.beat_advanced()
         self._seen = self._seen._replace(beat=beat)
         return True
 
-    def check(self, *, writes: bool) -> Read:
-        """Find out what the database is. With `writes`, note in it what others cannot know.
+    def check(self, *, allow_pending: bool = False) -> Read:
+        """Find out what the database is, and record in the mark what others cannot know.
 
         Raises:
-            ConfigError: It is a copy, or was put back.
-            StoreError: It may be, and a witness may still come; or the server failed.
+            ConfigError: It is a copy, or was restored from a dump.
+            StoreError: It may be a copy, a roll call is open and `allow_pending` is false, or the server failed.
             FencedError: This process remembers what the database may lack.
         """
         while True:
             now, unchanged = self.read()
             found = continuity.verdict(now, self._seen)
-            if found not in {Verdict.SAME, Verdict.OLDER}:
-                break
-            mark = continuity.marked(now, older=found is Verdict.OLDER)
-            if not writes or mark == now.mark:
+            mark = self._next_mark(now, found)
+            if mark == now.mark:
                 break
             self._pool.run(MARK, mark=encode(mark), **unchanged)
         if found is Verdict.SAME:
             # A reader is no witness of a server that the mark does not name yet.
             self._seen, self.stamp = now.seen._replace(started=now.mark.site.started), unchanged["stamp"]
+        elif found is Verdict.PENDING:
+            if not allow_pending:
+                raise StoreError("open", now.address, _pending(now), errno_name=SERVER_AWAY)
         elif self._seen is not None:
             copied = f". {_WAYS_OUT}" if found is Verdict.COPIED else ""
             lost = "was put back or has failed over, and may lack commits that this process has seen"
@@ -137,12 +175,29 @@ class Witness:
             raise StoreError("open", now.address, f"{_doubt(now)}. {_WAYS_OUT}", errno_name=SERVER_AWAY)
         return Read(now, unchanged)
 
+    def _next_mark(self, now: Reading, found: Verdict) -> Mark:
+        if self._members is None or found not in {Verdict.SAME, Verdict.OLDER, Verdict.PENDING}:
+            return now.mark
+        if found is not Verdict.PENDING:
+            return continuity.marked(now, older=found is Verdict.OLDER)
+        if now.has_branched:
+            return continuity.roll_call_opened(now, self._members())
+        member = self._member
+        # A new process with a member's id knows nothing of that member's commits.
+        if self._seen is not None and member is not None and member.id in now.mark.awaited:
+            return continuity.roll_call_answered(now, member.id, found_commits=member.receipts.are_in(self._pool))
+        return continuity.roll_call_waited(now)
+
+
+def _pending(now: Reading) -> str:
+    who = ", ".join(now.mark.awaited) or "its workers"
+    return (
+        f"it was promoted or restored, and is waiting for {who} to confirm that no commit was lost. "
+        "Any running worker resolves this by itself; start one if there is none"
+    )
+
 
 def _doubt(now: Reading) -> str:
-    if now.has_branched:
-        return (
-            "it was promoted or put back from a backup, and no worker from before has confirmed that it has all commits"
-        )
     return (
         f"it may be a copy: its server has started since workers last used it, as {now.mark.addresses[-1]}. "
         "If it is the same server, start one worker with that address"

@@ -22,6 +22,7 @@ from protocol.ids import ClusterName
 from protocol.limits import MIB, TABLE_OBJECT_BYTES_MAX
 from protocol.ports import PutResult
 from protocol.postgres.pool import Pool
+from protocol.postgres.receipts import receipts_for
 from protocol.postgres.statements import STANDBY, UNSAFE, loses_commits, making
 from protocol.postgres_url import without_secrets
 from protocol.storage.distant import DistantReads
@@ -90,6 +91,7 @@ class TableStore:
     def __init__(self, url: str, cluster: ClusterName, *, writable: bool) -> None:
         self._pool = _shared.setdefault((url, writable, os.getpid()), _Connections(url, writable=writable))
         self._writable = writable
+        self._given_url = url
         self.url, self.cluster = without_secrets(url), cluster
         self.distant = DistantReads()
         unsafe, first, found = self._pool.run(_FOUND)[0]
@@ -112,6 +114,8 @@ class TableStore:
             rows = self._pool.run(_PUT, cluster=self.cluster, key=key, data=data)
         if not rows:
             raise ObjectConflict("put", key, f"{self.url} holds other bytes under this key already")
+        for receipts in receipts_for(self._given_url):
+            receipts.object_stored(self.cluster, key)
         return PutResult.CREATED if rows[0][0] else PutResult.ALREADY_THERE
 
     def replace(self, key: str, data: bytes) -> None:
@@ -121,6 +125,8 @@ class TableStore:
 
     def delete(self, key: str) -> None:
         """Remove an object; a missing one is fine."""
+        for receipts in receipts_for(self._given_url):
+            receipts.object_deleted(self.cluster, key)
         with self._writing("delete", key, 0):
             self._pool.run_once(_DELETE, cluster=self.cluster, key=key)
 

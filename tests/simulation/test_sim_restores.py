@@ -7,7 +7,7 @@ from simulations.small.restores import BUGS, Violation, sweep
 
 def test_no_loss_passes_in_silence_and_nothing_else_raises_an_alarm():
     counts = sweep(range(100))
-    assert len(counts) == 14, "each fault, each refusal, commits and recoveries"
+    assert len(counts) == 16, "each fault, each refusal, commits and recoveries"
 
 
 @pytest.mark.parametrize("bug", BUGS)

@@ -64,6 +64,11 @@ if TYPE_CHECKING:
     is_flag=True,
     help="With --database: go back to the newest epoch, as sinks demand if a rollback was lost.",
 )
+@click.option(
+    "--lossless",
+    is_flag=True,
+    help="With --database: it replaces the original and has every commit, as after pg_upgrade. Opens no gap.",
+)
 @looks_at_cluster
 def recover(
     session: Session,
@@ -74,6 +79,7 @@ def recover(
     epochs_from: str | None,
     force: bool,
     roll_back: bool,
+    lossless: bool,
 ) -> None:
     """Make the coordinators' ledger anew from the store, with its savepoints, and go on from the newest whole epoch.
 
@@ -90,25 +96,33 @@ def recover(
       cleancut recover --from /backup/shop --dir ./shop
     A cluster's database was put back from a dump:
       cleancut recover --database postgresql://team@db/team
+    Its server was upgraded with pg_upgrade:
+      cleancut recover --database postgresql://team@db/team --lossless
     It was copied for staging:
       cleancut recover --database postgresql://team@db/staging --copy
     """  # noqa: D301 - click wants the character itself
     if (epochs_from or force) and not copy:
         raise click.UsageError("--epochs-from and --force go with --copy")
+    if lossless and (copy or roll_back or config or not session.database_url):
+        raise click.UsageError("--lossless needs --database, and cannot be combined with --copy or --roll-back")
     if session.database_url and config is None:
         if backup is not None:
             raise click.UsageError("--from is for folders: put a database back with pg_restore, then leave --from out")
-        _recover_database(session, copy=copy, epochs_from=epochs_from, force=force, roll_back=roll_back)
+        _recover_database(
+            session, copy=copy, epochs_from=epochs_from, force=force, roll_back=roll_back, lossless=lossless
+        )
     elif copy or roll_back:
         raise click.UsageError("--copy and --roll-back go with --database; `cleancut fork` copies other clusters")
     else:
         _recover_files(session, backup, config)
 
 
-def _recover_database(session: Session, *, copy: bool, epochs_from: str | None, force: bool, roll_back: bool) -> None:
+def _recover_database(
+    session: Session, *, copy: bool, epochs_from: str | None, force: bool, roll_back: bool, lossless: bool
+) -> None:
     from msgspec.structs import replace
 
-    from coordinator.runtime.database.recovery import recover_rows
+    from coordinator.runtime.database.recovery import accept_as_lossless, recover_rows
     from protocol.postgres.cluster import TABLES, demand_whole, read_unchecked
     from protocol.postgres.continuity import Verdict, verdict
     from protocol.postgres.pool import Pool
@@ -127,6 +141,17 @@ def _recover_database(session: Session, *, copy: bool, epochs_from: str | None, 
     in_use = Failure(Exit.REFUSED, f"workers run on {pool.where}", "check the URL, or stop them first", code="in-use")
     if found is Verdict.SAME and cluster.leader:
         raise in_use
+    if lossless:
+        if read.now.mark.older:
+            problem = f"a worker has found that {pool.where} may lack commits"
+            raise Failure(Exit.REFUSED, problem, "run this without --lossless, check the gap, and close it")
+        if not accept_as_lossless(pool, read):
+            raise in_use
+        if session.as_json:
+            print_json({"cluster": cluster.name, "gap": None})
+        else:
+            say(f"cluster {cluster.name} continues in {pool.where} without a gap. Start the workers")
+        return
     if copy and found in {Verdict.SAME, Verdict.OLDER} and not (force or read.now.mark.dry_run):
         problem = f"{pool.where} looks like the original, and --copy would put it in dry-run for good"
         raise Failure(Exit.REFUSED, problem, "check the URL. If it is a copy all the same, add --force")

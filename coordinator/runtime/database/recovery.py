@@ -7,6 +7,7 @@ try at once, and an attempt may be killed at any time. A copy gets its ``fork.js
 from __future__ import annotations
 
 import logging
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -14,13 +15,13 @@ from msgspec.structs import replace
 from coordinator.election import Head, begun_anew
 from coordinator.ledger.records import OriginRecord
 from coordinator.ledger.recovery import forget_addresses, mark_older_database
-from coordinator.runtime.database.rows import LedgerRows, ledger_of
+from coordinator.runtime.database.rows import LedgerRows, ledger_of, read_members
 from coordinator.runtime.disasters.recovery import make_anew
 from coordinator.runtime.disasters.traces import read_traces
 from protocol.epochs.digests import digest
 from protocol.epochs.documents import canonical_json
 from protocol.postgres.cluster import has_table
-from protocol.postgres.continuity import Mark
+from protocol.postgres.continuity import Mark, marked
 from protocol.postgres.witness import MARK, Witness, encode
 from protocol.restore.forks import FORK_KEY, Fork, read_fork, signed_bytes
 
@@ -47,11 +48,12 @@ _ONE_GAP: Final = "UPDATE cleancut_ledgers SET gap = %(gap)s WHERE cluster = %(c
 
 
 def recover_if_older(pool: Pool, cluster: Cluster, store: ObjectStore, *, at: int) -> None:
-    """What a worker does before it takes part. It needs no person, since a witness has seen this database replace the original.
+    """What a worker does before it takes part. No operator is needed, since the database is at a known address.
 
     If this attempt does not count, and no other has, the first look at the ledger makes the worker start again.
     """
-    if (read := Witness(pool).check(writes=True)).now.mark.older:
+    read = Witness(pool, partial(read_members, pool, cluster.name)).check()
+    if read.now.mark.older:
         made = recover_rows(pool, cluster, store, read, at=at)
         if made is not None and (gap := made.ledger.state.gaps.open) is not None:
             log.warning(
@@ -60,6 +62,14 @@ def recover_if_older(pool: Pool, cluster: Cluster, store: ObjectStore, *, at: in
                 pool.where,
                 gap.name,
             )
+
+
+def accept_as_lossless(pool: Pool, read: Read) -> bool:
+    """Record an operator's statement that the database has every commit. False if the mark changed since `read`."""
+    mark = marked(read.now, older=False)
+    pool.run(MARK, mark=encode(mark), **read.unchanged)
+    now = Witness(pool).read().now
+    return now.mark == mark and not now.reloaded
 
 
 def recover_rows(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from coordinator.election import Found, Head
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from coordinator.election import Write
     from protocol.postgres.cluster import Cluster
     from protocol.postgres.pool import Pool
+    from protocol.postgres.witness import Member
 
 # ruff: noqa: S608 - statements are made of constants
 
@@ -53,13 +55,19 @@ class LedgerRows:
         pool: Leads to the database.
         cluster: The one that the caller belongs to; None: any will do, also a copy.
         testifies: It notes in the database what it has found out about that (`Witness.check`).
+        member: The worker for which it answers a roll call after a failover.
 
     Attributes:
         seats: The APIs of some workers, as the last statement has found them.
     """
 
-    def __init__(self, pool: Pool, cluster: Cluster | None = None, *, testifies: bool = True) -> None:
-        self._witness, self._testifies = None if cluster is None else Witness(pool), testifies
+    def __init__(
+        self, pool: Pool, cluster: Cluster | None = None, *, testifies: bool = True, member: Member | None = None
+    ) -> None:
+        self._witness: Witness | None = None
+        if cluster is not None:
+            members = partial(read_members, pool, cluster.name) if testifies else None
+            self._witness = Witness(pool, members, member)
         self._pool = pool
         self._digest = cluster and hashlib.sha256(cluster.secret + cluster.store.encode()).digest()
         self.where = pool.where
@@ -114,7 +122,7 @@ class LedgerRows:
         """Whether a statement has met another server or mark, which has now proved to be in order."""
         if self._witness is None or self._witness.follows(stamp, beat):
             return False
-        if self._witness.check(writes=self._testifies).now.mark.older:
+        if self._witness.check().now.mark.older:
             reason = "it may have lost commits in a failover: start a worker, or run `cleancut recover --database URL`"
             raise StoreError("open", self.where, reason, errno_name=SERVER_AWAY)
         return True
@@ -131,6 +139,17 @@ class LedgerRows:
 def read_ledger(pool: Pool, cluster: str) -> Ledger:
     """The ledger as it is committed now, whether or not somebody leads. Blocks, and raises as `LedgerRows.look`."""
     return ledger_of(LedgerRows(pool).look(None), cluster)
+
+
+def read_members(pool: Pool, cluster: str) -> tuple[str, ...]:
+    """The workers that may have committed something after the ledger's last entry. Blocks."""
+    found = LedgerRows(pool).look(None)
+    records = ledger_of(found, cluster).state.participants.values()
+    members = {record.stands_in or record.id for record in records if record.live}
+    if found.head.holder:
+        # The leader writes the ledger even while its own worker has no session.
+        members.add(found.head.holder.rpartition(".")[0])
+    return tuple(sorted(members))
 
 
 def ledger_of(found: Found, cluster: str) -> Ledger:

@@ -45,6 +45,8 @@ from protocol.ids import CoordinatorId
 from protocol.limits import LEAD_NS
 from protocol.postgres.cluster import TABLES
 from protocol.postgres.pool import Pool
+from protocol.postgres.receipts import Receipts
+from protocol.postgres.witness import Member
 from protocol.restore.forks import read_fork
 from protocol.storage import ensure_format, open_store
 from protocol.storage.probe import discard
@@ -124,8 +126,10 @@ class DatabaseService:
         self._pool, self._thread = Pool(url, tables=TABLES), ThreadPoolExecutor(1, "cleancut-ledger")
         if candidate and not command:
             recover_if_older(self._pool, cluster, self.store, at=self.clock.wall())
+        self._url = url
+        self._receipts = Receipts(cluster.name)
         self.group = RowGroup(
-            LedgerRows(self._pool, cluster, testifies=candidate),
+            LedgerRows(self._pool, cluster, testifies=candidate, member=Member(name, self._receipts)),
             self.ledger,
             holder=f"{name}.{boot_id}",
             now=self.clock.now,
@@ -214,6 +218,7 @@ class DatabaseService:
 
     async def start(self) -> None:
         """Read the ledger, and take part from now on. Call `close` after an error, too."""
+        self._receipts.collect(self._url)
         await self.group.catch_up()
         if self._traces is not None and (unknown := self._traces.unknown_to(self.ledger.state)):
             raise RecoveryError(
@@ -246,6 +251,7 @@ class DatabaseService:
         if self._rounds is not None:
             await asyncio.wait({self._rounds}, timeout=RELEASE_SECONDS_MAX)
             self._rounds.cancel()
+        self._receipts.close()
         self.events.close()
         self.driver.hub.end()
         await self.driver.close()

@@ -23,6 +23,7 @@ from participant.logs.parts import Life
 from participant.runtime.postgres.schema import SCHEMA, TABLES
 from protocol.data_format import DATA_FORMAT, too_new
 from protocol.errors import ConfigError, FencedError, StoreError
+from protocol.postgres.receipts import receipts_for
 from protocol.postgres.statements import STANDBY, UNSAFE, Frequent, loses_commits
 from protocol.system.disk_space import SERVER_AWAY, SERVER_OLDER, DiskSpace
 
@@ -149,6 +150,7 @@ class Database:
         self.outage = Outage()
         self.lock = threading.RLock()
         """Held during each statement."""
+        self._url = url
         self._name = name
         self._belonging, self._owns = belonging, False
         self._writer = secrets.token_hex(16)
@@ -393,6 +395,8 @@ class Database:
                 self._commits += 1
                 statement = f"{_COMMIT} SELECT commits, place FROM allowed"
         self._commits, self._place = self._commits + 1, rows[0][-1]
+        for receipts in receipts_for(self._url):
+            receipts.log_committed(self._name, self._commits)
         return [row[:-1] for row in rows] if statement is first else None
 
     def close(self) -> None:

@@ -1,31 +1,38 @@
 """What a process finds out about its database, after each thing that operators do to real servers."""
 
-import os
-import signal
 import time
 from contextlib import ExitStack, closing
 
 import pytest
+from click.testing import CliRunner
 
+from coordinator.cli.commands.recover import recover
 from coordinator.election import Election
 from coordinator.runtime.database.recovery import recover_if_older
 from coordinator.runtime.database.rows import LedgerRows, read_ledger
+from participant.logs.parts import Life
+from participant.runtime.postgres.database import Database
 from protocol.errors import ConfigError, FencedError, StoreError
+from protocol.postgres import continuity
 from protocol.postgres.cluster import TABLES, demand_whole, found_cluster, read_cluster
 from protocol.postgres.pool import Pool
+from protocol.postgres.receipts import Receipts
+from protocol.postgres.witness import Member
 from protocol.storage import open_store
 from tests import backups, databases
 from tests.backups import sql, thorough, url_of
-from tests.waiting import block_until
 
-COPIED, UNSURE = "put back from a dump, or is a copy.*recover --database.*--copy", "no worker from before"
+COPIED = "put back from a dump, or is a copy.*recover --database.*--copy"
+ROLL_CALL = "waiting for one to confirm"
 
 
 class Coordinator:
     def __init__(self, url):
         self.url, self.pool = url, Pool(url)
         self.cluster = found_cluster(self.pool)
-        self.rows, self.election = LedgerRows(self.pool, self.cluster), Election("one")
+        self.receipts = Receipts(self.cluster.name)
+        self.rows = LedgerRows(self.pool, self.cluster, member=Member("one", self.receipts))
+        self.election = Election("one.boot")
         self.look()
 
     def look(self):
@@ -61,15 +68,17 @@ def gap_after_a_start(url):
         return read_ledger(pool, cluster.name).state.gaps.open
 
 
+def recover_lossless(url, *options):
+    return CliRunner().invoke(recover, ["--database", url, "--lossless", *options])
+
+
 def test_upkeep_and_restarts_raise_no_alarm(server):
     name = backups.new_database(server)
     old = Coordinator(url := url_of(name, server))
 
     def shut_down():
-        pid = server.data / "postmaster.pid"
         sql(server, "SELECT pg_switch_wal()")  # as with archive_mode
-        os.kill(int(pid.read_text().split()[0]), signal.SIGINT)
-        block_until(lambda: not pid.exists())
+        server.shut_down()
 
     upkeep = (
         "VACUUM FULL",
@@ -122,12 +131,49 @@ def test_copies_are_noticed_and_their_original_goes_on(server):
     assert gap_after_a_start(url) is None
 
 
-def test_a_role_that_may_not_read_the_servers_identifier_is_told_the_grant(server):
-    sql(server, "REVOKE EXECUTE ON FUNCTION pg_control_system FROM public", name := backups.new_database(server))
-    with pytest.raises(StoreError, match="GRANT EXECUTE") as told:
-        Coordinator(url_of(name, server))
-    sql(server, told.value.reason.partition(" run ")[2], name)
-    Coordinator(url_of(name, server)).write()
+@pytest.mark.parametrize(
+    "removal",
+    ["REVOKE EXECUTE ON FUNCTION pg_control_system FROM public", "ALTER FUNCTION pg_control_recovery RENAME TO gone"],
+)
+@pytest.mark.parametrize("cluster_exists", [False, True])
+def test_without_the_control_functions_a_cluster_runs_and_notices_a_dump(server, removal, cluster_exists):
+    name = backups.new_database(server)
+    url = url_of(name, server)
+    if cluster_exists:
+        Coordinator(url).write()
+    sql(server, removal, name)
+    Coordinator(url).write()
+    assert gap_after_a_start(url) is None
+    backups.restore(url, backups.dump(url, "--no-acl"), "--clean")
+    with pytest.raises(ConfigError, match=COPIED):
+        newcomer(url)
+
+
+def test_another_neon_branch_opens_a_gap_at_the_known_address_and_is_refused_elsewhere(server):
+    name = backups.new_database(server)
+    url = url_of(name, server)
+
+    def restart_on(branch):
+        sql(server, f"ALTER DATABASE {name} SET neon.timeline_id = '{branch}'")
+        server.crash()
+        server.start()
+
+    Coordinator(url)  # as in data format 4, its mark names no branch
+    restart_on("first")
+    assert gap_after_a_start(url) is None
+    restart_on("second")
+    with pytest.raises(StoreError, match="may be a copy"):
+        newcomer(url.replace("127.0.0.1", "localhost"))
+    assert gap_after_a_start(url)
+
+
+def test_an_operator_can_declare_a_dump_lossless(server):
+    dumped = backups.dump(Coordinator(url_of(backups.new_database(server), server)).url)
+    url = url_of(backups.new_database(server), server)
+    backups.restore(url, dumped)
+    assert recover_lossless(url, "--copy").exit_code == 2
+    assert recover_lossless(url).exit_code == 0
+    assert gap_after_a_start(url) is None
 
 
 def test_nothing_begins_in_half_a_restore(server):
@@ -144,15 +190,17 @@ def test_nothing_begins_in_half_a_restore(server):
 @pytest.mark.parametrize("until", ["", *thorough("noon")])
 def test_a_base_backup_waits_for_a_witness(server, until):
     old = Coordinator(url := url_of(backups.new_database(server), server))
+    old.write()
     with backups.base_backup(server) as backup:
         old.write()
         sql(server, "SELECT pg_create_restore_point('noon')")
         old.write()
         backups.put_files_back(server, backup, until=until)
-    with pytest.raises(StoreError, match=UNSURE):
-        newcomer(url)
+    with pytest.raises(StoreError, match=ROLL_CALL):
+        gap_after_a_start(url)
     with pytest.raises(FencedError):
         old.look()
+    assert recover_lossless(url).exit_code != 0, "a witness knows better"
     assert gap_after_a_start(url)
 
 
@@ -188,7 +236,7 @@ def test_a_late_witness_notices_files_that_were_taken_for_a_restart(server):
 
 
 @pytest.mark.parametrize("standby_was", ["synchronous", *thorough("asynchronous", "let go")])
-def test_only_a_synchronous_failover_leaves_no_gap(stack, standby_was):
+def test_only_a_failover_that_loses_commits_leaves_a_gap(stack, standby_was):
     primary = stack.enter_context(databases.postgresql_server())
     name = backups.new_database(primary)
     standby = stack.enter_context(databases.postgresql_server(standby_of=primary))
@@ -203,12 +251,46 @@ def test_only_a_synchronous_failover_leaves_no_gap(stack, standby_was):
         sql(primary, "SELECT pg_reload_conf()")
         old.write()
     primary.crash()
-    with pytest.raises(StoreError, match=UNSURE):
-        newcomer(url)
-    if standby_was == "synchronous":
+    with pytest.raises(StoreError, match=ROLL_CALL):
+        gap_after_a_start(url)
+    if standby_was != "let go":
         old.write()
         sql(standby, "CHECKPOINT")
     else:
         with pytest.raises(FencedError):
             old.write()
-    assert (gap_after_a_start(url) is None) == (standby_was == "synchronous")
+    assert (gap_after_a_start(url) is None) == (standby_was != "let go")
+
+
+def test_a_roll_call_finds_lost_commits_that_no_beat_has_followed(stack, monkeypatch):
+    primary = stack.enter_context(databases.postgresql_server())
+    names = {lost: backups.new_database(primary) for lost in ("nothing", "log commit", "object", "member")}
+    standby = stack.enter_context(databases.postgresql_server(standby_of=primary))
+    members = {lost: Coordinator(url_of(name, primary, standby)) for lost, name in names.items()}
+    logs = {}
+    stores = {}
+    for lost, member in members.items():
+        member.write()
+        stack.enter_context(closing(member.receipts)).collect(member.url)
+        logs[lost] = stack.enter_context(closing(Database(member.url, "cleancut/one")))
+        logs[lost].take_over(Life(1, 1))
+        stores[lost] = open_store(member.url, member.cluster.name)
+        stores[lost].put("probes/kept", b"data")
+        stores[lost].put("probes/deleted", b"data")
+        stores[lost].delete("probes/deleted")
+    backups.await_standby(primary, standby)
+    backups.promote(standby)
+    logs["log commit"].commit()
+    stores["object"].put("probes/lost", b"data")
+    primary.crash()
+
+    members["nothing"].write()
+    assert gap_after_a_start(members["nothing"].url) is None
+    for lost in ("log commit", "object"):
+        with pytest.raises(FencedError):
+            members[lost].look()
+        assert gap_after_a_start(members[lost].url)
+    monkeypatch.setattr(continuity, "ROLL_CALL_NS", 0)
+    with pytest.raises(StoreError, match="may have lost commits"):
+        Coordinator(members["member"].url)  # it has the member's id, but cannot answer for it
+    assert gap_after_a_start(members["member"].url)

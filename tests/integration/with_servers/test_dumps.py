@@ -184,7 +184,22 @@ def test_a_copy_charges_nobody_and_never_reaches_its_original(postgres, shop_at,
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("case", ["synchronous", "lagging", "lagging, and nobody survives"])
+def test_after_pg_upgrade_one_command_resumes_the_cluster_without_a_gap(shop_at, stack):
+    server = stack.enter_context(databases.postgresql_server())
+    shop = shop_at(url_of(backups.new_database(server), server))
+    (worker,) = shop.start()
+    assert order(worker, 1, "plain") == "charged"
+    assert worker.stop() == 0
+    stack.enter_context(backups.upgraded(server))
+    assert "--lossless" in shop.refusal()
+    shop.command("recover", "--lossless")
+    (worker,) = shop.start()
+    assert [order(worker, number, "plain") for number in (1, 2)] == ["charged", "charged"]
+    shop.has_done_each_once([1, 2])
+    assert shop.ledger.state.gaps.open is None
+
+
+@pytest.mark.parametrize("case", ["planned", *thorough("synchronous", "lagging", "lagging, and nobody survives")])
 def test_a_failover_under_load_charges_nobody_twice(shop_at, stack, case):
     primary = stack.enter_context(databases.postgresql_server())
     name = backups.new_database(primary)
@@ -198,6 +213,8 @@ def test_a_failover_under_load_charges_nobody_twice(shop_at, stack, case):
     with load(workers[0]) as done:
         if case == "synchronous":
             primary.crash()
+        elif case == "planned":
+            primary.shut_down()
         else:
             backups.await_standby(primary, standby)
         backups.promote(standby)
@@ -210,8 +227,6 @@ def test_a_failover_under_load_charges_nobody_twice(shop_at, stack, case):
     primary.crash()
     if "nobody" in case:
         workers = shop.start(wait=False)
-        block_until(lambda: "cleancut recover" in workers[0].log.read_text())
-        shop.command("recover")
         workers[0].wait_member()
     elif case == "lagging":
         block_until(lambda: any("close-gap recover/" in each.log.read_text() for each in workers))
@@ -221,7 +236,7 @@ def test_a_failover_under_load_charges_nobody_twice(shop_at, stack, case):
     shop.has_done_each_once(done)
     assert [each.process.poll() for each in workers] == [None] * len(workers)
     state = shop.ledger.state
-    if case == "synchronous":
+    if case in {"planned", "synchronous"}:
         assert (replies, state.gaps.open, state.session, state.incarnation) == ({"charged"}, None, sessions, 1)
     else:
         assert state.gaps.open
