@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from coordinator.leader.placement import newest_versions
 from coordinator.leader.probing import Prober, has_port
 from coordinator.ledger import (
     AnnounceCommand,
@@ -637,6 +638,7 @@ class Members:
                 suspended=state.suspended_agents(),
                 suspended_shards=state.suspended_shards(),
                 renewed=state.renewed,
+                state_versions=newest_versions(state.participants.values()),
             ),
         )
 

@@ -108,6 +108,17 @@ def place(
     )
 
 
+def newest_versions(participants: Iterable[ParticipantRecord]) -> dict[str, int]:
+    """See `TopologyChanged.state_versions`."""
+    newest: dict[str, int] = {}
+    for record in participants:
+        if record.live and not record.hands_over and not record.stands_in:
+            for kind, version in record.agent_versions.items():
+                if version > newest.get(kind, 1):
+                    newest[kind] = version
+    return newest
+
+
 def missing_in_words(missing: Mapping[str, tuple[str, ...]]) -> str:
     """Who is waited for, with which agents."""
     parts = []

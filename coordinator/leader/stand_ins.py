@@ -6,7 +6,7 @@ and leaves in order. So a takeover is a restart and a handover, and has no rules
 Rules:
     * No rollback gives up a lost member while a host is there that may still stand in for it, or while only code is
       lacking (`lacking`).
-    * A host needs no code for kinds on demand. The stand-in finds out whether its log has agents of one that it lacks.
+    * Any host can stand in, whatever code it has. Only the stand-in can find out that a log needs code after all.
     * A stand-in gets a session only while its host has the order for it. So no key speaks for another unasked (P13).
     * A stand-in is due also if a rollback has gone on without the participant, since its log may have acknowledged input.
 """
@@ -42,7 +42,7 @@ class _Absent(msgspec.Struct):
     kinds: tuple[str, ...] = ()
     """Of the shards that it has."""
     able: list[ParticipantRecord] = msgspec.field(default_factory=list)
-    """Hosts with the code for it."""
+    """Hosts whose own logs are in a database."""
     asked: ParticipantRecord | None = None
     failed: dict[int, Instant | None] = msgspec.field(default_factory=dict)
     """By the host's session: when it may be asked again; None: never."""
@@ -158,10 +158,11 @@ class StandIns:
                 absent = _Absent(record, now)
             member = members.get(record.id)
             absent.kinds = () if member is None else tuple(sorted({*record.hosts, *member.hosts}))
-            agents = {*record.declared, *(() if member is None else member.agents)}
-            absent.able = [each for each in hosts if _has_code(each, agents)]
-            if hosts and not absent.able:
-                absent.lacking = f"no host with log= declares or takes all of {', '.join(sorted(agents)[:3])}"
+            absent.able = hosts
+            if member is None and absent.lacking:
+                # A restore has given up the turns that needed code. The input in the log needs none.
+                absent.lacking = ""
+                absent.failed.clear()
             if absent.asked is not None and not absent.asked.live:
                 absent.asked = None
             self._absent[record.id] = absent
@@ -175,6 +176,7 @@ class StandIns:
             lease is None or lease.connection is None,
             absent.failed.get(host.session) or 0,
             host.hands_over,  # it cannot leave while a member is lost
+            not _has_code(host, {*record.declared, *record.agents}),
             not {*record.shards.kinds} <= {*host.hosts},
             any(record.agent_versions.get(kind, 1) != host.agent_versions.get(kind, 1) for kind in kinds),
             sum(each.asked is host for each in self._absent.values()),

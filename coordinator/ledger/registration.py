@@ -205,7 +205,7 @@ class Registration:
             agent
             for agent in known.adopted
             if agent in member.agents
-            and agent.partition("/")[0] in command.kinds
+            and (command.stands_in or agent.partition("/")[0] in command.kinds)
             and self._participants.host_of(agent) is None
             and agent not in self._state.adoptions
         )

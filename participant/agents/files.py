@@ -100,6 +100,11 @@ class AgentFiles:
             others.update(each.decode() for each in re.findall(rb"b3:[0-9a-f]{64}", host.mailbox[0][0].body))
         messages = [*(each.id for each, _ in host.unhandled()), *(each.message.id for each in host.letters.all())]
         trees = {name: cell.committed for name, cell in self.cells.items() if cell.committed}
+        if host.carried is not None:
+            # The cells hold no state. Keep every tree that the carried bytes may name.
+            digests = host.carried.digests()
+            others.update(self.stored.kept, *digests.values())
+            trees = {name: digests[name][0] for name in self.stored.trees if name in digests}
         wanted = Wanted(trees, frozenset(others), frozenset(messages), self.writes)
         if self.committed is not None and self.committed.wanted == wanted:
             return self.committed

@@ -34,6 +34,7 @@ from participant.agents import timers as timing
 from participant.agents.agent import Agent, Handler
 from participant.agents.calls.answers import answering
 from participant.agents.calls.replies import KeptReplies
+from participant.agents.carried import CarriedState, MissingKind
 from participant.agents.code_digest import starts_schedules
 from participant.agents.context import Context
 from participant.agents.failures.dead_letters import Letters
@@ -154,6 +155,7 @@ class AgentHost:
         "asked",
         "away",
         "caller",
+        "carried",
         "check_target",
         "dead",
         "emits_refused",
@@ -170,6 +172,7 @@ class AgentHost:
         "letters",
         "lineage",
         "mailbox",
+        "may_carry",
         "may_step",
         "on_demand",
         "outputs",
@@ -220,6 +223,10 @@ class AgentHost:
         """A replay of the log of turns finds this state without this code (`participant.agents.logged_state`)."""
         self.unmigrated: OldState | None = None
         """Only during a replay: its saved state, if that has another version than its class."""
+        self.may_carry = isinstance(agent, MissingKind)
+        """Whether state of a newer version than the class is carried. Otherwise loading it fails."""
+        self.carried: CarriedState | None = None
+        """The agent's real state, if its class cannot read it (`participant.agents.carried`)."""
         self.whole = self.state.cells.get("capture") if agent.__cleancut_captures__ else None
         self.mailbox: deque[tuple[Envelope, bytes]] = deque()
         """The next message to handle comes first. That of a running turn stays the first until the turn commits."""
@@ -374,7 +381,7 @@ class AgentHost:
         kept = (delivery for delivery in self.mailbox if delivery[0].type != RESTORED_TYPE)
         self.mailbox = deque(map(as_timer, kept) if self._keeps_order else kept)
         self.mailbox.extend(flying)
-        if self.stored is not None:
+        if self.stored is not None or self.lacks_code:
             return
         self.tell_of_schedules()
         if self._wants_restored or class_schedules.is_behind(self) or (self.files is not None and not self.mailbox):
@@ -384,6 +391,8 @@ class AgentHost:
 
     def tell_of_schedules(self) -> None:
         """Warn if `on_start` would now set other schedules than this agent has."""
+        if self.lacks_code:
+            return
         cls: type = type(self.agent)
         if starts_schedules(cls) or any(timer.set_by.startswith(BY_START) for _, timer in timing.ticks(self)):
             from participant.agents.kept_schedules import warn_of_kept
@@ -425,6 +434,7 @@ class AgentHost:
             and not self.dead
             and self.parked is None
             and self.away is None
+            and self.carried is None
             and self.wait_until <= now
         )
 
@@ -592,7 +602,10 @@ class AgentHost:
         assert self.turn is None, "restored between turns"
         self.mailbox = deque((decode_envelope(data), data) for data in mailbox)
         version = self.agent.state_version if state_version is None else state_version
-        if migrate or version in {NO_STATE, self.agent.state_version} or self.migrating:
+        self.carried = None
+        if self.may_carry and version > self.agent.state_version:
+            self.carry(CarriedState(version, dict(fields), files))
+        elif migrate or version in {NO_STATE, self.agent.state_version} or self.migrating:
             self.take_state(fields, version, allowed)
         else:
             self.unmigrated = OldState(version, dict(fields))
@@ -624,6 +637,16 @@ class AgentHost:
             load_fields(self.agent, {}, None, allowed)
         as_saved = version == self.agent.state_version and fields.keys() == self.state.cells.keys()
         self.state_is_logged = as_saved and not self.migrating
+
+    def carry(self, state: CarriedState) -> None:
+        """Keep state that the class cannot read. The agent runs no turn in this process."""
+        self.carried = state
+        self.unmigrated = None
+
+    @property
+    def lacks_code(self) -> bool:
+        """Whether this process cannot run the agent, because its class is missing or too old."""
+        return self.carried is not None or isinstance(self.agent, MissingKind)
 
     @property
     def beginning(self) -> bool:

@@ -77,7 +77,7 @@ class OldFields:
     def apply(self, change: Change) -> None:
         """Raises `KeyError` if there is no such field, and what decoding raises."""
         name, payload, how = change
-        if name == UNDO_FIELD:
+        if name == UNDO_FIELD and name not in self._state.fields:
             return
         field = self._state.fields[name]
         if field.shape == "keyed":

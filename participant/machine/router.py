@@ -72,6 +72,7 @@ class Router:
         backlogs: The same messages, counted by target.
         suspended: Agents whose participant has left in order, or is about to. No limit refuses turns that send to them.
         kinds: Kinds of agents that are hosted, or that the coordinators know of.
+        state_versions: See `TopologyChanged.state_versions`.
         inputs: Outside input with tokens that the agents here have received.
     """
 
@@ -84,6 +85,7 @@ class Router:
         self.backlogs: dict[str, Backlog] = {}
         self.suspended: frozenset[str] = frozenset()
         self.kinds: set[str] = set()
+        self.state_versions: dict[str, int] = {}
         self.shards = self.closed = self.moving = NO_SHARDS
         self._by_shard = _ByShard({})
         self.inputs = HadInputs(digests=digests)
@@ -146,6 +148,10 @@ class Router:
     def is_away(self, agent: str) -> bool:
         """Whether an agent is between two hosts."""
         return agent in self.suspended or agent in self.moving
+
+    def has_code_for(self, agent: str, version: int) -> bool:
+        """Whether a member that stays has raised the state version of this agent's kind to at least `version`."""
+        return self.state_versions.get(agent.partition("/")[0], 0) >= version
 
     def peers(self) -> Iterable[Peer]:
         """All peers."""

@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, cast
 
+from participant.agents.carried import MissingKind
 from participant.agents.host import AgentHost
 from participant.logs.segment import CorruptLog
 from participant.runtime.disk.processes import NOTED
@@ -62,7 +63,7 @@ async def earlier_driver(
     if before._replace(hosts=()) == now._replace(hosts=()) and {*before.hosts} <= {*now.hosts}:
         return None
     try:
-        earlier = _as_it_was(program, before)
+        earlier = _as_it_was(program, before, carries=resources.shared_log is not None)
     except RecoveryError as error:
         log.warning("%s cannot come back with the agents that it had: %s", config.id, error)
         return None
@@ -91,15 +92,19 @@ async def hand_over_logged_agents(driver: Driver) -> None:
     driver.restorer.forget()
 
 
-def _as_it_was(program: Program, before: Outline) -> Program:
-    """Raises `RecoveryError` if an agent that it declared cannot be made."""
+def _as_it_was(program: Program, before: Outline, *, carries: bool) -> Program:
+    """Raises `RecoveryError` if an agent that it declared cannot be made. With `carries`, it needs no class."""
     hosts = {str(host.id): host for host in program.roster.declared}
     factories = {kind: cls for cls in program.classes for kind in cls.__cleancut_kinds__} | program.factories
     for agent in sorted({*before.declared} - hosts.keys()):
         kind = agent.partition("/")[0]
-        if kind not in factories:
+        if kind in factories:
+            made = make_agent(factories[kind], agent)
+        elif carries:
+            made = MissingKind(agent)
+        else:
             raise RecoveryError(f"this code has no class for {agent}")
-        hosts[agent] = AgentHost(make_agent(factories[kind], agent), program.registry, program.cut_clock)
+        hosts[agent] = AgentHost(made, program.registry, program.cut_clock)
     earlier = copy.copy(program)
     earlier.roster = Roster(hosts[agent] for agent in before.declared)
     earlier.agents, earlier.hosted = tuple(host.agent for host in earlier.roster.declared), before.hosts

@@ -129,6 +129,7 @@ class Life:
         if folder is not None:
             await folder.open(self.config, self._program, self._given_up)
         resources, alone = await self._open(), folder is not None and folder.alone
+        self._program.alone = alone
         if database is not None:
             await database.describe(self._program, resources.folder)
         if not self._names_durability and self._is_real and database is None:
@@ -145,7 +146,6 @@ class Life:
             before = None if folder is None else folder.declared_before
             self._earlier = await earlier_driver(self.config, self._program, resources, before)
             if self._earlier is not None:
-                self._earlier.admission.alone = alone
                 await hand_over_logged_agents(self._earlier)
                 self._earlier, resources = None, await self._open()
         driver = await self._start_driver(resources, self._second_start)
@@ -164,7 +164,6 @@ class Life:
             events=self._events,
             observer=self._observer,
         )
-        driver.admission.alone = self._open_folder is not None and self._open_folder.alone
         driver.scheduler.paused = self._paused
         if self._rejoin is not None:
             self._rejoin.adopt(driver)

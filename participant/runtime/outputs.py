@@ -114,7 +114,9 @@ class OutputDelivery(Part):
         lease: LeaseKeeper,
         changed: Callable[[], None] = lambda: None,
         delivered: Callable[[Sequence[bytes]], None] = lambda _: None,
+        stands_in: bool = False,
     ) -> None:
+        self._stands_in = stands_in
         self._sinks = {each.name: each for each in sinks}
         if len(self._sinks) < len(sinks):
             raise ConfigError("sinks", "two of them have the same name")
@@ -216,6 +218,8 @@ class OutputDelivery(Part):
             RecoveryError: A sink is missing. The error names agent and sink.
         """
         for host in hosts:
+            if self._keeps_outputs(host):
+                continue
             for output in host.outputs.values():
                 if output.sink not in self._sinks:
                     known = ", ".join(sorted(self._sinks)) or "none"
@@ -223,6 +227,11 @@ class OutputDelivery(Part):
                         f"agent {host.id} holds outputs for sink {output.sink!r}, and {self._participant} has no such sink "
                         f"(its sinks: {known})"
                     )
+
+    def _keeps_outputs(self, host: AgentHost) -> bool:
+        """Whether an agent's outputs wait for its next host: it does not run here, and one of its sinks is missing."""
+        passes_through = self._stands_in or host.lacks_code
+        return passes_through and any(output.sink not in self._sinks for output in host.outputs.values())
 
     def restored(self, hosts: Sequence[AgentHost], *, epoch: int) -> None:
         """Agents were loaded from a committed epoch. Drop all older outputs, and release those that came with the agents.
@@ -242,6 +251,8 @@ class OutputDelivery(Part):
     def release(self, hosts: Iterable[AgentHost], *, epoch: int) -> None:
         """Release the outputs that these agents have brought from a committed epoch."""
         for host in hosts:
+            if self._keeps_outputs(host):
+                continue
             held, host.outputs = tuple(host.outputs.values()), {}
             self._step(OutputsRestored(agent=host.id, outputs=held, through=epoch))
 

@@ -4,6 +4,10 @@ A stand-in is a second driver in this process, with the lost participant's id an
 process would, and leaves in order as soon as it is a member. It runs no turn and writes to no sink: messages, open steps and
 outputs go with their agents to the next host.
 
+It needs no application code: agents that its host's classes cannot read are carried as bytes
+(`participant.agents.carried`). The classes are tried first, because they can also replay turns whose initial state
+was too large to log.
+
 If it dies with its host, it is a lost participant like any other, and gets a stand-in of its own.
 """
 
@@ -71,7 +75,7 @@ class StandIns:
         host = self._host
         log.warning("%s goes on from the log of %s, which is gone", host.id, order.participant)
         try:
-            await self.run(order)
+            await self._recover(order)
         except SnapshotError as error:
             log.error("%s cannot stand in for %s: %s", host.id, order.participant, error)  # noqa: TRY400 - it says it all
             host.control.send(
@@ -89,7 +93,14 @@ class StandIns:
         finally:
             self._running.discard((order.participant, order.lost))
 
-    async def run(self, order: StandIn) -> None:
+    async def _recover(self, order: StandIn) -> None:
+        try:
+            await self.run(order)
+        except RecoveryError as error:
+            log.warning("%s moves the agents of %s without decoding them: %s", self._host.id, order.participant, error)
+            await self.run(order, use_classes=False)
+
+    async def run(self, order: StandIn, *, use_classes: bool = True) -> None:
         """Open what the lost participant had, and stand in. The simulator does this with its own resources."""
         host = self._host
         if host.config.allow_cloudpickle and not self._resources.keys.covers(order.participant):
@@ -97,7 +108,7 @@ class StandIns:
         effects = host.config.effects
         borrowed: Any = effects if isinstance(effects, str) else _BorrowedLedger(effects)
         config = replace(host.config, id=order.participant, targets=order.targets, effects=borrowed)
-        program = host.program.standing_in(host.id, order.agents, order.hosts)
+        program = host.program.standing_in(host.id, order.agents, order.hosts, use_classes=use_classes)
         # A log that was moved here from a disk has no beginning. As at a restart, the program's own counts then.
         _begin_with(host.restorer.beginning, config, program, self._resources)
         await stand_in(

@@ -162,6 +162,8 @@ class Wiring(ABC):
             running=lambda task: self.scheduler.running_in(task),
             rests=isinstance(resources.clock, LoopClock),
         )
+        if not program.alone:
+            program.allow_carrying(named=resources.shared_log is not None)
         # A part gets the parts that were made before it. Of a later one it gets a single function, in a lambda.
         self._make_effects(resources)
         self._make_turns(resources, boot_id)
@@ -224,6 +226,10 @@ class Wiring(ABC):
             self._keep_files(resources)
         self.roster.serve(self._parts)
 
+    def _awake(self, agent: str) -> None:
+        self.replies.look_again(agent)
+        self.release.woken(agent)
+
     def _keep_files(self, resources: Resources) -> None:
         """Add the part for workspaces. The class of a factory's agents is known only when the first one comes."""
         from participant.runtime.workspaces.keeper import Keeper
@@ -272,6 +278,7 @@ class Wiring(ABC):
             listener=DeliveryOutcomes(core, events=self.events),
             changed=self._outputs_news.set,
             delivered=self._outputs_delivered,
+            stands_in=bool(self.program.stands_in),
             lease=self.lease,
         )
 
@@ -369,7 +376,7 @@ class Wiring(ABC):
             scheduler=scheduler,
             turn_log=turn_log,
             observer=observer,
-            awake=lambda agent: self.replies.look_again(agent),
+            awake=self._awake,
             store=store,
             allow_cloudpickle=config.allow_cloudpickle,
         )

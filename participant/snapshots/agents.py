@@ -9,19 +9,20 @@ import msgspec
 
 from participant.snapshots.lists import SHIFTING_BYTES, array_chunks, block_chunks, lasting_chunks, shifting_chunks
 from participant.snapshots.packing import PIECE_BYTES
-from participant.snapshots.segments import encode_cell
+from participant.snapshots.segments import encode_carried, encode_cell
 from participant.snapshots.sleepers import turn_at_cut
 from participant.snapshots.table import Record
 from participant.state.encoding.schema import ENCODER
 from participant.state.encoding.serializers import pickler
 from protocol.envelope import BY_HANDLER
 from protocol.epochs.documents import agent_refs
-from protocol.epochs.manifest import AgentSnapshot, FieldRef
+from protocol.epochs.manifest import AgentSnapshot, FieldRef, Files
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Sequence
 
     from participant.agents.calls.replies import Block
+    from participant.agents.carried import CarriedState
     from participant.agents.files import FilesAtCut
     from participant.agents.host import AgentHost
     from participant.snapshots.packing import Chunk, ChunkWriter
@@ -59,6 +60,8 @@ class FrozenAgent(NamedTuple):
     past: int = 0
     waits: SleepingTurn | None = None
     files: FilesAtCut | None = None
+    carried: CarriedState | None = None
+    """See `AgentHost.carried`."""
 
     @property
     def unsettled(self) -> bool:
@@ -73,7 +76,7 @@ IDLE: Final = FrozenAgent()
 
 def freeze_agent(host: AgentHost, origin: int) -> FrozenAgent:
     """Copies no message, since they are immutable. That of a running turn is still in the mailbox."""
-    waiting = host.mailbox or host.retries or host.timers or host.outputs or host.journals
+    waiting = host.mailbox or host.retries or host.timers or host.outputs or host.journals or host.carried
     if not (waiting or host.dead or host.letters or host.replies or host.unheard or host.stored or host.files):
         return FrozenAgent(past=host.past) if host.past else IDLE
     return FrozenAgent(
@@ -92,6 +95,7 @@ def freeze_agent(host: AgentHost, origin: int) -> FrozenAgent:
         host.past,
         host.away and turn_at_cut(host, origin),
         None if host.files is None or host.stored else host.files.freeze(),
+        host.carried,
     )
 
 
@@ -113,8 +117,13 @@ def write_agent(
     since, generation = cuts
     old = before or WrittenAgent(host, IDLE, {}, {}, {})
     cells: dict[str, SavedCell] = {}
-    for name, cell in host.state.cells.items() if agent.stored is None else ():
-        cells[name] = yield from encode_cell(cell, generation, since, old.cells.get(name), writer)
+    if agent.carried is not None:
+        for name, field in agent.carried.fields.items():
+            # Carried state never changes.
+            cells[name] = old.cells.get(name) or (yield from encode_carried(field, writer))
+    elif agent.stored is None:
+        for name, cell in host.state.cells.items():
+            cells[name] = yield from encode_cell(cell, generation, since, old.cells.get(name), writer)
     if agent == old.frozen:
         return old if all(cells[name] is old.cells.get(name) for name in cells) else old._replace(cells=cells)
     lists: dict[str, tuple[Chunk, ...]] = {}
@@ -167,9 +176,9 @@ def describe(written: WrittenAgent) -> Generator[None, None, AgentSnapshot]:
     host, agent = written.host, written.frozen
     fields = []
     for name, saved in written.cells.items():
-        cell = host.state.cells[name]
+        shape, serializer, written_by = _format_of(name, written)
         segments: Sequence[Sequence[Chunk]] = saved.segments
-        if cell.shape != "keyed" and len(segments) > 1:
+        if shape != "keyed" and len(segments) > 1:
             segments = ([chunk for segment in segments for chunk in segment],)
         refs: list[tuple[ChunkRef, ...]] = []
         for segment in segments:
@@ -180,11 +189,11 @@ def describe(written: WrittenAgent) -> Generator[None, None, AgentSnapshot]:
         fields.append(
             FieldRef(
                 name=name,
-                shape=cell.shape,
-                serializer="json" if host.state.as_json else cell.serializer,
+                shape=shape,
+                serializer=serializer,
                 segments=tuple(refs),
                 removed=removed,
-                written_by=pickler() if cell.serializer == "cloudpickle" and refs else "",
+                written_by=written_by if refs else "",
             )
         )
     lists: dict[str, Any] = {}
@@ -206,7 +215,7 @@ def describe(written: WrittenAgent) -> Generator[None, None, AgentSnapshot]:
         )
     return AgentSnapshot(
         id=host.id,
-        state_version=host.agent.state_version,
+        state_version=host.agent.state_version if agent.carried is None else agent.carried.version,
         fields=tuple(fields),
         running=agent.running,
         dead=agent.dead,
@@ -216,12 +225,33 @@ def describe(written: WrittenAgent) -> Generator[None, None, AgentSnapshot]:
         ledgers=agent.ledgers,
         past=agent.past,
         waits=agent.waits,
-        files=None if agent.files is None else agent.files.record,
+        files=_files_of(agent),
         timers_at=agent.origin,
         next_timer=max(0, agent.timers[0][0] - (agent.origin or 0)) if agent.timers else 0,
         schedules=_schedules(agent) if agent.timers else (),
         **lists,
     )
+
+
+def _format_of(name: str, written: WrittenAgent) -> tuple[Any, str, str]:
+    """The `shape`, `serializer` and `written_by` of a field's `FieldRef`."""
+    carried = written.frozen.carried
+    if carried is not None:
+        # A pickle also names its Python version in its own bytes, which is checked when it is loaded.
+        return carried.fields[name].shape, carried.fields[name].serializer, ""
+    state = written.host.state
+    cell = state.cells[name]
+    if cell.serializer == "cloudpickle":
+        return cell.shape, cell.serializer, pickler()
+    return cell.shape, "json" if state.as_json else cell.serializer, ""
+
+
+def _files_of(agent: FrozenAgent) -> Files | None:
+    if agent.files is None:
+        return None if agent.carried is None else agent.carried.files
+    if agent.carried is not None and agent.files.record == Files():
+        return None  # a replay looked for workspaces, and the agent has none
+    return agent.files.record
 
 
 def _schedules(agent: FrozenAgent) -> tuple[str, ...]:

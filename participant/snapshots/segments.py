@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from collections.abc import Generator, Iterable, Iterator
     from typing import TypeAlias
 
+    from participant.agents.migrations import SavedField
     from participant.snapshots.packing import Chunk, ChunkWriter
 
     Steps: TypeAlias = Generator[None, None, "SavedCell"]
@@ -118,6 +119,18 @@ def encode_cell(cell: Any, generation: int, since: int, saved: SavedCell | None,
         return (yield from _changed(cell, generation, since, saved, writer))
     finally:
         writer.as_json = False
+
+
+def encode_carried(field: SavedField, writer: ChunkWriter) -> Steps:
+    """Write a field that was never decoded, with the segments that it has. Yields after each small step."""
+    segments: list[tuple[Chunk, ...]] = []
+    for segment in field.segments:
+        written = yield from _pieces(_cut(segment, writer), None, writer)
+        segments += written.segments
+    if not field.removed:
+        return SavedCell(tuple(segments))
+    removed = yield from _pieces(_cut(field.removed, writer), None, writer)
+    return SavedCell(tuple(segments), removed.segments[0])
 
 
 def _changed(cell: object, generation: int, since: int, saved: SavedCell | None, writer: ChunkWriter) -> Steps:

@@ -26,6 +26,8 @@ UNREACHABLE_PEER: Final = "unreachable-peer"
 """Nothing comes from another participant, although the leader hears both."""
 FAILED_START: Final = "failed-start"
 """An agent's ``on_start``, ``on_restored`` or migration has failed, and is tried again."""
+MISSING_CODE: Final = "missing-code"
+"""An agent's state has a newer version than its host's code."""
 CANNOT_WAKE: Final = "cannot-wake"
 """The state of a sleeping agent cannot be read or loaded, and is tried again."""
 STOPPED: Final = "stopped"
@@ -65,6 +67,7 @@ KINDS: Final = (
     RULE_BROKEN,
     RULE_UNKNOWN,
     FAILED_START,
+    MISSING_CODE,
     CANNOT_WAKE,
     STOPPED,
     DEAD_LETTERS,

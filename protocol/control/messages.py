@@ -484,6 +484,8 @@ class TopologyChanged(Control, frozen=True, kw_only=True, tag="topology-changed"
     suspended_shards: Shards = NO_SHARDS
     renewed: Shards = NO_SHARDS
     """Shards whose agents were given up once. An agent that begins there may have the name of an earlier one."""
+    state_versions: dict[str, int] = {}
+    """Kind -> the highest state version among the members that stay, if it is above 1."""
 
 
 class Restore(Control, frozen=True, kw_only=True, tag="restore"):

@@ -33,8 +33,9 @@ if TYPE_CHECKING:
 class StandInLife(ParticipantLife):
     """A stand-in. Its `participant` never starts, and only holds its settings and simulated parts."""
 
-    def __init__(self, host: ParticipantLife, order: StandIn) -> None:
+    def __init__(self, host: ParticipantLife, order: StandIn, *, use_classes: bool = True) -> None:
         cluster = host.cluster
+        self._use_classes = use_classes
         self.host = host
         self.order = order
         self.outcome: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -45,7 +46,9 @@ class StandInLife(ParticipantLife):
     async def _run(self) -> str:
         made, order = self.participant, self.order
         try:
-            made._program = made._program.standing_in(self.place, order.agents, order.hosts)
+            made._program = made._program.standing_in(
+                self.place, order.agents, order.hosts, use_classes=self._use_classes
+            )
             resources = await open_resources(
                 made.config,
                 (),
@@ -97,10 +100,10 @@ class Fleet:
         """Let participants reach the database in memory, and stand-ins have simulated resources."""
         self.server.apply(stack)
         stack.callback(setattr, StandIns, "run", StandIns.run)
-        StandIns.run = lambda _, order: self._stand_in(order)  # type: ignore[assignment, method-assign]
+        StandIns.run = lambda _, order, **how: self._stand_in(order, **how)  # type: ignore[assignment, method-assign]
 
-    async def _stand_in(self, order: StandIn) -> None:
-        life = StandInLife(cast("ParticipantLife", self._cluster.acting), order)
+    async def _stand_in(self, order: StandIn, *, use_classes: bool = True) -> None:
+        life = StandInLife(cast("ParticipantLife", self._cluster.acting), order, use_classes=use_classes)
         self.stand_ins.append(life)
         self._cluster.begin(life)
         if self.next_stand_in:

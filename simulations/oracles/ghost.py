@@ -21,7 +21,7 @@ from simulations.oracles.recovery.rollbacks import Rollbacks
 from simulations.oracles.recovery.sleep import GhostSleep
 from simulations.oracles.recovery.timers import timers_of
 from simulations.oracles.recovery.turns import AgentNow, Moment, Turns, agent_now
-from simulations.world.state_forms import agent_fields
+from simulations.world.state_forms import agent_fields, carried_fields
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
@@ -442,7 +442,7 @@ class GhostLife:
         workload = self._life.cluster.workload
         self.opening = sum(workload.carried_bytes(data) for _, data in self.unrouted)
         for host in loaded.hosts:
-            self.opening += workload.held(agent_fields(host.agent))
+            self.opening += workload.held(carried_fields(host) if host.carried else agent_fields(host.agent))
             self.opening += sum(workload.carried_bytes(data) for _, data in host.unhandled())
         self.kept = order.epoch
 

@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from participant.agents.agent import handler_never_awaits
+from participant.agents.migrations import plain_field
 from participant.runtime.turns.scheduler import TurnScheduler
 from participant.state.keyed_state import KeyedState
 from participant.state.workspace import WorkspaceField
+from protocol.calls import UNDO_FIELD
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -27,6 +29,8 @@ class StateForms:
 
     def at_cut(self, host: AgentHost) -> bytes:
         """The state of an agent now; empty if it is not known."""
+        if host.carried is not None:
+            return self.stored(carried_fields(host))
         return _encode(agent_fields(host.agent))
 
     def stored(self, fields: dict[str, Any]) -> bytes:
@@ -37,6 +41,16 @@ class StateForms:
                 for name, value in sorted(fields.items())
             }
         )
+
+
+def carried_fields(host: AgentHost) -> dict[str, Any]:
+    """The fields that a host carries as bytes, in the plain Python that a reader of epochs gives."""
+    assert host.carried is not None
+    return {
+        name: plain_field(host.id, name, field, None)
+        for name, field in host.carried.fields.items()
+        if name != UNDO_FIELD and (field.segments or field.shape == "keyed")
+    }
 
 
 def agent_fields(agent: Any) -> dict[str, Any]:  # noqa: ANN401 - any agent
@@ -84,6 +98,8 @@ class AwaitingForms(StateForms):
             TurnScheduler.commit_so_far = commit  # type: ignore[method-assign]
 
     def at_cut(self, host: AgentHost) -> bytes:
+        if host.carried is not None:
+            return self.stored(carried_fields(host))
         if host.turn is not None:
             return self.before.get(host, b"")
         return self.of(host.agent)

@@ -22,6 +22,7 @@ from protocol.control.alerts import (
     KINDS,
     LOST_INPUT,
     MISSING_AGENT,
+    MISSING_CODE,
     OUTPUT_IN_DOUBT,
     RETRYING,
     RULE_BROKEN,
@@ -86,6 +87,11 @@ _WORDS: Final = {
         "agent cannot start",
         "agents cannot start",
         "it is tried until it succeeds; mend what it calls, or restart {participant} with corrected code",
+    ),
+    MISSING_CODE: Words(
+        "agent waits for newer code",
+        "agents wait for newer code",
+        "deploy code with that state_version again; {agent} keeps its state and messages, and resumes by itself",
     ),
     CANNOT_WAKE: Words(
         "agent cannot wake",
@@ -190,7 +196,7 @@ def alert(participant: str, found: Alert) -> dict[str, Any]:
         rule=shlex.quote(found.detail.partition(" ")[0]),
     )
     return {
-        # disk-full, database-away, blocked-loop, unreachable-peer, rule-broken, rule-unknown, failed-start, cannot-wake, stopped, dead-letters, output-in-doubt, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, incomplete-history, async-standby or retrying
+        # disk-full, database-away, blocked-loop, unreachable-peer, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, incomplete-history, async-standby or retrying
         "kind": found.kind,
         "participant": participant,  # that reports it
         "agent": found.agent or None,  # that it concerns; null: none

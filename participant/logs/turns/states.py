@@ -11,6 +11,8 @@ has the version of the class                                   the agent's field
 has the version of the saved state                             the saved bytes; `finish` migrates them
 has another one, or is of a release that logged no version     nothing: the code does not fit
 =============================================================  ================================================
+
+State that ends up newer than the class is carried as bytes, if the host allows it (`participant.agents.carried`).
 """
 
 from __future__ import annotations
@@ -18,10 +20,11 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final
 
+from participant.agents.carried import CarriedState, MissingKind, version_needed
 from participant.agents.fitness import Tried, unfit_kinds
 from participant.agents.loading import check_fields, load_fields
 from participant.agents.logged_state import OldFields
-from participant.agents.migration_turn import decode_old_state
+from participant.agents.migration_turn import OldState, decode_old_state
 from participant.agents.unmade import Unmade
 from participant.logs.turns.records import CommitRecord
 from participant.state.cells import WholeCell
@@ -76,6 +79,8 @@ class ReplayedState:
             RecoveryError: The code does not fit.
         """
         host = self._host
+        if host.carried is not None and host.unmigrated is None:
+            host.unmigrated = OldState(host.carried.version, dict(host.carried.fields))
         if record.state or record.version != self._version or host.unmigrated is not None or not record.version:
             self._choose(record, noted)
         field = ""
@@ -108,7 +113,8 @@ class ReplayedState:
             return
         held = self._version if host.unmigrated is None else host.unmigrated.version
         logged = record.version or noted or held
-        if logged == self._version or (in_migration and type(record) is CommitRecord):
+        migration_continues = in_migration and type(record) is CommitRecord
+        if logged == self._version or (migration_continues and logged < self._version):
             self._migrate()
             if host.migrating and not in_migration:
                 raise RecoveryError(f"agent {host.id}: its migration has changed since its turns were logged")
@@ -122,6 +128,8 @@ class ReplayedState:
         self._latest.clear()
         self._old, host.state_is_logged = None, False
         self._loaded = state.version == self._version
+        if state.version <= self._version:
+            host.carried = None
         host.unmigrated = None if self._loaded else state
         if self._loaded:
             # The agent's own `restore` gets only the state after the last turn.
@@ -141,9 +149,7 @@ class ReplayedState:
             return None
         old, self._old = host.unmigrated if self._old is None else self._old.state(), None
         if old.version > self._version:
-            raise RecoveryError(
-                f"agent {host.id}: it needs code with state_version {old.version}, and its class has {self._version}"
-            )
+            raise RecoveryError(version_needed(host.id, old.version, self._version))
         host.take_state(old.fields, old.version, self._allowed)
         if not host.migrating:
             return Tried(host.id, old.version, "loads")
@@ -153,9 +159,31 @@ class ReplayedState:
             return Tried(host.id, old.version, "raises", str(error))
         return Tried(host.id, old.version, "untried")
 
+    def _carry(self) -> bool:
+        """Have the host carry the replayed state if it is newer than the class. Returns whether the host carries it."""
+        host = self._host
+        state = host.unmigrated
+        if host.may_carry and state is not None and state.version > self._version:
+            if self._old is not None:
+                state = self._old.state()
+            host.carry(CarriedState(state.version, state.fields, host.carried and host.carried.files))
+        if host.carried is None:
+            return False
+        if host.files is None and (host.mailbox or host.carried.digests()):
+            # Logged or open turns may have saved workspace files beside the log. The next epoch must collect them.
+            from participant.agents.files import AgentFiles
+
+            host.files = AgentFiles(host)
+            host.files.load(host.carried.files)
+        return True
+
     def finish(self) -> Tried | None:
         """Give the agent what the turns have come to. Returns what came of its migration; None: it needs none."""
         host = self._host
+        if self._carry():
+            return None
+        if isinstance(host.agent, MissingKind) and host.stored is None and not host.beginning:
+            raise RecoveryError(f"agent {host.id}: neither an epoch nor the log has its state, so its class is needed")
         if host.unmigrated is not None:
             return self._migrate()
         field = ""

@@ -2,6 +2,9 @@
 
 Otherwise a rollout would replace the last process that can. A load refuses state that does not fit its class anyway. But it
 takes an agent whose migration raises, so that this one agent waits. That is wrong if the migration raises for all.
+
+State of a newer version is left to a member that can run it. If there is none, as after a rollout was reverted, this
+host carries it (`participant.agents.carried`), so that the other agents of the same shards can run.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import logging
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
+from participant.agents.carried import version_needed
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
 from protocol.control.alerts import FAILED_START, Alert, one_line
@@ -40,8 +44,7 @@ class Admission(Part):
         self._program = program
         self._resources = resources
         self._allow_cloudpickle = allow_cloudpickle
-        self.alone = False
-        """The program runs alone in a folder. No other host could take its shards, so it always gets them."""
+        self._versions = {kind: cls.state_version for cls in program.classes for kind in cls.__cleancut_kinds__}
         self._why = "" if program.agentless else _UNTRIED
         self._cause = ""
         """The same for operators, once a trial has failed."""
@@ -58,6 +61,23 @@ class Admission(Part):
             await asyncio.wait({self._trial}, timeout=_PROBE_SECONDS)
         return [self._why] if self._why else []
 
+    def leave_to_newer_code(self, loaded: Loaded) -> None:
+        """Refuse suspended agents that this host would only carry, if another member can run them.
+
+        Raises:
+            RecoveryError: There is such an agent.
+        """
+        newer = [
+            (str(host.id), host.carried.version, host.agent.state_version) for host in loaded.hosts if host.carried
+        ]
+        for record in chain(loaded.asleep.values(), loaded.filed.samples()):
+            own = self._versions.get(record.id.partition("/")[0], record.state_version)
+            if record.state_version > own:
+                newer.append((record.id, record.state_version, own))
+        for agent, saved, own in newer:
+            if self._core.machine.router.has_code_for(agent, saved):
+                raise RecoveryError(version_needed(agent, saved, own))
+
     async def demand(self, epoch: int, loaded: Loaded) -> None:
         """Return if agents on demand that were loaded from this epoch may run here.
 
@@ -65,8 +85,8 @@ class Admission(Part):
             RecoveryError: The migrations of a kind raise.
             StoreError: The epoch cannot be read.
         """
-        versions = {kind: cls.state_version for cls in self._program.classes for kind in cls.__cleancut_kinds__}
-        if self.alone or max(versions.values(), default=1) == 1:
+        versions = self._versions
+        if self._program.alone or max(versions.values(), default=1) == 1:
             return
         doubted = {host.id.partition("/")[0] for host in loaded.hosts if host.on_demand and host.migrating}
         for record in chain(loaded.asleep.values(), loaded.filed.samples()):
@@ -121,7 +141,15 @@ class Admission(Part):
             self._program, store, epoch, keys, participant=self._core.id, allow_cloudpickle=pickles
         )
         self._migrates.update((each.kind, each.version) for each in tried if each.outcome == "loads")
-        return unfit_kinds(tried)
+        return unfit_kinds([result for result in tried if not self._would_carry(result)])
+
+    def _would_carry(self, tried: Tried) -> bool:
+        """State that no member can run must not keep this host from being ready: that would block every deploy."""
+        router = self._core.machine.router
+        if not self._program.carries(tried.agent) or self._core.machine.topology is None:
+            return False
+        is_newer = tried.version > self._versions.get(tried.kind, tried.version)
+        return is_newer and not router.has_code_for(tried.agent, tried.version)
 
 
 def _told_to_probes(kind: str) -> str:

@@ -2,6 +2,8 @@
 
 Nothing forces such a move, so it must cost nothing. A shard stays while one of its agents is in the middle of work, or
 needs an effect ledger that only this participant has. Other shards are tried then, after growing pauses.
+
+Shards with carried agents (`participant.agents.carried`) are released too, as soon as a member can run these agents.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from protocol.errors import SnapshotError
 from protocol.shards import NO_SHARDS, Shards, fair_share
 
 if TYPE_CHECKING:
+    from participant.agents.host import AgentHost
     from participant.machine.events import EnterTopology
     from participant.runtime.hosting.departure import Departure
     from participant.runtime.shared.core import Core
@@ -64,9 +67,29 @@ class ShardRelease(Part):
             return
         hosts = tuple(member.session for member in topology.members if member.hosts)
         if hosts != self._hosts:
-            self._hosts, self._pause = hosts, 0.0
-            if not self._scheduler.held:
-                self._cancel()
+            self._hosts = hosts
+            self._end_pause()
+        self._start()
+
+    def woken(self, agent: str) -> None:
+        """An agent has woken. Only now is it known whether the code here can run it."""
+        host = self._core.roster.get(agent)
+        if host is not None and self._runs_elsewhere(host):
+            self._end_pause()
+            self._start()
+
+    def _runs_elsewhere(self, host: AgentHost) -> bool:
+        """Whether an agent on demand is carried here, although another member can run it."""
+        if host.carried is None or not host.on_demand:
+            return False
+        return self._core.machine.router.has_code_for(host.id, host.carried.version)
+
+    def _end_pause(self) -> None:
+        self._pause = 0.0
+        if not self._scheduler.held:
+            self._cancel()
+
+    def _start(self) -> None:
         if (self._task is None or self._task.done()) and self._surplus(self._core.machine.router.shards):
             self._task = self._core.tasks.spawn(self._run(), name="release shards")
 
@@ -88,10 +111,13 @@ class ShardRelease(Part):
             self._task = None
 
     def _surplus(self, among: Shards) -> Shards:
-        """As many of these shards as this participant has too many."""
+        """Those of these shards that need another member's code, or else as many as this participant has too many."""
         machine, mine = self._core.machine, self._core.machine.router.shards
         if machine.topology is None or machine.leaving or machine.suspending or self._departure.waits:
             return NO_SHARDS
+        misplaced = among & Shards.around(host.id for host in self._core.roster.hosts if self._runs_elsewhere(host))
+        if misplaced and mine - misplaced:  # the ledger lets no member release all of its shards
+            return misplaced
         hosted = [kind for member in machine.topology.members if not member.leaving for kind in member.hosts]
         return Shards.union(among.first(kind, mine.count(kind) - fair_share(hosted.count(kind))) for kind in mine.kinds)
 

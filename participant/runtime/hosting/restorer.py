@@ -19,7 +19,6 @@ from participant.runtime.base.part import Part
 from participant.runtime.disk.folder import Life
 from participant.runtime.epochs.beginning import Beginning
 from participant.runtime.epochs.loader import EpochLoader, failure_kind
-from participant.runtime.shared.program import make_agent
 from participant.snapshots.filed import Filed
 from participant.snapshots.takeover import Numbers
 from participant.state.encoding.serializers import allow_own_pickle
@@ -241,6 +240,7 @@ class Restorer(Part):
     async def load_suspended(self, order: Resume) -> Loaded:
         """Load suspended agents, while the others run. Raises as `EpochLoader.load`."""
         loaded = await self.loader.load_suspended(order)
+        self._admission.leave_to_newer_code(loaded)
         await self._admission.demand(order.part.epoch, loaded)
         self._output_delivery.check(loaded.hosts)
         return loaded
@@ -335,11 +335,10 @@ class Restorer(Part):
         known = self._known.get(agent)
         if known is not None:
             return known
-        kind = agent.partition("/")[0]
-        factory = self._program.factories.get(kind)
-        if factory is None:
+        host = self._program.take(agent)
+        if host is None:
+            kind = agent.partition("/")[0]
             raise RecoveryError(f"agent {agent} is placed on {self._core.id}, which knows no agents of kind {kind}")
-        host = AgentHost(make_agent(factory, agent), self._program.registry, self._program.cut_clock)
         self._known[host.id] = host
         self._taken[host.id] = None
         self._beginnings[host.id] = Beginning.of([host], self._program.cut_clock)

@@ -34,6 +34,8 @@ async def agent_now(host: AgentHost | None, what: ReadAgent, now: int) -> dict[s
     """
     if host is None or host.stored is not None or host.forgotten:
         raise Refused("not-in-memory", f"{what.agent} sleeps, or has not begun")
+    if host.lacks_code:
+        raise Refused("not-in-memory", f"{what.agent} waits for code that can read its state")
     cells = {name: cell for name, cell in host.state.cells.items() if what.field in {None, name} and name != UNDO_FIELD}
     if what.field is not None and not cells:
         raise Refused("bad-value", f"{host.id} has no saved field {what.field[:80]!a}")

@@ -96,7 +96,7 @@ class Failures(Part):
         if not self._running:
             return  # it is too early to log that, and `begin` comes back here
         for host in hosts:
-            if not host.dead:
+            if not host.dead or host.lacks_code:
                 continue
             cause = host.stop_cause
             if cause is None or not (cause.full or cause.code == _code_of(host)):

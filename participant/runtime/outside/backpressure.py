@@ -93,7 +93,14 @@ class Backpressure:
         for host in core.roster.hosts:
             failed_before = host.mailbox and host.mailbox[0][0].attempts
             waits = host.turn is not None or host.parked is not None or host.stored is not None or host.wait_until
-            if failed_before or waits or host.dead or host.retries or host.id in self._scheduler.held:
+            if (
+                failed_before
+                or waits
+                or host.dead
+                or host.lacks_code
+                or host.retries
+                or host.id in self._scheduler.held
+            ):
                 messages = host.unhandled()
                 held[host.id] = sum(len(data) for _, data in messages)
                 work += len(messages)

@@ -26,6 +26,7 @@ from participant.agents import defined_again
 from participant.agents.agent import Agent
 from participant.agents.calls.answer_types import encode_answer, returned_by
 from participant.agents.calls.answers import failure_sentence, rejection, rejection_in
+from participant.agents.carried import MissingKind
 from participant.agents.host import decode_envelope
 from participant.agents.in_threads import THREAD_HOOKS
 from participant.agents.message_types import nearest, subclasses_of
@@ -221,7 +222,7 @@ class Reads(Part):
 
         keeps = (self.class_of(agent) or Agent).__cleancut_undo__
         host = (self._core.roster.get(agent) or self._sleepers.wake(agent)) if keeps else None
-        if host is not None and (host.stored is not None or host.beginning):
+        if host is not None and (host.stored is not None or host.beginning or host.lacks_code):
             return None
         return await looks.answer(agent, keeps, host, msgspec.msgpack.decode(body, type=Look))
 
@@ -266,11 +267,16 @@ class Reads(Part):
         return _encoded(value, returned_by(entry.function), agent.id)
 
     async def _agent(self, agent: str) -> Agent | None:
-        """An object with the agent's last commit. None: ask again, since a migration has to run first."""
+        """An object with the agent's last commit. None: ask again, since it needs a migration or other code."""
         host, record = self._core.roster.get(agent), self._record(agent)
         if host is not None and record is None:
-            return None if host.migrating else host.agent
-        made = make_agent(self._program.factories[agent.partition("/")[0]], agent)
+            return None if host.migrating or host.lacks_code else host.agent
+        factory = self._program.factories.get(agent.partition("/")[0])
+        if factory is None:
+            return None
+        made = make_agent(factory, agent)
+        if isinstance(made, MissingKind):
+            return None
         made._cc_state.adopt(CutClock())  # noqa: SLF001 - the agent's state is ours
         if record is None:
             return made
@@ -282,7 +288,8 @@ class Reads(Part):
             if self._record(agent) == record:
                 raise
             return None  # it has woken, and that state may have been collected
-        if load_at_once(made, saved.fields, record.state_version, self._allowed):
+        is_carried = record.state_version > made.state_version and self._program.carries(agent)
+        if not is_carried and load_at_once(made, saved.fields, record.state_version, self._allowed):
             return made
         if self._scheduler.running:
             self._sleepers.wake(agent)

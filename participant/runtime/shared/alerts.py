@@ -9,7 +9,16 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.message_types import RESERVED_PREFIX
-from protocol.control.alerts import DATABASE_AWAY, DISK_FULL, FAILED_START, MISSING_AGENT, RETRYING, Alert, Alerts
+from protocol.control.alerts import (
+    DATABASE_AWAY,
+    DISK_FULL,
+    FAILED_START,
+    MISSING_AGENT,
+    MISSING_CODE,
+    RETRYING,
+    Alert,
+    Alerts,
+)
 from protocol.limits import ALERTS_LISTED_MAX, MISSING_AGENT_NS
 
 if TYPE_CHECKING:
@@ -43,6 +52,7 @@ class AlertCollector:
         self._valid_until = 0
         self.sources: list[Callable[[], Iterable[Alert]]] = [
             lambda: retry_alerts(hosts()),
+            lambda: carried_alerts(hosts()),
             MissingAgents(machine, clock).alerts,
         ]
         """Each is called on the event loop for each heartbeat, and gives one alert for each agent and kind."""
@@ -100,10 +110,19 @@ def disk_alerts(space: DiskSpace) -> Iterator[Alert]:
         yield Alert(kind=DATABASE_AWAY if why.startswith("postgresql://") else DISK_FULL, detail=why)
 
 
+def carried_alerts(hosts: Sequence[AgentHost]) -> Iterator[Alert]:
+    """Agents with work that waits because their state is newer than the code here."""
+    for host in hosts:
+        if host.carried is not None:
+            yield Alert(
+                kind=MISSING_CODE, agent=host.id, detail=f"it needs code with state_version {host.carried.version}"
+            )
+
+
 def retry_alerts(hosts: Sequence[AgentHost]) -> Iterator[Alert]:
     """Agents with messages that have failed and are tried again."""
     for host in hosts:
-        if host.parked is not None or not (host.wait_until or host.retries or host.mailbox):
+        if host.parked is not None or host.lacks_code or not (host.wait_until or host.retries or host.mailbox):
             continue
         failed = [(each.message, each.reason) for each in host.retrying()]
         # The alert must last while the next attempt runs, which may take as long as a time-out. But an attempt that has

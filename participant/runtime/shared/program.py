@@ -10,6 +10,7 @@ from inspect import signature
 from typing import TYPE_CHECKING
 
 from participant.agents.agent import Agent
+from participant.agents.carried import MissingKind
 from participant.agents.host import AgentHost
 from participant.agents.messages import MessageRegistry
 from participant.agents.unmade import Unmade
@@ -92,6 +93,25 @@ class Program:
         self.roster = Roster(AgentHost(agent, self.registry, self.cut_clock) for agent in agents)
         self.stands_in = ""
         """See `protocol.control.messages.Register.stands_in`."""
+        self.alone = False
+        """It runs alone in a folder, so no other process could run its agents."""
+        self._carries_on_demand = False
+        self._carries_named = False
+
+    def allow_carrying(self, *, named: bool) -> None:
+        """Carry agents on demand whose state is newer than their class (`participant.agents.carried`).
+
+        Args:
+            named: Also carry agents that are placed by name.
+        """
+        self._carries_on_demand = True
+        self._carries_named = named
+        for host in self.roster.declared:
+            host.may_carry |= named
+
+    def carries(self, agent: str) -> bool:
+        """Whether this declared or hosted agent is carried if its state is newer than its class."""
+        return self._carries_named if agent in self.declared_classes else self._carries_on_demand
 
     def outline(self, targets: Iterable[str] | None) -> Outline:
         """What a log of turns notes of this program, with its setting `targets`."""
@@ -99,8 +119,12 @@ class Program:
 
         return Outline(self.declared, self.hosted, None if targets is None else tuple(sorted(targets)))
 
-    def standing_in(self, host: str, agents: Sequence[str], hosted: tuple[str, ...]) -> Program:
-        """The program of a lost participant that had these agents and kinds, made of the code that is here.
+    def standing_in(
+        self, host: str, agents: Sequence[str], hosted: tuple[str, ...], *, use_classes: bool = True
+    ) -> Program:
+        """The program of a lost participant that had these agents and kinds.
+
+        Agents without a class here are carried as bytes. Without `use_classes`, all of them are.
 
         Raises:
             RecoveryError: An agent cannot be made.
@@ -108,16 +132,21 @@ class Program:
         own: dict[str, Agent] = {agent.id: agent for agent in self.agents}
 
         def make(kind: str, name: str) -> Agent:
-            declared = own.get(f"{kind}/{name}")
-            return self.factories[kind](name) if declared is None else _like(declared)
+            agent = f"{kind}/{name}"
+            if use_classes and agent in own:
+                return _like(own[agent])
+            if use_classes and kind in self.factories:
+                return self.factories[kind](name)
+            return MissingKind(agent)
 
         other = copy.copy(self)
-        kinds = {*self.factories, *(agent.partition("/")[0] for agent in own)}
+        kinds = {*self.factories, *hosted, *(agent.partition("/")[0] for agent in own)}
         other.factories = {kind: partial(make, kind) for kind in sorted(kinds)}
         other.agents = tuple(make_agent(partial(make, agent.partition("/")[0]), agent) for agent in agents)
         other.stands_in, other.hosted, other.hooks, other.cut_clock = host, hosted, Hooks(), CutClock()
         other.rules = ()
         other.roster = Roster(AgentHost(agent, self.registry, other.cut_clock) for agent in other.agents)
+        other.allow_carrying(named=True)
         return other
 
     def check_durability(self, durability: str) -> None:
@@ -154,17 +183,34 @@ class Program:
         if kind not in self.hosted:
             raise RecoveryError(unnamed)
         try:
-            # A stand-in has all shards of the lost participant, also of kinds for which its host has no code.
-            if kind not in self.factories:
+            if kind in self.factories:
+                made = make_agent(self.factories[kind], agent)
+            elif self._carries_on_demand:
+                made = MissingKind(agent)  # see `participant.runtime.earlier_program`
+            else:
                 raise RecoveryError(unnamed)
-            made = make_agent(self.factories[kind], agent)
             check_agents((made,), allow_cloudpickle=self._allow_cloudpickle)
             host = AgentHost(made, self.registry, self.cut_clock)
+            host.may_carry |= self._carries_on_demand
         except SnapshotError as error:
             if not new:
                 raise
             host = AgentHost(Unmade(agent, str(error)), self.registry, self.cut_clock)
         host.on_demand = True
+        return host
+
+    def take(self, agent: str) -> AgentHost | None:
+        """A new host for an agent that another participant has declared; None: its kind is not taken here.
+
+        Raises:
+            RecoveryError: It cannot be made.
+        """
+        factory = self.factories.get(agent.partition("/")[0])
+        if factory is None and not self.stands_in:
+            return None
+        made = MissingKind(agent) if factory is None else make_agent(factory, agent)
+        host = AgentHost(made, self.registry, self.cut_clock)
+        host.may_carry |= self._carries_named
         return host
 
 

@@ -97,7 +97,7 @@ class Cancelling:
 
     def sweep(self, host: AgentHost) -> None:
         """Drop the marked messages that wait, or let them go on if their handlers may want to tidy up."""
-        if host.stored is not None or host.beginning:
+        if host.stored is not None or host.beginning or host.lacks_code:
             return  # they are looked at when their turn comes
         running = None if host.turn is None else host.turn.envelope.id
         if running is None and host.mailbox and mark_of(host, host.mailbox[0][0]):

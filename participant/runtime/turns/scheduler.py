@@ -634,6 +634,9 @@ class TurnScheduler(Part):
                 host.away = replace(host.away, messages=without_bodies(host))
                 host.history.sleeps(host)
             return
+        if host.carried is not None:
+            self._note_wake(runner)
+            return
         mailbox, stopwatch = host.mailbox, self._stopwatch
         suspects, more, counts, lap = self.suspects, False, runner.times.counts, began
         for _ in _BURST:

@@ -10,7 +10,7 @@ from functools import partial
 import aiohttp
 import pytest
 
-from participant import Agent, Context, DidNotHappen, Participant, handler, migration, value
+from participant import Agent, Context, DidNotHappen, Participant, handler, value
 from participant.machine import lease
 from participant.runtime import stand_in
 from participant.runtime.control import retention
@@ -71,13 +71,6 @@ class Guest(Desk, kind="guest"):
     pass
 
 
-class NewGuest(Guest, kind="guest", state_version=2):
-    @staticmethod
-    @migration(1)
-    def _same(state):
-        return state
-
-
 class Shop:
     def __init__(self, made, url, stack):
         self.made, self.url, self._stack = made, url, stack
@@ -99,7 +92,7 @@ class Shop:
             log=log or self.url,
             takes={"desk": partial(Desk, shop=self)} if takes else {},
             hosts={guest: partial(guest, shop=self)},
-            sinks=[self.mails[name]],
+            sinks=settings.pop("sinks", [self.mails[name]]),
             **settings,
         )
         await participant.__aenter__()
@@ -179,26 +172,6 @@ async def test_hosts_vanish_one_after_the_other_and_nothing_is_undone(tmp_path, 
         assert len(shop.found_at) == 1
         status = await shop.made.get("/v1/status")
         assert (status["incarnation"], status["problems"]) == (1, [])
-
-
-async def test_the_agents_of_a_lost_canary_wait_for_its_code_and_the_others_go_on(tmp_path, log_url):
-    async with open_shop(tmp_path, log_url) as shop:
-        canary = await shop.start("canary", guest=NewGuest)
-        replies = [await order(canary, f"guest/{n}", f"guest-{n}") for n in range(8)]
-        old = await shop.start("old", "main")
-        assert (await order(old, "desk/main", "before"))[0] == 99
-        await vanish(canary)
-
-        async def waits():
-            return "version 2" in await shop.recovery()
-
-        await until(waits, "status to name the code")
-        assert (await order(old, "desk/main", "meanwhile"))[0] == 98
-        new = await shop.start("new", guest=NewGuest)
-        await shop.has_left("canary")
-        assert [await order(new, f"guest/{n}", f"guest-{n}") for n in range(8)] == replies
-        assert len(shop.book) == 10
-        assert (await shop.made.get("/v1/status"))["incarnation"] == 1
 
 
 @pytest.mark.thorough(but=["added"])

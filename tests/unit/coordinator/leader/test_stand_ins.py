@@ -46,12 +46,13 @@ def test_a_passing_failure_is_tried_again_and_a_rollback_comes_when_all_have_ref
     world.run(6)
     fail(world, "b", final=False)
     fail(world, "c", final=True)
-    assert orders(world) == {"b": 1, "c": 1}
+    assert orders(world) == {"b": 1, "c": 1, "alien": 1}, "a host without the code is asked last"
+    fail(world, "alien", final=True)
     world.run(2)
-    assert (orders(world), world.ledger.state.incarnation) == ({"b": 2, "c": 1}, 1)
+    assert (orders(world), world.ledger.state.incarnation) == ({"b": 2, "c": 1, "alien": 1}, 1)
     fail(world, "b", final=True)
     world.run(5)
-    assert (orders(world), world.ledger.state.incarnation) == ({"b": 2, "c": 1}, 2)
+    assert (orders(world), world.ledger.state.incarnation) == ({"b": 2, "c": 1, "alien": 1}, 2)
 
 
 def test_only_the_asked_host_can_refuse_and_only_for_the_lost_session(world):
