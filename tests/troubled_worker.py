@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cleancut import Context, Participant, handler
+from participant.agents.failures import isolation
 from participant.runtime.turn_log.log import TurnLog
 from tests import worker_program
 from tests.worker_program import Add, Where, serve
@@ -87,6 +88,7 @@ def die_before_the_log_begins(incarnation: int, start_over=TurnLog.start_over) -
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s")
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    isolation.ALONE_NS = 1_000_000_000
     settings = json.loads(sys.argv[1])
     die_before_the_log_begins(settings.pop("dies_in", 0))
     participant = Participant(*map(Desk, settings.pop("desks", ())), hosts=[Counter], takes=[Desk], **settings)

@@ -17,16 +17,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from participant import Agent, BlockingContext, Context, DeadLetter, Participant, Stop, handler
-from participant.runtime.turns import suspects
-from participant.runtime.user_code import watch
+from participant.agents.failures import isolation
 
 FOLDER, SCENARIO, WAY, DURABILITY = [*sys.argv[1:], "", ""][:4]
 MENDED = Path(FOLDER + ".mended")
 """If this file is there, nothing kills the process, and no turn lasts."""
 BEGUN = threading.Event()
 """The long step has begun."""
-OTHERS_WAIT = threading.Event()
-"""The innocent turns are open and wait. An earlier death would count against them, too."""
 
 
 def say(**what):
@@ -43,21 +40,16 @@ def die():
     if WAY == "plain":
         os._exit(3)
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    if WAY in {"thread", "bare thread"}:
-        ctypes.string_at(0)
     if WAY == "child":
         # It stands for a child that runs out of memory, and with which the whole container is ended.
         subprocess.run(["sh", "-c", f"sleep 0.1; kill -SEGV {os.getpid()}; sleep 0.1"], check=False)
     if WAY == "panic":
         raise Panic
-    os.kill(os.getpid(), signal.SIGKILL)
+    ctypes.string_at(0)
 
 
 def die_later():
-    if SCENARIO == "killer and busy":
-        BEGUN.wait(0.3)  # It does not begin while this turn is tried alone.
-    else:
-        OTHERS_WAIT.wait()
+    BEGUN.wait(0.3)  # The long step does not begin while this turn runs alone.
     die()
 
 
@@ -71,7 +63,6 @@ async def die_in_anyio():
     """Its thread was started by another turn."""
     import anyio.to_thread
 
-    await wait_for(OTHERS_WAIT.is_set)
     await anyio.to_thread.run_sync(die_later)
 
 
@@ -80,11 +71,11 @@ async def start_servers():
 
     await anyio.to_thread.run_sync(int)
     start_servers.child = await asyncio.create_subprocess_exec("cat", stdin=subprocess.PIPE)
-    threading.Thread(target=ctypes.CDLL(None).pause, daemon=True).start()  # a wait in C looks like running
+    threading.Thread(target=ctypes.CDLL(None).pause, daemon=True).start()
 
 
 async def die_in_task():
-    await wait_for(OTHERS_WAIT.is_set)
+    await asyncio.to_thread(BEGUN.wait, 0.3)
     die()
 
 
@@ -182,11 +173,6 @@ async def wait_for(condition):
             await asyncio.sleep(0.02)
 
 
-def others_wait(team):
-    asks = team._driver.roster.get("worker/asks")
-    return BEGUN.is_set() and asks and suspects._only_waits(asks) and not any(each._runs() for each in watch._watches)
-
-
 async def killer(*innocents):
     """One message kills the process, beside turns that do nothing wrong."""
     async with make() as team:
@@ -194,9 +180,6 @@ async def killer(*innocents):
             await team.ingest(f"worker/{what}", Awaits(what), token=what)
         message = {"plain": Plain(bad=True), "blocking": Blocks(), "on_start": Plain()}.get(WAY, Awaits(WAY))
         await team.ingest("ordered/bad" if WAY == "stop" else "worker/bad", message, token="bad")
-        if "asks" in innocents:
-            await wait_for(lambda: others_wait(team))
-            OTHERS_WAIT.set()
         await wait_for(lambda: team.dead_letters or team.stopped or team._lifetime.ended.is_set())
         team._lifetime.check()
         assert await team.call("worker/other", Plain()) == "served"
@@ -234,7 +217,7 @@ async def ends():
 
 if SCENARIO == "signal":
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(5))
-suspects.ALONE_NS = 1_000_000_000
+isolation.ALONE_NS = 1_000_000_000
 SCENARIOS = {
     "killer": lambda: killer("asks", "sleeps"),
     "killer and busy": lambda: killer("busy"),

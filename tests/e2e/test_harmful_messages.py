@@ -55,9 +55,9 @@ def until_it_lives(tmp_path, *arguments, deaths_max):
     ],
 )
 def test_a_message_that_kills_the_process_is_put_aside_and_can_be_retried(tmp_path, way, durability):
-    # A plain handler may kill while the other turns are still beginning, and then the third death leaves a doubt.
+    # A turn that never ends runs beside it, which costs more deaths. "plain" calls os._exit, which looks like a kill.
     deaths, (first, retried) = until_it_lives(
-        tmp_path, "killer", way, durability, deaths_max=6 if way == "plain" else 3
+        tmp_path, "killer", way, durability, deaths_max=10 if way == "plain" else 6
     )
     assert deaths >= 3
     assert list(first["dead"]) == ["worker/bad"]
@@ -68,9 +68,9 @@ def test_a_message_that_kills_the_process_is_put_aside_and_can_be_retried(tmp_pa
 @pytest.mark.thorough
 @pytest.mark.parametrize(("way", "agent"), [("on_start", "worker/bad"), ("stop", "ordered/bad")])
 def test_an_agent_that_must_not_skip_the_message_stops(tmp_path, way, agent):
-    _, (report,) = until_it_lives(tmp_path, "killer", way, deaths_max=3)
+    deaths, (report,) = until_it_lives(tmp_path, "killer", way, deaths_max=6)
     assert (report["dead"], list(report["stopped"])) == ({}, [agent])
-    assert "has killed the process 3 times" in report["stopped"][agent]
+    assert f"has killed the process {deaths} times" in report["stopped"][agent]
 
 
 @pytest.mark.thorough

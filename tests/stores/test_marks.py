@@ -1,14 +1,10 @@
 """The next process finds the marks of open turns, whether their file is mapped or written."""
 
-import os
-import sys
-
 import pytest
 
 from participant.agents.failures.deaths import Mark, State
 from participant.runtime.disk import marks
 from participant.runtime.disk.marks import Marks
-from participant.runtime.user_code.watch import Watch
 from tests.e2e.test_store_trouble import fill
 from tests.prerequisites import small_disk
 
@@ -52,27 +48,3 @@ def test_a_note_that_a_full_disk_refuses_is_a_warning_and_leaves_no_old_marks(tm
         slots[-1].opened(b"y" * 16)
         assert "open-turns cannot be written" in caplog.text
         assert left_in(disk) == []
-
-
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_the_end_of_a_forked_child_is_not_noted_as_the_end_of_its_parent(tmp_path):
-    file = Marks(tmp_path)
-    slot = file.take()
-    slot.write(Mark(b"x" * 16, State.NOT_BEGUN))
-    watch = Watch(slot, int, bool)
-    reader, writer = os.pipe()
-
-    def fork():
-        if not (pid := os.fork()):
-            os.read(reader, 1)
-            os._exit(sys.getprofile() is not None)
-        return pid
-
-    child = watch.run(fork)
-    os.write(writer, b"x")
-    status = os.waitpid(child, 0)[1]
-    watch.end()
-    file.close()
-    os.close(reader)
-    os.close(writer)
-    assert (status, [mark.state for mark in left_in(tmp_path)]) == (0, [State.WAITS])

@@ -8,7 +8,7 @@ from coordinator.config import COORDINATORS_MAX
 from coordinator.policy import PolicySettings
 from coordinator.runtime.participants.inputs import WAITING_BYTES_MAX, WAITING_MAX
 from participant.agents.context import OUTPUTS_MAX, SENDS_MAX
-from participant.agents.failures.deaths import DEATHS_MAX, KILLS_MAX
+from participant.agents.failures.deaths import CRASHED, KILLED, UNKNOWN
 from participant.logs.inputs import MARKS_KEPT, TOKEN_BLOCKS_MAX, TOKEN_CHARS_MAX, TOKENS_KEPT, TOKENS_PER_BLOCK
 from protocol import limits
 from protocol.limits import MIB
@@ -77,8 +77,10 @@ NAMED = [
     ("reference/steps.md", f"The default is {limits.STEP_SECONDS // 60} minutes"),
     ("reference/steps.md", f"{limits.STEP_THREADS_MAX} threads for steps"),
     ("outside.md", f"`TimeoutError` after {limits.STEP_SECONDS // 60} minutes"),
-    ("reference/failures.md", f"killed the process {IN_WORDS[DEATHS_MAX]} times"),
-    ("reference/failures.md", f"only after {IN_WORDS[KILLS_MAX]} such kills"),
+    *(
+        ("reference/failures.md", f"| {cause.isolate_after} | {cause.guilty_after} |")
+        for cause in (CRASHED, UNKNOWN, KILLED)
+    ),
     ("reference/input.md", f"When {(limits.UNROUTED_BYTES_MAX + 2 * limits.IN_FLIGHT_BYTES_MAX) // MIB} MiB are held"),
     ("reference/steps.md", f"More than {limits.PAUSES_RECORDED_MAX} timers"),
     ("reference/steps.md", f"has {limits.REPLAY_PATIENCE_SECONDS:g} s to ask"),

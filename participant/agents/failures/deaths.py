@@ -3,11 +3,9 @@
 A failure policy never learns of a segfault, or of a process that ran out of memory. Without this, such a message would be
 handled again after each start, and no other agent of the participant would ever be served.
 
-At a first death only the open turns are known. They are suspects, and are watched when they run again
-(`participant.runtime.user_code.watch`). A further death counts only against those whose code was running, so a turn that waits
-for a model, a person or time is never blamed, however often somebody kills the process. A turn that has finished more
-steps than ever before is on its way, and its count begins anew. One that computes gets more chances while the deaths are known
-to be kills from outside.
+A message whose turn is running when the process dies is a suspect, and the death counts against it. After repeated deaths the
+suspects run one at a time (`isolation`). A suspect is guilty once it has enough deaths and was the only suspect running at the
+last one. A turn that waits for a person, a call or a timer is not running. A turn that gets further than before starts a new count.
 """
 
 from __future__ import annotations
@@ -22,12 +20,21 @@ from protocol.limits import WARY_MESSAGES_MAX, WARY_NS
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-DEATHS_MAX: Final = 3
-"""A message is guilty after so many deaths, if no other turn may have been running at the last one."""
-DEATHS_IN_A_CROWD_MAX: Final = 6
-"""In a busy process some other turn always runs. Then it is guilty after so many, if it has more than each of them."""
-KILLS_MAX: Final = 10
-"""So many if the last was a kill from outside. That may be an operator, but also a supervisor that limits memory or time."""
+
+class Cause(NamedTuple):
+    """How many deaths it takes to act, given what is known about the last one. Weaker evidence needs more."""
+
+    isolate_after: int
+    guilty_after: int
+
+
+CRASHED: Final = Cause(isolate_after=2, guilty_after=3)
+"""The process had a fatal error, or ran out of memory."""
+UNKNOWN: Final = Cause(isolate_after=3, guilty_after=6)
+KILLED: Final = Cause(isolate_after=7, guilty_after=10)
+"""The process did not crash. An operator may have killed it, but so may a supervisor that limits memory or time."""
+_NOTED_DEATHS: Final = 2
+"""The count with which a worker's message becomes a suspect; see `Legacy`."""
 NOT_COUNTED: Final = 0xFFFF
 """In place of a number of steps. No turn has so many."""
 
@@ -42,7 +49,14 @@ class State(IntEnum):
     RUNS = 3
     GUILTY = 4
     ENDS = 5
-    """Its code has just asked for the end of a process, as with ``os._exit``."""
+    """Its turn raised an error that ends the process, such as a panic in a Rust library."""
+    RUNS_NEWEST = 6
+    """It is running, and started after the other running suspects."""
+    GOES_FIRST = 7
+    """It has not begun, and was `RUNS_NEWEST` at the last death."""
+
+
+RUNNING: Final = frozenset({State.OPEN, State.RUNS, State.ENDS, State.RUNS_NEWEST})
 
 
 class Mark(NamedTuple):
@@ -58,28 +72,23 @@ class Mark(NamedTuple):
     """Steps that its turn has finished in this process."""
 
 
-def after_death(left: Iterable[Mark], *, killed: bool = False) -> list[Mark]:
-    """The marks with which a process begins.
-
-    Args:
-        left: The marks that the process before it has left.
-        killed: That process is known to have neither crashed nor run out of memory.
-    """
-    left = list(left)
-    killed = killed and all(mark.state != State.ENDS for mark in left)
-    left = [mark._replace(state=State.RUNS) if mark.state == State.ENDS else mark for mark in left]
-    marks = {mark.message: mark for mark in sorted(left, key=lambda mark: (mark.deaths, mark.state))}.values()
-    somebody_ran = any(mark.state == State.RUNS for mark in marks)
-    counted = [_counted(mark, somebody_ran=somebody_ran) for mark in marks]
-    present = sorted(
-        (mark for mark in counted if mark.state in {State.OPEN, State.RUNS}), key=lambda mark: -mark.deaths
-    )
-    guilty = present[0] if present and _is_guilty(present[0], present[1:], killed=killed) else None
-    return [
-        mark._replace(state=State.GUILTY if mark is guilty or mark.state == State.GUILTY else State.NOT_BEGUN)
-        for mark in counted
-        if mark.deaths
-    ]
+def after_death(left: Iterable[Mark], cause: Cause) -> list[Mark]:
+    """The marks with which a process starts, given those that the dead process left."""
+    unique = {mark.message: mark for mark in sorted(left, key=lambda mark: (mark.deaths, mark.state))}
+    counted = [_counted(mark) for mark in unique.values()]
+    guilty = _find_guilty([mark for mark in counted if mark.state in RUNNING], cause)
+    marks = []
+    for mark in counted:
+        if mark is guilty or mark.state == State.GUILTY:
+            marks.append(mark._replace(state=State.GUILTY))
+        elif guilty is not None:
+            # The deaths are explained, so they no longer count against the others.
+            marks.append(mark._replace(state=State.NOT_BEGUN, deaths=min(mark.deaths, 1)))
+        elif mark.state == State.RUNS_NEWEST:
+            marks.append(mark._replace(state=State.GOES_FIRST))
+        else:
+            marks.append(mark._replace(state=State.NOT_BEGUN))
+    return [mark for mark in marks if mark.deaths]
 
 
 class Legacy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -92,49 +101,57 @@ class Legacy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     marks: tuple[Mark, ...] = ()
     noted: tuple[bytes, ...] = ()
     wary_ns: int = 0
-    restless: bool = False
-    """A turn that runs wakes so often that any kill would find it running."""
 
     def after_death(self) -> Legacy:
         """What follows if its worker was lost. Counting the result once more adds no death."""
         known = {mark.message for mark in self.marks if mark.deaths}
-        marks = {mark.message: mark for mark in after_death(self.marks, killed=self.restless)}
-        marks |= {each: Mark(each, State.NOT_BEGUN, DEATHS_MAX - 1) for each in self.noted if each not in known}
+        marks = {mark.message: mark for mark in after_death(self.marks, UNKNOWN)}
+        marks |= {key: Mark(key, State.NOT_BEGUN, _NOTED_DEATHS) for key in self.noted if key not in known}
         return Legacy(marks=tuple(marks.values()), wary_ns=WARY_NS)
 
     def suspects(self) -> list[Mark]:
         """The marks with which the next host begins. The newest ones with the most deaths stay."""
         return [
-            Mark(mark.message, State.GUILTY if mark.state == State.GUILTY else State.NOT_BEGUN, *mark[2:4])
+            Mark(
+                mark.message,
+                mark.state if mark.state in {State.GUILTY, State.GOES_FIRST} else State.NOT_BEGUN,
+                *mark[2:4],
+            )
             for mark in sorted(self.marks, key=lambda mark: mark.deaths)[-WARY_MESSAGES_MAX:]
             if mark.deaths
         ]
 
 
-def _counted(mark: Mark, *, somebody_ran: bool) -> Mark:
+def _counted(mark: Mark) -> Mark:
     deaths, most = mark.deaths, mark.steps_before
     further = mark.steps != NOT_COUNTED and mark.steps > most
     if further or (most == NOT_COUNTED and mark.steps != NOT_COUNTED):
         most = mark.steps
-    if mark.state in {State.OPEN, State.RUNS}:
+    if mark.state in RUNNING:
         deaths = 1 if further else min(deaths + 1, 255)
-    elif mark.state == State.WAITS and (further or not somebody_ran):
-        # Somebody kills the process from outside, and may have done so before.
+    elif mark.state == State.WAITS:
+        # It reached its wait without a crash.
         deaths = min(deaths, 1)
     return Mark(mark.message, mark.state, deaths, most)
 
 
-def _is_guilty(mark: Mark, others: list[Mark], *, killed: bool) -> bool:
-    if mark.state != State.RUNS or (killed and mark.deaths < KILLS_MAX):
-        return False
-    if not others:
-        return mark.deaths >= DEATHS_MAX
-    return mark.deaths >= DEATHS_IN_A_CROWD_MAX and mark.deaths > others[0].deaths
+def _find_guilty(running: list[Mark], cause: Cause) -> Mark | None:
+    for mark in running:
+        if mark.state == State.ENDS:
+            return mark if mark.deaths >= CRASHED.guilty_after else None
+    suspects = [mark for mark in running if mark.state != State.OPEN]
+    if len(suspects) != 1:
+        return None
+    needed = cause.guilty_after
+    if len(running) > 1:
+        # New messages are never delayed, and one of them may have caused this death.
+        needed = max(needed, UNKNOWN.guilty_after)
+    return suspects[0] if suspects[0].deaths >= needed else None
 
 
 def verdict(deaths: int) -> str:
     """The reason of a guilty message's dead letter."""
     return (
-        f"it has killed the process {deaths} times: the process died while the code of this turn was running, as it does "
+        f"it has killed the process {deaths} times: the process died while this turn was running, as it does "
         "when memory runs out or a library crashes"
     )

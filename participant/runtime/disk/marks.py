@@ -53,7 +53,7 @@ class Slot:
         _LAYOUT.pack_into(self._view, 0, message, 1, 0, 0xFFFF, 0xFFFF)
 
     def set_state(self, state: int) -> None:
-        """Change `Mark.state`. Any thread may."""
+        """Change `Mark.state`."""
         self._view[_STATE_AT] = state
 
     def set_steps(self, steps: int) -> None:

@@ -13,7 +13,6 @@ import os
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from participant.runtime.base.threads import DaemonThreads
-from participant.runtime.user_code.watch import watched
 from protocol.limits import STEP_THREADS_MAX
 
 if TYPE_CHECKING:
@@ -84,7 +83,7 @@ class TimeLimit:
                 raise RuntimeError(f"step {self._step} raised StopIteration") from error
 
         self._began = None
-        return self._loop.run_in_executor(_threads, watched(begin))
+        return self._loop.run_in_executor(_threads, begin)
 
     async def within(self, made: Awaitable[T], late: LateTimers, advice: str = "") -> T:
         """Await the call, and cancel that when its time is over.

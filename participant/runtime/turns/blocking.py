@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from participant.agents.blocking import BlockingContext
 from participant.agents.in_threads import call_hooked
 from participant.agents.running import IN_THREAD
-from participant.runtime.user_code.watch import watched
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -63,7 +62,7 @@ class _HandlerThread(threading.Thread):
         assert context.host.caller is not None, "turns have a scheduler"
         self._other, self._turn = context.host.caller.threads, context
         blocking = BlockingContext(context, self._wait, on_loop=False)
-        self._call = watched(lambda: call_hooked("handler", "", handler, blocking))
+        self._call = lambda: call_hooked("handler", "", handler, blocking)
         self._variables = contextvars.copy_context()
         self._variables.run(IN_THREAD.set, blocking)
         self._requests: SimpleQueue[_Request | None] = SimpleQueue()

@@ -75,7 +75,7 @@ _set_turn: Final = TURN_CONTEXT.set
 _BURST: Final = range(32)
 """So many turns of one agent may run before the next agent's. That keeps its code and state in the processor's caches,
 and is still fair."""
-_SUSPECT_PAUSE_NS: Final = 200_000_000
+_SUSPECT_PAUSE_NS: Final = 100_000_000
 """A suspect that waits for another one asks again after this time."""
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from participant.agents.failures.deaths import DEATHS_MAX, Legacy
+from participant.agents.failures.deaths import UNKNOWN, Legacy
 from participant.runtime.disk.marks import FILE
 from participant.runtime.turns.shared_marks import SharedMarks
 from participant.runtime.turns.suspects import Suspect, Suspects, key_of
@@ -30,9 +30,6 @@ _AHEAD: Final = 16
 
 class SharedSuspects(Suspects):
     """Those of one worker."""
-
-    apart_after = DEATHS_MAX
-    """All turns that were open at two deaths are suspects here, and their callers must not wait for one after the other."""
 
     def __init__(self, core: Core, folder: DatabaseFolder) -> None:
         self._core, self._folder = core, folder
@@ -59,12 +56,16 @@ class SharedSuspects(Suspects):
 
     async def _inherit(self, legacy: Legacy, agents: Iterable[str], shards: Shards) -> None:
         now = self._core.clock.now()
+        added = False
         for mark in legacy.suspects():
             known = self._suspects.get(mark.message)
             if known is not None and known.mark.deaths < mark.deaths:
                 self.turn_over(known, committed=True)
             if mark.message not in self._suspects:
                 self._add(mark)
+                added = True
+        if added:
+            self._isolate(UNKNOWN, now)
         self._agents.update(agents)
         self._shards |= shards
         self._wary_until, self._writes_left = max(self._wary_until, now + legacy.wary_ns), WARY_WRITES_MAX
@@ -80,10 +81,6 @@ class SharedSuspects(Suspects):
                 self._noted = {*islice(self._first_messages(), WARY_MESSAGES_MAX), *(key_of(each) for each, _ in ahead)}
                 self._shared.note(self._rest(now), wait=True)
         return super().begins(message, now) if self._suspects else None
-
-    def _watches_all(self, now: int) -> bool:
-        del now
-        return self._shared.suspect_runs
 
     def cut(self, epoch: int) -> None:
         """Forget what is over. Agents leave only with an epoch, so their next host learns of it."""

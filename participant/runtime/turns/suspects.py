@@ -7,15 +7,16 @@ from __future__ import annotations
 
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import msgspec
 from blake3 import blake3
 
-from participant.agents.failures.deaths import DEATHS_MAX, NOT_COUNTED, Mark, State, after_death
+from participant.agents.failures.deaths import NOT_COUNTED, UNKNOWN, Cause, Mark, State, after_death
+from participant.agents.failures.isolation import Isolation
 from participant.agents.messages import RESERVED_PREFIX
 from participant.runtime.disk.marks import Marks, Slot
-from participant.runtime.replay.run import run_of
+from participant.runtime.steps.inner import only_waits
 from participant.runtime.user_code.cause_of_death import CauseOfDeath
 from participant.runtime.user_code.watch import Watch
 from protocol.ids import MESSAGE_ID_BYTES
@@ -29,13 +30,6 @@ if TYPE_CHECKING:
     from protocol.envelope import Envelope
 
 log = logging.getLogger("cleancut.participant.turns")
-
-ALONE_NS: Final = 10_000_000_000
-"""A message that one more death would make guilty gets so long before the next such message begins. Otherwise two that ran
-side by side could never be told apart. The time doubles with each further death."""
-WATCH_ALL_NS: Final = 600_000_000_000
-"""While there is such a message, all turns are watched, so that those that only wait do not share its blame. This is the
-longest time for that, since watching is slow."""
 
 
 class Suspect(msgspec.Struct):
@@ -59,16 +53,13 @@ class Suspects:
         now: Driver time, nanoseconds.
     """
 
-    apart_after = DEATHS_MAX - 1
-    """Messages with so many deaths are on trial."""
-
     def __init__(self, folder: Path, now: int) -> None:
         marks, cause = Marks(folder), CauseOfDeath(folder)
         self._begin(marks, cause)
-        self._watch_all_until = now + WATCH_ALL_NS
-        for mark in after_death(marks.left, killed=cause.killed):
+        for mark in after_death(marks.left, cause.previous):
             self._add(mark)
-        if self._on_trial:
+        self._isolate(cause.previous, now)
+        if self._suspects:
             cause.prepare()
 
     def _begin(self, marks: Marks | SharedMarks, cause: CauseOfDeath | None = None) -> None:
@@ -78,29 +69,33 @@ class Suspects:
         self._open: dict[Slot, None] = {}
         """Of turns that await, and are not watched."""
         self._suspects: dict[bytes, Suspect] = {}
-        self._on_trial: set[bytes] = set()
-        """Those among them that one more death may make guilty."""
-        self._alone: tuple[bytes, int] = b"", 0
-        """The one of these that has begun last, and until when."""
+        self._isolation = Isolation((), UNKNOWN, 0)
+        self._newest: Suspect | None = None
+        """The running suspect that started last."""
         self._put_aside: dict[Slot, set[int]] = {}
         """Marks of guilty messages, each with the epochs that have its dead letter. Until one commits, a restart may
         bring the message back."""
 
+    def _isolate(self, cause: Cause, now: int) -> None:
+        self._isolation = Isolation([suspect.mark for suspect in self._suspects.values()], cause, now)
+        if self._isolation.active:
+            log.warning(
+                "the process has died repeatedly. The %d messages that were running now start one at a time, "
+                "to find out whether one of them is the cause",
+                len(self._suspects),
+            )
+
     def begins(self, message: Envelope, now: int) -> Suspect | None:
         """A turn is about to begin. Returns None if it needs no watch; it is then marked until `rest`."""
+        del now
         key = key_of(message) if message.source == message.target else message.id
         if self._suspects:
             suspect = self._suspects.get(key)
-            if suspect is None and self._watches_all(now):
-                suspect = self._add(Mark(key, State.NOT_BEGUN))
             if suspect is not None:
                 self._current.clear()
                 return suspect
         self._current.opened(key)
         return None
-
-    def _watches_all(self, now: int) -> bool:
-        return bool(self._on_trial) and now < self._watch_all_until
 
     def rest(self) -> None:
         """The scheduler runs no turn now."""
@@ -120,30 +115,39 @@ class Suspects:
 
     def watch(self, suspect: Suspect, host: AgentHost, now: int) -> Watch | None:
         """The watch under which a suspect's turn runs. None: it has to wait for another suspect."""
-        message, (key, _, deaths, *_) = host.mailbox[0][0], suspect.mark
-        other, until = self._alone
-        if key in self._on_trial and key != other:
-            if other in self._on_trial and now < until:
-                return None
-            self._alone = key, now + (ALONE_NS << min(deaths - self.apart_after, 10))
-            log.warning(
-                "agent %s: the process has died %d times while message %s of type %a was handled. If it crashes "
-                "while that turn's code runs, the message is put aside",
-                host.id, deaths, message.id.hex(), message.type,
-            )  # fmt: skip
+        if not self._isolation.try_start(suspect.mark.message, now):
+            return None
         if suspect.watch is not None:
             suspect.watch.end()
-        suspect.watch = Watch(
-            suspect.slot,
-            partial(_progress, host, message),
-            partial(_only_waits, host),
-        )
+        message = host.mailbox[0][0]
+
+        def report(running: bool) -> None:  # noqa: FBT001 - a callback
+            suspect.slot.set_steps(_progress(host, message))
+            if not running:
+                self._stopped(suspect, State.WAITS)
+            else:
+                suspect.slot.set_state(State.RUNS_NEWEST if suspect is self._newest else State.RUNS)
+
+        if self._newest is not None:
+            self._newest.slot.set_state(State.RUNS)
+        self._newest = suspect
+        suspect.watch = Watch(report, lambda: _only_waits(host))
         return suspect.watch
+
+    def _stopped(self, suspect: Suspect, state: State) -> None:
+        suspect.slot.set_state(state)
+        self._isolation.release(suspect.mark.message)
+        if suspect is self._newest:
+            self._newest = None
 
     def turn_over(self, suspect: Suspect, *, committed: bool) -> None:
         """A watched turn has ended. After a failure the message stays a suspect, since its next attempt may go further."""
-        if (committed or not suspect.mark.deaths) and self._remove(suspect):
-            self._marks.give_back(suspect.slot)
+        if committed:
+            if self._remove(suspect):
+                self._marks.give_back(suspect.slot)
+        elif self._suspects.get(suspect.mark.message) is suspect and suspect.watch is not None:
+            suspect.watch.end()
+            self._stopped(suspect, State.NOT_BEGUN)
 
     def put_aside(self, suspect: Suspect) -> None:
         """A guilty message is a dead letter now, or has stopped its agent. If somebody retries it, it runs."""
@@ -176,12 +180,12 @@ class Suspects:
             if not suspect.guilty:
                 self.turn_over(suspect, committed=True)
         self._marks.close()
+        if self._cause is not None:
+            self._cause.close()
 
     def _add(self, mark: Mark) -> Suspect:
         suspect = self._suspects[mark.message] = Suspect(mark, self._marks.take())
         suspect.slot.write(mark)
-        if mark.deaths >= self.apart_after and mark.state != State.GUILTY:
-            self._on_trial.add(mark.message)
         return suspect
 
     def _remove(self, suspect: Suspect) -> bool:
@@ -190,8 +194,10 @@ class Suspects:
         if self._suspects.get(key) is not suspect:
             return False
         del self._suspects[key]
-        self._on_trial.discard(key)
-        if not self._on_trial and self._cause is not None:
+        self._isolation.clear(key)
+        if suspect is self._newest:
+            self._newest = None
+        if not self._suspects and self._cause is not None:
             self._cause.close()
         if suspect.watch is not None:
             suspect.watch.end()
@@ -199,18 +205,16 @@ class Suspects:
 
 
 def _progress(host: AgentHost, message: Envelope) -> int:
-    """How far a message has come: the steps of its turn, or its commits if it has some. Any thread may ask."""
+    """How far a message has come: the steps of its turn, or its commits if it has some."""
     turn = host.turn
     commits = message.commits if turn is None else turn.envelope.commits
     return commits % NOT_COUNTED if commits else min(len(host.journals.get(message.id, ())), NOT_COUNTED - 1)
 
 
 def _only_waits(host: AgentHost) -> bool:
-    """Whether an agent's turn is in questions, calls or ``ctx.sleep``, and no step of it is at work. Any thread may ask."""
+    """Whether an agent's turn is in questions, calls or ``ctx.sleep``, and no step of it is at work."""
     turn = host.turn
-    if turn is None or (calls := turn.context.calls) is None or turn.context.run is None:
-        return False
-    return calls.waiting == calls.running and bool(run_of(turn.context).order.calls)
+    return turn is not None and turn.context.run is not None and only_waits(turn.context)
 
 
 def key_of(message: Envelope) -> bytes:

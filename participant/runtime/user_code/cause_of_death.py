@@ -1,7 +1,7 @@
 """Tells a process that crashed or ran out of memory from one that somebody killed.
 
 Both end without a word. But the kernel counts the processes that it kills for memory, and `faulthandler` writes to a file
-at a segfault or an abort. Only a process in which one more death would make a message guilty prepares for this.
+at a segfault or an abort. Only a process that has suspect messages prepares for this.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from participant.agents.failures.deaths import CRASHED, KILLED, UNKNOWN
 from protocol.system.descriptors import keep_from_children
 from protocol.system.reading import read_small
 
@@ -29,17 +30,17 @@ class CauseOfDeath:
     def __init__(self, folder: Path) -> None:
         self._path = folder / FILE
         self._handle: int | None = None
-        self.killed = False
-        """The process before is known to have died by a signal from outside, if it has not sent that itself."""
+        self.previous = UNKNOWN
+        """What is known about the death of the previous process."""
         with suppress(OSError):
             counted, _, words = read_small(self._path).decode(errors="replace").partition("\n")
             self._path.unlink()
-            self.killed = not words and counted == _memory_kills()
+            self.previous = CRASHED if words or counted != _memory_kills() else KILLED
             if words:
                 log.warning("the process before this one has crashed: %s", words[:_SHOWN_CHARS_MAX])
 
     def prepare(self) -> None:
-        """Let the next process know how this one has died. If that is not possible, it takes any death for a crash."""
+        """Let the next process know how this one has died. If that is not possible, the cause is unknown."""
         counted = _memory_kills()
         if counted is None or faulthandler.is_enabled():
             return

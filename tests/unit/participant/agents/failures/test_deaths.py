@@ -1,20 +1,18 @@
 """Which message is blamed for the deaths of a process."""
 
-import pytest
-
-from participant.agents.failures.deaths import DEATHS_IN_A_CROWD_MAX, KILLS_MAX, NOT_COUNTED, Mark, State, after_death
+from participant.agents.failures.deaths import CRASHED, KILLED, NOT_COUNTED, UNKNOWN, Mark, State, after_death
 
 OPEN, WAITS, RUNS = State.OPEN, State.WAITS, State.RUNS
 
 
-def guilty_after(*deaths, killed=False):
+def guilty_after(*deaths, cause=CRASHED):
     """Each death says of some messages what their turns were doing: a state, or a state and the finished steps."""
     marks = {}
     for death in deaths:
         for name, doing in death.items():
             state, steps = doing if isinstance(doing, tuple) else (doing, NOT_COUNTED if doing == OPEN else 0)
             marks[name] = marks.get(name, Mark(name.encode(), state))._replace(state=state, steps=steps)
-        marks = {mark.message.decode(): mark for mark in after_death(marks.values(), killed=killed)}
+        marks = {mark.message.decode(): mark for mark in after_death(marks.values(), cause)}
     return sorted(name for name, mark in marks.items() if mark.state == State.GUILTY)
 
 
@@ -38,10 +36,10 @@ def test_nor_is_one_that_some_of_them_happen_to_find_running():
 
 
 def test_a_turn_that_computes_gets_more_chances_while_the_kills_come_from_outside():
-    deaths = [{"busy": OPEN}, *[{"busy": RUNS}] * (KILLS_MAX - 1)]
-    assert guilty_after(*deaths[:-1], killed=True) == []
-    assert guilty_after(*deaths, killed=True) == ["busy"]
-    assert guilty_after(*deaths[:2], {"busy": State.ENDS}, killed=True) == ["busy"]
+    deaths = [{"busy": OPEN}, *[{"busy": RUNS}] * (KILLED.guilty_after - 1)]
+    assert guilty_after(*deaths[:-1], cause=KILLED) == []
+    assert guilty_after(*deaths, cause=KILLED) == ["busy"]
+    assert guilty_after(*deaths[:2], {"busy": State.ENDS}, cause=KILLED) == ["busy"]
 
 
 def test_a_turn_that_gets_further_each_time_is_not_blamed_until_it_does_not():
@@ -56,17 +54,16 @@ def test_two_that_always_run_side_by_side_are_told_apart_only_when_one_runs_alon
     assert guilty_after(*deaths, {"bad": RUNS}) == ["bad"]
 
 
-@pytest.mark.parametrize("state", [OPEN, RUNS])
-def test_in_a_crowd_of_ever_new_turns_it_takes_more_deaths(state):
-    deaths = [{"bad": RUNS if n else OPEN, f"new {n}": state} for n in range(DEATHS_IN_A_CROWD_MAX)]
+def test_in_a_crowd_of_ever_new_turns_it_takes_more_deaths():
+    deaths = [{"bad": RUNS if n else OPEN, f"new {n}": OPEN} for n in range(UNKNOWN.guilty_after)]
     assert guilty_after(*deaths[:-1]) == []
     assert guilty_after(*deaths) == ["bad"]
 
 
 def test_two_killers_that_take_turns_are_both_found():
-    first, second = {"a": RUNS, "b": WAITS}, {"a": WAITS, "b": RUNS}
-    assert guilty_after({"a": OPEN, "b": OPEN}, first, second, first, {"b": RUNS}) == ["a", "b"]
+    first, second = {"a": RUNS}, {"b": RUNS}
+    assert guilty_after({"a": OPEN, "b": OPEN}, first, second, first, second, second) == ["a", "b"]
 
 
 def test_a_message_with_two_marks_is_counted_once():
-    assert [mark.deaths for mark in after_death([Mark(b"a", OPEN), Mark(b"a", OPEN)])] == [1]
+    assert [mark.deaths for mark in after_death([Mark(b"a", OPEN), Mark(b"a", OPEN)], CRASHED)] == [1]

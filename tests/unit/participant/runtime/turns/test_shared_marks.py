@@ -12,14 +12,14 @@ from tests.waiting import block_until
 
 
 class Worker:
-    """Has the suspects of two deaths."""
+    """Has the suspects of five deaths."""
 
     def __init__(self, write=None):
         self.written = []
         self.marks, self.slots = SharedMarks(write or self.written.append), {}
         for mark in Legacy(noted=(b"a", b"b")).after_death().after_death().suspects():
             self.slots[mark.message] = self.marks.take()
-            self.slots[mark.message].write(mark)
+            self.slots[mark.message].write(mark._replace(deaths=5))
 
     def left(self):
         return msgspec.msgpack.decode(self.written[-1], type=Legacy)
@@ -35,27 +35,26 @@ def _patient(monkeypatch):
     monkeypatch.setattr(shared_marks, "_WRITE_SECONDS", 60)
 
 
-def test_only_the_message_that_runs_alone_at_the_third_death_is_guilty():
+def test_only_the_message_that_runs_alone_at_the_sixth_death_is_guilty():
     worker = Worker()
     worker.slots[b"a"].set_state(State.RUNS)
-    assert worker.guilty() == {b"a": 3}
+    assert worker.guilty() == {b"a": 6}
     worker.slots[b"b"].set_state(State.RUNS)
     assert worker.guilty() == {}
     worker.slots[b"a"].set_state(State.WAITS)
-    block_until(lambda: worker.guilty() == {b"b": 3})
+    block_until(lambda: worker.guilty() == {b"b": 6})
     worker.slots[b"b"].clear()
     block_until(lambda: worker.guilty() == {})
 
 
-def test_a_turn_that_wakes_all_the_time_is_not_blamed_for_a_kill_until_it_finishes_a_step(monkeypatch):
-    monkeypatch.setattr(shared_marks, "_RESTLESS", 2)
+def test_a_turn_that_wakes_all_the_time_costs_one_write_for_each_step():
     worker = Worker()
-    for wake, guilty in enumerate([True, True, False, True]):
-        worker.slots[b"a"].set_steps(wake // 3)
+    worker.slots[b"a"].set_state(State.RUNS)
+    worker.written.clear()
+    for wake in range(300):
+        worker.slots[b"a"].set_steps(wake // 100)
         worker.slots[b"a"].set_state(State.RUNS)
-        assert bool(worker.guilty()) == guilty
-        worker.slots[b"a"].set_state(State.WAITS)
-        block_until(lambda: worker.left().marks[0].state == State.WAITS)
+    assert len(worker.written) == 3
 
 
 def test_a_worker_that_leaves_in_order_adds_no_death():
