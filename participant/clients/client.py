@@ -96,11 +96,13 @@ class Client(GoingBack):
         ca_file: str | os.PathLike[str] | None = None,
         direct: bool = True,
     ) -> None:
-        self._folder = None if folder is None else NamedFolder(folder)
         self._urls = _urls(coordinators)
         self._token = bare(token)
         self._tls = None if ca_file is None else trust("ca_file", ca_file)
-        self._database = _database_of(database, self._folder, self._urls)
+        named = None if folder is None else NamedFolder(folder, also_moved=True)
+        self._database = _database_of(database, named, self._urls)
+        # A folder that has moved to a database is an error only if no database replaces it.
+        self._folder = NamedFolder(folder) if folder is not None and self._database is None else None
         knows_secret = folder is not None or self._database is not None
         if not knows_secret and not self._urls:
             raise ConfigError(
@@ -268,22 +270,27 @@ class Client(GoingBack):
             nanoseconds(seconds, "call")
         if wanted is not None:
             schema_of(wanted)
-        remote, request, outcome = Remote(self._link, agent_id(agent)), b"", Outcome(PENDING)
+        remote = Remote(self._link, agent_id(agent))
+        request = b""
+        outcome = Outcome(PENDING)
         try:
-            async with asyncio.timeout(seconds):
+            async with asyncio.timeout(seconds) as limit:
                 wait = 0 if feed is not None else min(_FIRST_WAIT_SECONDS, (seconds or math.inf) / 2)
                 found = await self._post(agent, message, token, when_busy, headers, seconds=None, call=True, wait=wait)
                 if isinstance(found, Outcome):
                     outcome = found
                 else:
                     told(request := found.id)
+                    remote.diagnose_before(limit.when(), request, token)
                 while outcome.state == PENDING:
                     outcome = await (remote.reply(request, token) if feed is None else feed.reply())
         except TimeoutError:
-            why = await remote.last_error(request, token or "-") if request else self._link.trouble
+            why = remote.last_error if request else self._link.trouble
             why = why or outcome.reason or "`cleancut status` says what holds it up"
             again = "Call again with the same token" if token else "With token=... you could ask for the reply again"
             raise CallTimeout(f"{agent} has not answered within {seconds:g} s: {why}. {again}") from None
+        finally:
+            remote.close()
         if outcome.answer is None:
             raise (CallCancelled if outcome.state == CANCELLED else CallFailed)(outcome.reason)
         return value_of(outcome.answer, agent, wanted=wanted, request=type(message), module="__main__")

@@ -46,7 +46,8 @@ class DatabaseEntrance:
             asked.set_running_or_notify_cancel()
             threading.Thread(target=self._ask, args=(asked,), name="cleancut-find", daemon=True).start()
         try:
-            found = await asyncio.wait_for(asyncio.wrap_future(asked), _ANSWER_SECONDS)
+            async with asyncio.timeout(_ANSWER_SECONDS):
+                found = await asyncio.wrap_future(asked)
         except TimeoutError:
             found = StoreError("open", self._where, "it does not answer", errno_name=SERVER_AWAY)
         if isinstance(found, Entrance):

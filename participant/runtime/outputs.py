@@ -459,7 +459,8 @@ class TokenExpiry:
         """Tell what the last epoch has settled. A program that runs for a moment has no other."""
         try:
             for name in sorted(self._busy | {key[0] for key in self._waiting}):
-                await asyncio.wait_for(self._tell(name), _LAST_SECONDS)
+                async with asyncio.timeout(_LAST_SECONDS):
+                    await self._tell(name)
         except TimeoutError:
             log.info("a sink does not answer: it keeps the newest tokens for good")
 

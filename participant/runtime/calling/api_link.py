@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from participant.runtime.calling.host_finder import HostFinder
+from participant.runtime.calling.retry_queue import RetryQueue, new_backoff
 from participant.runtime.calling.silent_servers import SilentServers
 from protocol.control.hosts import CLUSTER_HEADER, HOST_HEADER, WORKERS_HEADER, Hosts, is_plain_loopback
 from protocol.errors import ConfigError, Overloaded, Refused, describe
-from protocol.streams import Pace
 from protocol.system.slow_links import seconds_for
 
 if TYPE_CHECKING:
@@ -96,7 +96,7 @@ class ApiLink:
         self._patient = patient
         self._entrance: Entrance | None = None
         self._turn = self._hops = 0
-        self._pace = Pace()
+        self._retries: dict[asyncio.AbstractEventLoop, RetryQueue] = {}
         self._sessions: dict[tuple[int, asyncio.AbstractEventLoop], tuple[aiohttp.ClientSession, Any]] = {}
         """By process and loop."""
         self._workers = False
@@ -138,10 +138,13 @@ class ApiLink:
         loop, unsure = asyncio.get_running_loop(), False
         end = None if seconds is None else loop.time() + seconds
         hosts_come_until = 0.0
+        backoff = None
         while True:
             try:
                 opened = self.open(method, path, agent=agent, query=first_query or query, body=body, brief=brief)
                 async with opened as response:
+                    if backoff is not None:
+                        self.recovered()
                     return dict(json.loads((await response.read()).decode()))
             except (Overloaded, Refused) as error:
                 first_query = None
@@ -153,11 +156,26 @@ class ApiLink:
                     raise
                 if (unsure and not repeatable) or (end is not None and loop.time() >= end):
                     raise (Refused(UNKNOWN_OUTCOME, str(error)) if unsure else error) from None
-            await self.pause()
+            backoff = backoff or new_backoff()
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(end):
+                    await self.pause(backoff.next())
 
-    async def pause(self) -> None:
-        """Wait before another attempt. Hundreds of callers that try again must not keep a new leader from its work."""
-        await asyncio.sleep(_PAUSE_SECONDS + self._pace.wait(asyncio.get_running_loop().time()))
+    async def pause(self, seconds: float = _PAUSE_SECONDS) -> None:
+        """Wait before a retry; see `RetryQueue`."""
+        loop = asyncio.get_running_loop()
+        if loop not in self._retries:
+            for other in list(self._retries):
+                if other.is_closed():
+                    self._retries.pop(other, None)
+            self._retries[loop] = RetryQueue()
+        await self._retries[loop].wait(seconds)
+
+    def recovered(self) -> None:
+        """A retry has succeeded, so the waiting requests of this event loop retry now."""
+        queue = self._retries.get(asyncio.get_running_loop())
+        if queue is not None:
+            queue.release_all()
 
     @asynccontextmanager
     async def open(
@@ -175,6 +193,8 @@ class ApiLink:
         It raises as `ask` does, also while the answer is read. If the request is `brief`, a silent host is soon given up.
         """
         import aiohttp
+
+        from participant.runtime.calling import connectors
 
         try:
             entrance = self._entrance = self._entrance or await self._find()
@@ -196,7 +216,7 @@ class ApiLink:
                     await self._refused_by_host(finder, url, response)
             except (TimeoutError, aiohttp.ClientError, ValueError) as error:
                 finder.directory.failed(url, time.monotonic(), probe=False)
-                if not _was_not_sent(error):
+                if not connectors.was_not_sent(error):
                     self.trouble = f"the host of {agent} at {url}: {describe(error)}"
                     raise Refused(UNKNOWN_OUTCOME, self.trouble) from None
         turn, url = self._turn, self._in_turn(entrance)[0]
@@ -215,8 +235,10 @@ class ApiLink:
             raise self._failed(turn, Refused(NOT_REACHED, why)) from None
         except (TimeoutError, aiohttp.ClientError, ValueError) as error:
             self._shun(entrance, url)
-            why = f"{name} {error}" if isinstance(error, _NoProgram) else f"{name}: {describe(error)}"
-            raise self._failed(turn, Refused(NOT_REACHED if _was_not_sent(error) else UNKNOWN_OUTCOME, why)) from None
+            why = f"{name} {error}" if isinstance(error, connectors.NoProgram) else f"{name}: {describe(error)}"
+            raise self._failed(
+                turn, Refused(NOT_REACHED if connectors.was_not_sent(error) else UNKNOWN_OUTCOME, why)
+            ) from None
 
     def _in_turn(self, entrance: Entrance) -> tuple[str, ...]:
         """The coordinators, from the one that is to be asked next."""
@@ -388,9 +410,12 @@ class ApiLink:
         """``asyncio.run`` closes open generators. So a loop that a web server makes for one request leaves no socket."""
         import aiohttp
 
-        # Each waiting call and each stream has a connection. With a limit, they would hold up the calls that end them.
+        from participant.runtime.calling import connectors
+
+        connect = entrance.connect
+        connector = connectors.NetworkConnector() if connect is None else connectors.FolderConnector(connect)
         session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0) if entrance.connect is None else _connector(entrance.connect),
+            connector=connector,
             cookie_jar=aiohttp.DummyCookieJar(),
         )
         _OPEN.add(session)
@@ -411,15 +436,6 @@ class ApiLink:
             await kept[1].aclose()
 
 
-def _was_not_sent(error: Exception) -> bool:
-    import aiohttp
-
-    return isinstance(
-        error,
-        aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError | aiohttp.ServerFingerprintMismatch | _NoProgram,
-    )
-
-
 def _leave_to_parent() -> None:
     """A child that freed its parent's sessions, even at its exit, would take their sockets out of the parent's selector."""
     if _OPEN:
@@ -430,25 +446,3 @@ def _leave_to_parent() -> None:
 
 
 os.register_at_fork(after_in_child=_leave_to_parent)
-
-
-class _NoProgram(ValueError):
-    """Nobody takes a connection at the socket in a folder."""
-
-
-def _connector(connect: Callable[[], socket.socket]) -> aiohttp.BaseConnector:
-    import aiohttp
-
-    class FolderConnector(aiohttp.BaseConnector):
-        """The path of a folder may be too long for the connector that aiohttp has for Unix sockets."""
-
-        async def _create_connection(self, *_: object, **__: object) -> Any:  # noqa: ANN401 - aiohttp's own class
-            try:
-                connected = connect()
-            except (FileNotFoundError, ConnectionRefusedError):
-                raise _NoProgram("does not run") from None
-            except OSError as error:
-                raise _NoProgram(f"takes no connection: {describe(error)}") from None
-            return (await self._loop.create_unix_connection(self._factory, sock=connected))[1]
-
-    return FolderConnector(limit=0)

@@ -137,8 +137,9 @@ class OutsideCaller(Part):
         known = "" if token.startswith(ONCE) else token
         again = "Call again with the same token" if known else "With token=... you could ask for the reply again"
         outcome, taken, may_be_read = _NOT_YET, None, True
+        remote: Remote | None = None
         try:
-            async with asyncio.timeout(seconds):
+            async with asyncio.timeout(seconds) as limit:
                 if not core.lifetime.member.is_set():
                     outcome = Outcome(PENDING, reason=f"{core.id} is still starting")
                     await core.lifetime.wait(core.lifetime.member)
@@ -163,11 +164,18 @@ class OutsideCaller(Part):
                     wait = _ASK_AGAIN_SECONDS if may_be_read else WAIT_SECONDS
                     outcome = await self._replies.wait(agent, taken.id, wait, new=not taken.duplicate, token=token)
                     if outcome.state == ELSEWHERE:
-                        outcome = await self._fetch(agent, taken.id, known, feed, wait)
+                        remote = remote or Remote(self._link, agent)
+                        remote.diagnose_before(limit.when(), taken.id, token)
+                        outcome = await self._fetch(remote, taken.id, known, feed, wait)
+                    elif remote is not None:
+                        remote.reached()  # The agent has moved here.
         except TimeoutError:
-            failed = "" if taken is None else await self._last_error(agent, taken.id, token)
+            failed = "" if taken is None else self._last_error(agent, taken.id, remote)
             why = failed or outcome.reason or "`cleancut status` says what holds it up"
             raise CallTimeout(f"{agent} has not answered within {seconds:g} s: {why}. {again}") from None
+        finally:
+            if remote is not None:
+                remote.close()
         if outcome.state == PENDING:
             core.lifetime.check()
             raise Refused("ended", f"{core.id} has ended before {agent} has answered. {again}")
@@ -210,10 +218,10 @@ class OutsideCaller(Part):
         await asyncio.sleep(_PAUSE_SECONDS)
         return Outcome(PENDING, reason=reason)
 
-    async def _last_error(self, agent: str, request: bytes, token: str) -> str:
+    def _last_error(self, agent: str, request: bytes, remote: Remote | None) -> str:
         if self._is_here(agent):
             return self._replies.last_error(agent, request)
-        return await Remote(self._link, agent).last_error(request, token)
+        return "" if remote is None else remote.last_error
 
     def feed(self, agent: str, token: str) -> Feed:
         """Brings the stream of a call while its agent is elsewhere."""
@@ -256,12 +264,12 @@ class OutsideCaller(Part):
         urls = (f"{'https' if each.scheme in {'https', 'wss'} else 'http'}://{each.netloc}" for each in addresses)
         return Entrance(tuple(urls), self._token, control.tls, workers=control.of_workers)
 
-    async def _fetch(self, agent: str, request: bytes, token: str, feed: Feed | None, seconds: int) -> Outcome:
-        self._demand_way(agent)
+    async def _fetch(self, remote: Remote, request: bytes, token: str, feed: Feed | None, seconds: int) -> Outcome:
+        self._demand_way(remote.agent)
         if self._core.lifetime.ended.is_set():
             return Outcome(PENDING)
         if feed is None:
-            return await Remote(self._link, agent).reply(request, token, seconds)
+            return await remote.reply(request, token, seconds)
         return await feed.reply()
 
     async def close(self) -> None:

@@ -12,16 +12,18 @@ from urllib.parse import quote
 from participant.agents.streaming import Event
 from participant.runtime.base.news import News
 from participant.runtime.calling.api_link import WAIT_SECONDS
+from participant.runtime.calling.retry_queue import new_backoff
 from participant.runtime.outside.input_log import Taken, TakenInVain
 from participant.runtime.outside.replies import Outcome
 from protocol.calls import ANSWERED, CANCELLED, FAILED, NO_REPLY, PENDING, decode_answer
-from protocol.errors import Overloaded, Refused
+from protocol.errors import Overloaded, Refused, SnapshotError
 from protocol.ids import MessageId
 from protocol.streams import ITEM, whole_events
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from participant.runtime.base.backoff import Backoff
     from participant.runtime.calling.api_link import ApiLink
     from protocol.headers import Headers
 
@@ -29,6 +31,7 @@ _ENDS: Final = {"call-cancelled": CANCELLED, "call-failed": FAILED, "read-failed
 _LOOK_SECONDS: Final = 1.0
 """A participant that listens looks so often whether the agent has come to it, or it has ended itself."""
 _LAST_READ_SECONDS: Final = 0.2
+_DIAGNOSIS_SECONDS: Final = 0.5
 _NEVER: Final = frozenset({"wrong-token", "wrong-role", "bad-value"})
 """Refusals that waiting does not mend."""
 
@@ -41,12 +44,17 @@ class Awaited(NamedTuple):
 
 
 class Remote:
-    """One agent."""
+    """The requests of one call to one agent."""
 
     def __init__(self, link: ApiLink, agent: str) -> None:
         self.link = link
         self.agent = agent
         self.path = f"agents/{quote(agent, safe='')}"
+        self._backoff: Backoff | None = None
+        """None unless the last request has failed."""
+        self._diagnosis: asyncio.Task[None] | None = None
+        self.last_error = ""
+        """What keeps the call from its reply, as far as `diagnose_before` has learned it."""
 
     async def post(
         self,
@@ -107,16 +115,38 @@ class Remote:
             found = await self.link.ask("GET", f"{self.path}/replies/{request.hex()}", agent=self.agent, query=query)
         except (Overloaded, Refused) as error:
             return await self.after_refusal(error)
+        self.reached()
         if found["state"] == ANSWERED:
             return _answered(found["reply"])
         return Outcome(PENDING, reason=found.get("last_error") or "")
 
-    async def last_error(self, request: bytes, token: str) -> str:
-        """What keeps a call from its reply, if that is quickly learnt."""
-        with suppress(TimeoutError, Refused):
-            async with asyncio.timeout(1):
-                return (await self.reply(request, token, seconds=0)).reason
-        return ""
+    def diagnose_before(self, deadline: float | None, request: bytes, token: str) -> None:
+        """Fetch `last_error` shortly before the call times out. Asking afterwards would make it outlive its timeout."""
+        if deadline is not None and self._diagnosis is None:
+            self._diagnosis = asyncio.create_task(self._diagnose(deadline, request, token), name="diagnose a call")
+
+    async def _diagnose(self, deadline: float, request: bytes, token: str) -> None:
+        left = deadline - asyncio.get_running_loop().time()
+        await asyncio.sleep(left - min(left / 2, _DIAGNOSIS_SECONDS))
+        path = f"{self.path}/replies/{request.hex()}"
+        try:
+            # With a token the agent keeps the reply, which the call's own request may still fetch.
+            found = await self.link.ask("GET", path, agent=self.agent, query={"wait": "0s", **_query(token or "-")})
+        except SnapshotError as error:
+            self.last_error = str(error)
+        else:
+            self.last_error = found.get("last_error") or ""
+
+    def close(self) -> None:
+        """The call has ended."""
+        if self._diagnosis is not None:
+            self._diagnosis.cancel()
+
+    def reached(self) -> None:
+        """A request has been answered."""
+        if self._backoff is not None:
+            self._backoff = None
+            self.link.recovered()
 
     async def after_refusal(self, error: Overloaded | Refused) -> Outcome:
         """What a refusal means for a call that was taken. If that is still pending, this pauses."""
@@ -124,7 +154,8 @@ class Remote:
         if code in _NEVER:
             raise error
         if code not in _ENDS:
-            await self.link.pause()
+            self._backoff = self._backoff or new_backoff()
+            await self.link.pause(self._backoff.next())
         return Outcome(_ENDS.get(code, PENDING), reason=str(error))
 
 
@@ -186,6 +217,7 @@ class Feed:
             path, query = f"{remote.path}/streams/{request.hex()}", {"after": after, **_query(self._token)}
             try:
                 async with remote.link.open("GET", path, agent=remote.agent, query=query) as response:
+                    remote.reached()
                     buffer, last = bytearray(), None
                     async for piece in response.content.iter_any():
                         frames = whole_events(buffer, piece).split(b"\n\n")

@@ -356,7 +356,8 @@ class InputGate:
         core = self._core
         if self._program.agentless and not core.roster.hosts and not core.lifetime.ended.is_set():
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._wait_idle(), RELAY_END_SECONDS)
+                async with asyncio.timeout(RELAY_END_SECONDS):
+                    await self._wait_idle()
             if core.machine.outgoing_bytes or core.machine.unrouted_bytes:
                 fate = "is lost" if self.log is None else "is sent when it starts again"
                 log.warning("%s stops without leave() before all its input has arrived; the rest %s", core.id, fate)

@@ -119,10 +119,10 @@ async def _start_and_leave(participant: Participant, report: Report) -> str:
     """Why that has failed; "": it has not. A program that waits for other code only says so in its log."""
 
     async def life() -> None:
-        async with participant:
+        async with asyncio.timeout(_START_SECONDS), participant:
             await participant.leave(timeout=_START_SECONDS, drain=False)
 
-    task: asyncio.Task[Any] = asyncio.ensure_future(asyncio.wait_for(life(), _START_SECONDS))
+    task: asyncio.Task[Any] = asyncio.ensure_future(life())
     while not (task.done() or report.errors):
         await asyncio.wait({task}, timeout=_LOOK_SECONDS)
     task.cancel()

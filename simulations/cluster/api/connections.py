@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
 
+from participant.runtime.calling.connectors import GradualConnector
 from simulations.cluster.participant import ParticipantLife
 from simulations.oracles.delivery.requests import RequestJudge
 from simulations.world.event_queue import MS, SECOND
@@ -271,3 +272,7 @@ class Connector(aiohttp.BaseConnector):
     def abandon(self) -> None:
         """The run is over, so there is nothing left to close and nothing to warn of."""
         self._closed = True
+
+
+class ClientConnector(GradualConnector, Connector):
+    """Stands for a client's `NetworkConnector`, with the same limit on handshakes."""

@@ -13,7 +13,7 @@ import aiohttp
 
 from coordinator.runtime.http.plain_posts import PlainPosts
 from simulations.cluster.api.clients import Clients
-from simulations.cluster.api.connections import Connections, Connector
+from simulations.cluster.api.connections import ClientConnector, Connections, Connector
 from simulations.cluster.api.onlooker import Onlooker
 from simulations.cluster.api.service import SimulatedService
 from simulations.cluster.limits import SeededNames
@@ -57,6 +57,7 @@ _USERS_OF: Final = {
     "shutil": ("coordinator.runtime.api.app",),
     "is_loopback": ("protocol.control.hosts",),
     "TCPConnector": ("aiohttp",),
+    "NetworkConnector": ("participant.runtime.calling.connectors",),
     "aiohttp": ("coordinator.runtime.http.leader_client",),
     "PlainPosts": ("coordinator.runtime.api.at_host",),
     "_OPEN": ("participant.runtime.calling.api_link",),
@@ -115,6 +116,7 @@ class ApiWorld:
             "shutil": SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=1 << 40)),
             "is_loopback": lambda _: True,  # so hosts are reached without TLS
             "TCPConnector": partial(Connector, self.connections),
+            "NetworkConnector": partial(ClientConnector, self.connections),
             "aiohttp": aiohttp,  # a `LazyModule` would remember the connector beyond this run
             "PlainPosts": _NumberedPosts,
             "_OPEN": set(),

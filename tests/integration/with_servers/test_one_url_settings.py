@@ -8,7 +8,7 @@ from contextlib import closing
 import aiohttp
 import pytest
 
-from cleancut import ConfigError, Participant
+from cleancut import Client, ConfigError, Participant
 from cleancut.sinks import FileSink
 from participant.runtime.transports.websocket.transport import WebSocketTransport
 from protocol.postgres.cluster import found_cluster, read_cluster
@@ -94,6 +94,17 @@ async def test_a_folder_that_has_moved_does_not_begin_anew_in_another_database(l
     with pytest.raises(ConfigError, match=r"has moved to postgresql://db/team, and .* lacks its cluster shop"):
         await Participant(hosts=[Counter], folder=tmp_path / "shop").__aenter__()
     assert cluster_in(log_url) is None
+
+
+async def test_the_client_of_a_moved_folder_follows_the_variable(log_url, tmp_path, monkeypatch):
+    async with Participant(hosts=[Counter], folder=tmp_path / "shop"):
+        described = tmp_path / "shop" / "cleancut.json"
+    described.write_text(json.dumps(json.loads(described.read_text()) | {"moved_to": "postgresql://db/team"}))
+    with pytest.raises(ConfigError, match="CLEANCUT_DATABASE"):
+        Client(folder=tmp_path / "shop")
+    monkeypatch.setenv("CLEANCUT_DATABASE", log_url)
+    async with Participant(hosts=[Counter]), Client(folder=tmp_path / "shop") as client:
+        assert await client.call("counter/a", Add()) == 1
 
 
 async def test_an_ordinary_role_behind_a_pooler_runs_workers_whose_traffic_is_encrypted(postgres, monkeypatch):
