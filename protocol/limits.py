@@ -152,6 +152,14 @@ AGENTS_PER_PARTICIPANT_MAX: Final = 20_000
 """With ids of 100 characters this is 2 MB of the topology that every member is sent."""
 AGENT_NAME_BYTES_MAX: Final = 254
 """An agent's name in UTF-8: the longest e-mail address fits."""
+CATALOG_CHARS_MAX: Final = 10 * KIB
+"""A program's compressed message catalog. It shares a ledger command with the rest of the registration."""
+CATALOG_DECODED_BYTES_MAX: Final = 4 * MIB
+"""Bounds the memory for decompressing another worker's catalog."""
+RETIRED_CATALOGS_MAX: Final = 32
+"""Catalogs kept without a live worker. Only a deploy that changes message types adds one."""
+ROLLOUT_GRACE_NS: Final = 30_000_000_000
+"""A rollout counts as undone this long after its last worker has gone. That leaves a canary time to restart."""
 ANNOUNCED_MAX: Final = 16
 """Participants that send their list of agents in several commands, and are not registered yet. The oldest goes first."""
 PARTICIPANTS_ENDED_MAX: Final = 1_000

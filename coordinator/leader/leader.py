@@ -730,6 +730,7 @@ class Leader:
         self._effect_leases.keep()
         self._rules.keep(now)
         self._members.keep_gaps()
+        self._members.keep_catalogs()
         self._epochs.keep(now)
         self._stand_ins.keep(now)
         self._rollbacks.keep(now)

@@ -29,13 +29,16 @@ from coordinator.ledger import (
     RegisterStandbyCommand,
     TopologyCommand,
 )
+from coordinator.ledger.catalogs import catalog_statuses
 from coordinator.ledger.commands import agents_that_fit, command_bytes, sentence, word
 from coordinator.ledger.records import JOINING
 from coordinator.ledger.registration import other_program
 from protocol.channels.addresses import without_key
 from protocol.channels.resumption import Resumption, UnfitLog
+from protocol.control.catalogs import CatalogStatus
 from protocol.control.gaps import NO_GAPS
 from protocol.control.messages import (
+    CatalogsChanged,
     Fenced,
     GapsChanged,
     Left,
@@ -53,6 +56,7 @@ from protocol.limits import (
     ADDRESS_CHARS_MAX,
     AGENTS_PER_PARTICIPANT_MAX,
     BOOT_ID_CHARS_MAX,
+    CATALOG_CHARS_MAX,
     COMMAND_BYTES_MAX,
     EPOCH_FIRST_NS,
     HEARTBEAT_NS,
@@ -103,6 +107,10 @@ class Members:
         self._prober = Prober(context)
         self._gaps = NO_GAPS
         """As the participants know them."""
+        self._catalogs: tuple[CatalogStatus, ...] = ()
+        """As last sent to the participants."""
+        self._catalogs_membership = -1
+        """The value of `LedgerState.membership` for which they were computed."""
         self._told = 0
         """Version of the topology that this leader has sent to the members."""
         self._waiting: dict[int, Register] = {}
@@ -325,6 +333,7 @@ class Members:
             command = msgspec.structs.replace(command, shares=True)
         if context.ledger.state.leap is not None:
             command = msgspec.structs.replace(command, wrote_as=message.written.session)
+        command = _with_catalog(command, message.catalog)
         frame = msgspec.structs.replace(command, agents=())
         fit = agents_that_fit(rest, COMMAND_BYTES_MAX - _HEAD_BYTES - command_bytes(frame))
         if fit == len(rest):
@@ -410,6 +419,7 @@ class Members:
         self, message: Register, session: int, connection: int, now: Instant, before: str = ""
     ) -> Iterator[int]:
         context, participant = self._context, message.participant
+        self.keep_catalogs()
         replaced = context.leases.attach(participant, session, connection, now)
         if replaced is not None:
             context.close(replaced, "superseded by a new connection of this session")
@@ -436,6 +446,7 @@ class Members:
                 returns=record is not None and record.lost_as_member and not record.line,
                 clearance=context.ledger.rules.clearance(),
                 gaps=state.gaps,
+                catalogs=self._catalogs,
                 lease_rule=self._effect_leases.rule_for(session),
                 brief_lease=context.in_database or msgspec.UNSET,
             ),
@@ -443,6 +454,21 @@ class Members:
         if self._members.get(participant) == session and context.ledger.state.incarnation_begun:
             self._tell_topology(session)
         yield session
+
+    def keep_catalogs(self) -> None:
+        """Broadcast changed catalogs. This precedes a new worker's first topology, and so all of its messages."""
+        context = self._context
+        state = context.ledger.state
+        if state.membership == self._catalogs_membership:
+            return
+        self._catalogs_membership = state.membership
+        catalogs = catalog_statuses(state)
+        if catalogs != self._catalogs:
+            self._catalogs = catalogs
+            for record in context.ledger.participants.all():
+                if record.live:
+                    message = CatalogsChanged(term=context.term, session=record.session, catalogs=catalogs)
+                    context.send(record.session, message)
 
     def keep_gaps(self) -> None:
         """Tell everybody if a gap was opened or closed."""
@@ -717,6 +743,14 @@ def _command(
         stands_in=message.stands_in or msgspec.UNSET,
         rules=message.rules or msgspec.UNSET,
     )
+
+
+def _with_catalog(command: RegisterCommand, catalog: str) -> RegisterCommand:
+    """Add a catalog, unless it leaves no room for even one agent. The limits rule that out for a usual registration."""
+    smallest = msgspec.structs.replace(command, catalog=catalog, agents=command.agents[:1])
+    if not 0 < len(catalog) <= CATALOG_CHARS_MAX or command_bytes(smallest) + _HEAD_BYTES >= COMMAND_BYTES_MAX:
+        return command
+    return msgspec.structs.replace(command, catalog=catalog)
 
 
 def unfit_log(known: ParticipantRecord | None, message: Register) -> UnfitLog | None:

@@ -39,7 +39,15 @@ from protocol.channels.resumption import Resumption, UnfitLog
 from protocol.control.rules import RULE_PATTERN, VerdictState
 from protocol.errors import LimitExceeded
 from protocol.ids import AGENT_PATTERN, IDENTITY_CHARS, SAVEPOINT_PATTERN, has_free_name
-from protocol.limits import COMMAND_BYTES_MAX, DROPPED_MAX, FENCES_MAX, HOSTED_KINDS_MAX, KINDS_MAX, RENAMES_CARRIED_MAX
+from protocol.limits import (
+    CATALOG_CHARS_MAX,
+    COMMAND_BYTES_MAX,
+    DROPPED_MAX,
+    FENCES_MAX,
+    HOSTED_KINDS_MAX,
+    KINDS_MAX,
+    RENAMES_CARRIED_MAX,
+)
 from protocol.shards import NO_SHARDS, Shards
 from protocol.tokens import Grant, KeyName
 
@@ -187,6 +195,8 @@ class RegisterCommand(CommandBase, frozen=True, kw_only=True, tag="register"):
     """See `protocol.control.messages.Register`."""
     shares: bool | msgspec.UnsetType = msgspec.UNSET
     """Others may declare the same agents. Each stays with the participant that has it."""
+    catalog: Annotated[str, msgspec.Meta(max_length=CATALOG_CHARS_MAX)] | msgspec.UnsetType = msgspec.UNSET
+    """See `protocol.control.messages.Register`."""
 
 
 class RegisterStandbyCommand(RegisterCommand, frozen=True, kw_only=True, tag="register-standby"):

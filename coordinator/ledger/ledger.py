@@ -68,6 +68,7 @@ from typing import Final, assert_never
 import msgspec
 from blake3 import blake3
 
+from coordinator.ledger.catalogs import register_catalog
 from coordinator.ledger.commands import (
     COMMAND_VERSION,
     VERSIONS,
@@ -477,6 +478,8 @@ class Ledger:
             self.rollbacks.session_began(command.participant)
             if not command.stands_in:
                 self.rules.declare(command)
+                if command.catalog:
+                    register_catalog(self.state, self.state.participants[command.participant], command.catalog)
         return result
 
     def _dismiss(self, command: DismissCommand) -> Result:

@@ -14,6 +14,7 @@ import msgspec
 from coordinator.ledger.commands import WaitingNote
 from coordinator.policy import PolicySettings
 from coordinator.retention import DEFAULT, KEEP_ALL, Retention
+from protocol.control.catalogs import Catalog
 from protocol.control.gaps import NO_GAPS, Gaps
 from protocol.control.rules import VerdictState
 from protocol.epochs.suspension import SuspendedPart
@@ -22,7 +23,7 @@ from protocol.restore.ancestry import LeftOut
 from protocol.shards import NO_SHARDS, Shards, Stay
 from protocol.tokens import Grant
 
-LEDGER_FORMAT: Final = 15
+LEDGER_FORMAT: Final = 16
 """Of every dump that this build writes. Raise it with each new field: an older build would drop that, so it has to refuse the dump."""
 FORMATS: Final = (1, 2, 3, 4, 5, *range(10, LEDGER_FORMAT + 1))
 """Formats that this build reads. An earlier one only lacks some fields."""
@@ -118,6 +119,8 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
     shared_log: bool = False
     stands_in: str = ""
     """See `protocol.control.messages.Register`."""
+    catalog: int = 0
+    """Its key in `LedgerState.catalogs`; 0 if it has none."""
     last_epoch: int = 0
     """The epoch with which it has left in order. A rollback to an earlier one makes this 0 again."""
 
@@ -536,6 +539,8 @@ class LedgerState(msgspec.Struct, kw_only=True):
     """How often `keys` has changed."""
     rules: dict[str, RuleRecord] = {}
     """Users' rules, by name."""
+    catalogs: dict[int, Catalog] = {}
+    """Message catalogs by number, ascending (`coordinator.ledger.catalogs`)."""
     gaps: Gaps = NO_GAPS
     leap: Leap | None = None
     """Until the next rollback."""

@@ -49,7 +49,7 @@ from participant.agents.failures.policies import (
 from participant.agents.failures.retries import Fired, Retries, as_timer
 from participant.agents.loading import load_fields
 from participant.agents.message_types import nearest
-from participant.agents.messages import RESERVED_PREFIX, encode_envelope
+from participant.agents.messages import JSON_PREFIX, RESERVED_PREFIX, encode_envelope
 from participant.agents.migration_turn import (
     OldState,
     decode_old_state,
@@ -81,6 +81,7 @@ if TYPE_CHECKING:
     from participant.agents.migrations import SavedField
     from participant.agents.steps.rules import Steps
     from participant.agents.undo.keeper import Keeper
+    from participant.agents.versions.policy import Hold
     from participant.effects.undone import UndoneEffects
     from participant.state.encoding.schema import Schema
     from participant.state.encoding.serializers import PickleAllowed
@@ -164,6 +165,7 @@ class AgentHost:
         "fixtures",
         "forgotten",
         "hasher",
+        "held",
         "history",
         "id",
         "id_bytes",
@@ -277,6 +279,8 @@ class AgentHost:
         """Its answers to calls from outside; None: it has had none."""
         self.parked: Parked | None = None
         """Set while the message at the head waits for a decision from outside."""
+        self.held: Hold | None = None
+        """The message that was last held for another version of the code. It counts while it is at the head."""
         self.asked = "", 0
         """Token of the step for which a turn was parked last, and how often in a row its resolver has raised."""
         self.journals: dict[bytes, dict[Position, FinishedStep]] = {}
@@ -536,7 +540,10 @@ class AgentHost:
             return self._unhandled(reason, envelope, data, now)
         decode, handler = entry
         try:
-            message = decode(envelope.body)
+            body = envelope.body
+            if body.startswith(JSON_PREFIX):
+                body = self.registry.converted(envelope.type, abs(envelope.version), body)
+            message = decode(body)
         except Exception as error:  # noqa: BLE001 - a message class's own __post_init__ or validation may raise anything
             reason = f"message {envelope.type!r} version {abs(envelope.version)} cannot be decoded: {describe(error)}"
             return self._unhandled(reason, envelope, data, now)
@@ -635,12 +642,13 @@ class AgentHost:
         if self.migrating:
             self._dispatch[MIGRATION_TYPE, 1] = (decode_old_state, migration_handler(allowed))
             load_fields(self.agent, {}, None, allowed)
-        as_saved = version == self.agent.state_version and fields.keys() == self.state.cells.keys()
+        as_saved = version == self.agent.state_version and fields.keys() == self.state.field_names()
         self.state_is_logged = as_saved and not self.migrating
 
     def carry(self, state: CarriedState) -> None:
         """Keep state that the class cannot read. The agent runs no turn in this process."""
         self.carried = state
+        self.state.unknown = ()
         self.unmigrated = None
 
     @property
@@ -652,6 +660,13 @@ class AgentHost:
     def beginning(self) -> bool:
         """Whether the turn that runs or comes next is `on_start`, `on_restored` or a migration."""
         return bool(self.mailbox) and self.mailbox[0][0].type.startswith(RESERVED_PREFIX)
+
+    @property
+    def hold_reason(self) -> str:
+        """Why the next message waits for another version of the code; empty if it does not."""
+        if self.held is None or not self.mailbox or self.mailbox[0][0] is not self.held.message:
+            return ""
+        return self.held.mismatch.reason
 
     @property
     def must_succeed(self) -> bool:

@@ -1,4 +1,7 @@
-"""Migrates saved fields, and loads them into an agent. A restore does so, and so does its check, with an agent that is thrown away. Pure."""
+"""Migrates saved fields, and loads them into an agent. A restore does so, and so does its check, with an agent that is thrown away. Pure.
+
+A saved field that the class lacks is preserved, so that a release which adds a field can be rolled back and forward again.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +13,12 @@ from participant.state.cells import WholeCell
 from participant.state.encoding.schema import encode
 from participant.state.encoding.serializers import pickle_bytes
 from participant.state.history import CutClock
+from participant.state.warn_once import warn_once
 from protocol.calls import UNDO_FIELD
+from protocol.epochs.digests import DIGEST_PATTERN
 from protocol.errors import RecoveryError, describe
 from protocol.ids import AgentId
+from protocol.restore.plan import rename_problem
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -40,12 +46,7 @@ def load_fields(
     cells = agent._cc_state.cells  # noqa: SLF001 - the agent's state is ours
     if state_version is not None:
         fields = upgraded(agent, fields, state_version, allowed)
-    unclaimed = sorted(name for name in fields if name not in cells and name != UNDO_FIELD)
-    if unclaimed:
-        raise RecoveryError(
-            f"agent {agent.id}: its class has no field {', '.join(unclaimed)} that the epoch holds; raise its state_version, "
-            f"with a migration"
-        )
+    agent._cc_state.unknown = preserved_fields(agent, fields, allowed)  # noqa: SLF001 - as above
     for name, cell in cells.items():
         saved = fields.get(name)
         if saved is None:
@@ -65,6 +66,49 @@ def load_fields(
             raise RecoveryError(
                 f"agent {agent.id}: field {name} does not fit its declared type: {describe(error)}"
             ) from error
+
+
+def preserved_fields(
+    agent: Agent, fields: Mapping[str, SavedField], allowed: PickleAllowed | None
+) -> tuple[tuple[str, SavedField], ...]:
+    """The saved fields that an agent's class lacks. Raises `RecoveryError` if the agent must not run without them."""
+    cells = agent._cc_state.cells  # noqa: SLF001 - the agent's state is ours
+    unknown = {name: field for name, field in fields.items() if name not in cells and name != UNDO_FIELD}
+    if not unknown:
+        return ()
+    lost = [name for name, field in unknown.items() if not field.preserved]
+    problem = rename_problem(lost, cells.keys() - fields.keys())
+    if problem:
+        raise RecoveryError(f"agent {agent.id}: {problem}")
+    for name, field in unknown.items():
+        obstacle = _why_not_preservable(field, allowed)
+        if obstacle:
+            raise RecoveryError(
+                f"agent {agent.id}: its class has no field {name}, which cannot be preserved because {obstacle}. "
+                "Run code that has the field, or raise state_version, with a migration"
+            )
+    for name in lost:
+        warn_once(
+            f"{type(agent).__name__} has no field {name}. Its saved values are preserved for code that has it; "
+            "to delete them, raise state_version and add a migration"
+        )
+    return tuple((name, field._replace(preserved=True)) for name, field in unknown.items())
+
+
+def _why_not_preservable(field: SavedField, allowed: PickleAllowed | None) -> str:
+    if field.shape == "whole":
+        return "it is the state that capture() returned"
+    if field.serializer == "cloudpickle" and allowed is None:
+        return "it is pickled and allow_cloudpickle is off"
+    # A workspace is saved as the digest of its tree, after a string header of two bytes. Only a class that declares the
+    # workspace keeps its files in the store.
+    if (
+        field.shape == "value"
+        and field.segments
+        and DIGEST_PATTERN.fullmatch(field.segments[0][2:80].decode("latin-1"))
+    ):
+        return "it refers to the files of a workspace"
+    return ""
 
 
 def check_fields(
@@ -129,7 +173,8 @@ def upgraded(
         return fields
     check_version(agent.id, saved, code, type(agent).__cleancut_migrations__)
     state = _plain_state(agent, fields, allowed)
-    return _saved_fields(agent, migrate(agent.id, type(agent).__cleancut_migrations__, state, saved=saved, code=code))
+    state = migrate(agent.id, type(agent).__cleancut_migrations__, state, saved=saved, code=code)
+    return _saved_fields(agent, state, fields)
 
 
 async def upgraded_in_turn(
@@ -143,7 +188,7 @@ async def upgraded_in_turn(
         step = steps[version]
         given = step(state, ctx) if len(inspect.signature(step).parameters) > 1 else step(state)
         state = checked_state(agent.id, version, await given if inspect.iscoroutinefunction(step) else given)
-    return _saved_fields(agent, state)
+    return _saved_fields(agent, state, fields)
 
 
 def _plain_state(agent: Agent, fields: Mapping[str, SavedField], allowed: PickleAllowed | None) -> dict[str, Any]:
@@ -151,8 +196,11 @@ def _plain_state(agent: Agent, fields: Mapping[str, SavedField], allowed: Pickle
     return {name: plain_field(agent.id, name, fields[name], allowed) for name in own}
 
 
-def _saved_fields(agent: Agent, state: dict[str, Any]) -> dict[str, SavedField]:
+def _saved_fields(agent: Agent, state: dict[str, Any], before: Mapping[str, SavedField]) -> dict[str, SavedField]:
     cells = agent._cc_state.cells  # noqa: SLF001 - the agent's state is ours
+    # The author of a migration need not know what an undone release has left behind.
+    leftovers = {name for name, field in before.items() if field.preserved and name not in cells}
+    state = {name: value for name, value in state.items() if name not in leftovers}
     unclaimed = sorted(name for name in state if name not in cells)
     if unclaimed:
         raise RecoveryError(

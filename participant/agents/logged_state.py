@@ -37,7 +37,10 @@ _pairs: Final = msgspec.msgpack.Decoder(list[tuple[msgspec.Raw, msgspec.Raw]]).d
 
 def committed_state(agent: Agent) -> bytes:
     """The encoded `OldState` from before the open turn; empty: it is larger than `LOGGED_STATE_BYTES_MAX`."""
-    fields, room = {}, LOGGED_STATE_BYTES_MAX
+    fields = dict(agent._cc_state.unknown)  # noqa: SLF001 - the agent's state is ours
+    room = LOGGED_STATE_BYTES_MAX - sum(len(segment) for field in fields.values() for segment in field.segments)
+    if room < 0:
+        return b""
     for name, cell in agent._cc_cells.items():  # noqa: SLF001 - the agent's state is ours
         pieces = []
         for piece in _pieces(cell):

@@ -10,7 +10,8 @@ Rules:
     * A subclass of a registered type needs no registration. It travels whole, under its own name. A receiver that has
       the class gives it to the handler of its nearest base. A generic class is registered with its arguments:
       ``Page[User]``.
-    * A message that arrives with an unknown name or version raises `UndecodableMessage`, and becomes a dead letter.
+    * A message that arrives with an unknown name or version raises `UndecodableMessage`, and becomes a dead letter,
+      unless another worker can read it (`participant.agents.versions.policy`).
 """
 
 from __future__ import annotations
@@ -55,6 +56,24 @@ _ENCODERS_MAX: Final = 4_096
 """A handler may define a new class each time it runs. They are not all remembered."""
 
 encode_envelope = msgspec.msgpack.Encoder().encode
+
+JSON_PREFIX: Final = b"\x81" + msgspec.msgpack.encode("cleancut.json")
+"""Begins a body that is a map with this one key. No message type is encoded like that."""
+
+
+def json_body(text: bytes) -> bytes:
+    """A body that keeps posted JSON unconverted, for a worker that has the right class."""
+    return JSON_PREFIX + msgspec.msgpack.encode(text)
+
+
+def json_in(body: bytes) -> bytes | None:
+    """The JSON in a `json_body`; None for any other body."""
+    if not body.startswith(JSON_PREFIX):
+        return None
+    try:
+        return msgspec.msgpack.decode(body[len(JSON_PREFIX) :], type=bytes)
+    except msgspec.DecodeError:
+        return None
 
 
 @message("Say")
@@ -230,7 +249,7 @@ class MessageRegistry:
             UndecodableMessage: Unknown name or version, or JSON that does not fit the registered type.
             LimitExceeded: Longer than `MESSAGE_BYTES_MAX`.
         """
-        known = version or self._newest.get(name, 1)
+        known = version or self.newest_version(name)
         entry = self.find(name, known)
         if entry is None:
             raise UndecodableMessage(self.why_not(name, version, ""))
@@ -242,6 +261,15 @@ class MessageRegistry:
         except Exception as error:  # noqa: BLE001 - a message class's own __post_init__ or validation may raise anything
             raise UndecodableMessage(f"message {name!r} version {known} cannot be made of this: {error}") from None
 
+    def newest_version(self, name: str) -> int:
+        """The highest version that is registered under a name; 1 if there is none."""
+        return self._newest.get(name, 1)
+
+    def converted(self, name: str, version: int, body: bytes) -> bytes:
+        """A body in its type's own encoding. Only a `json_body` changes. Raises as `encode_json`."""
+        text = json_in(body)
+        return body if text is None else self.encode_json(name, version, text)[2]
+
     def decode(self, name: str, version: int, body: bytes) -> Any:  # noqa: ANN401 - a registered type
         """Decode a message.
 
@@ -252,7 +280,7 @@ class MessageRegistry:
         if entry is None:
             raise UndecodableMessage(self.why_not(name, version, ""))
         try:
-            return entry.schema.decode(body)
+            return entry.schema.decode(self.converted(name, version, body))
         except Exception as error:  # noqa: BLE001 - a message class's own __post_init__ or validation may raise anything
             raise UndecodableMessage(f"message {name!r} version {version} cannot be decoded: {error}") from None
 

@@ -29,8 +29,8 @@ Rules:
     * There must be a migration for each version, from the epoch's to the class's. The result is checked against the
       declared types.
     * State of a later version than the class's is refused: there is no way back to older code.
-    * A new field gets its default, and needs neither a migration nor a new version. A field that was removed, renamed
-      or given another type needs both.
+    * A new field gets its default, and needs neither a migration nor a new version. Code without that field preserves
+      it (`participant.agents.loading`). A field that was renamed or given another type needs both.
 """
 
 from __future__ import annotations
@@ -72,6 +72,8 @@ class SavedField(NamedTuple):
     """The data of each segment, whose chunks are joined and verified."""
     removed: bytes = b""
     """The same for `FieldRef.removed`."""
+    preserved: bool = False
+    """See `FieldRef.preserved`."""
 
 
 def migration(from_version: int) -> Callable[[F], F]:

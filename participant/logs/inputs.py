@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from participant.agents.messages import MessageRegistry
+    from participant.agents.versions.policy import MessageVersions
     from participant.logs.segment import Batch
     from protocol.envelope import Envelope
     from protocol.ids import ClusterIdentity
@@ -193,12 +194,15 @@ def digests_as_sent(target: str, type_name: str, version: int, body: bytes, *, o
     return (input_digest(target, type_name, version, body),)
 
 
-def digests_with(registry: MessageRegistry) -> InputDigests:
+def digests_with(registry: MessageRegistry, versions: MessageVersions | None = None) -> InputDigests:
     """`InputDigests` for known message types. The order of fields and sets does not count, nor do written-out defaults."""
 
     @lru_cache(1)  # the input log asks, and right after it the machine
     def digests(target: str, type_name: str, version: int, body: bytes, *, old: bool) -> tuple[bytes, ...]:
         version = abs(version)  # it is the same input, whether it comes as a call or not
+        if versions is not None and not versions.can_compare(target, type_name, version, body):
+            # A client repeats its call when the agent moves. Other code would see a conflict in a partial digest.
+            return (NO_DIGEST,)
         spellings = registry.spellings(type_name, version, body, old=old)
         return tuple([input_digest(target, type_name, version, spelling) for spelling in spellings])
 
@@ -255,7 +259,7 @@ def check_same(known: bytes, *digests: bytes) -> None:
     Raises:
         Refused: The token came before with something else (``token-conflict``).
     """
-    if known != NO_DIGEST and not any(hmac.compare_digest(known, digest) for digest in digests):
+    if NO_DIGEST not in (known, *digests) and not any(hmac.compare_digest(known, digest) for digest in digests):
         raise Refused("token-conflict", CAME_OTHERWISE)
 
 
@@ -574,7 +578,7 @@ class HadInputs:
         """Whether the known input with this message's id asked for the same. True if its digest is not known."""
         known = self._digests.get(message.id)
         digests = self._digests_of(message.target, message.type, message.version, message.body, old=True)
-        return known in (NO_DIGEST, *digests)
+        return known in digests or NO_DIGEST in (known, *digests)
 
     def add(self, message: Envelope) -> bool:
         """Note that an agent here receives an input.

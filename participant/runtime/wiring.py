@@ -72,6 +72,7 @@ from participant.runtime.steps.gaps import GapWatch
 from participant.runtime.steps.runner import StepRunner
 from participant.runtime.transports.peer_link import PeerLink
 from participant.runtime.transports.peer_watch import PeerWatch, Watched
+from participant.runtime.turns.held_messages import HeldMessages
 from participant.runtime.turns.process_end import ProcessEnd
 from participant.runtime.turns.scheduler import TurnScheduler
 from participant.runtime.turns.targets import TargetCheck
@@ -126,7 +127,7 @@ class Wiring(ABC):
             entered=resources.entered,
             has_disk=config.local is not None or bool(config.log),
             logged=config.durability == "turn",
-            digests=digests_with(program.registry),
+            digests=digests_with(program.registry, program.versions),
         )
         self.core = Core(
             id=self.id,
@@ -187,6 +188,7 @@ class Wiring(ABC):
             self.membership,  # first, since the agents start when it enters a topology
             self.lease,
             self.targets,
+            self.held_messages,
             self.steps,
             self.gaps,
             self.admission,
@@ -336,6 +338,7 @@ class Wiring(ABC):
             self.scheduler.log_turns = lambda turns: turn_log.turns(turns, self.machine)
         self.history = Recorder(core, resources.store, self.turn_log, self.scheduler.troubled)
         self.targets = TargetCheck(self.program, self.machine.router, self.scheduler.look_at)
+        self.held_messages = HeldMessages(self.program.versions, self.scheduler, self.clock)
         self.input = InputGate(
             core,
             program=self.program,
@@ -583,6 +586,7 @@ class Wiring(ABC):
             departure=self.departure,
             output_delivery=self.output_delivery,
             input_log=gate.log,
+            held_messages=self.held_messages,
             gaps=self.gaps,
             turn_log=turn_log,
             events=self.events,

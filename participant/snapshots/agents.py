@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from participant.agents.carried import CarriedState
     from participant.agents.files import FilesAtCut
     from participant.agents.host import AgentHost
+    from participant.agents.migrations import SavedField
     from participant.snapshots.packing import Chunk, ChunkWriter
     from participant.snapshots.segments import SavedCell
     from protocol.epochs.dead_letters import Letter
@@ -62,6 +63,12 @@ class FrozenAgent(NamedTuple):
     files: FilesAtCut | None = None
     carried: CarriedState | None = None
     """See `AgentHost.carried`."""
+    unknown: tuple[tuple[str, SavedField], ...] = ()
+    """See `AgentState.unknown`."""
+
+    def undecoded(self, name: str) -> SavedField | None:
+        """A field that is written back as it was loaded; None if the agent's class has read it."""
+        return (dict(self.unknown) if self.carried is None else self.carried.fields).get(name)
 
     @property
     def unsettled(self) -> bool:
@@ -78,7 +85,7 @@ def freeze_agent(host: AgentHost, origin: int) -> FrozenAgent:
     """Copies no message, since they are immutable. That of a running turn is still in the mailbox."""
     waiting = host.mailbox or host.retries or host.timers or host.outputs or host.journals or host.carried
     if not (waiting or host.dead or host.letters or host.replies or host.unheard or host.stored or host.files):
-        return FrozenAgent(past=host.past) if host.past else IDLE
+        return FrozenAgent(past=host.past, unknown=host.state.unknown) if host.past or host.state.unknown else IDLE
     return FrozenAgent(
         tuple(host.unhandled()),
         tuple(host.timers),
@@ -96,6 +103,7 @@ def freeze_agent(host: AgentHost, origin: int) -> FrozenAgent:
         host.away and turn_at_cut(host, origin),
         None if host.files is None or host.stored else host.files.freeze(),
         host.carried,
+        host.state.unknown,
     )
 
 
@@ -124,6 +132,11 @@ def write_agent(
     elif agent.stored is None:
         for name, cell in host.state.cells.items():
             cells[name] = yield from encode_cell(cell, generation, since, old.cells.get(name), writer)
+    for name, field in agent.unknown:
+        if agent.unknown == old.frozen.unknown:
+            cells[name] = old.cells[name]
+        else:
+            cells[name] = yield from encode_carried(field, writer)
     if agent == old.frozen:
         return old if all(cells[name] is old.cells.get(name) for name in cells) else old._replace(cells=cells)
     lists: dict[str, tuple[Chunk, ...]] = {}
@@ -186,6 +199,7 @@ def describe(written: WrittenAgent) -> Generator[None, None, AgentSnapshot]:
             if len(refs) % SEGMENTS_PER_STEP == 0:
                 yield
         removed = yield from _refs(saved.removed)
+        undecoded = agent.undecoded(name)
         fields.append(
             FieldRef(
                 name=name,
@@ -194,6 +208,7 @@ def describe(written: WrittenAgent) -> Generator[None, None, AgentSnapshot]:
                 segments=tuple(refs),
                 removed=removed,
                 written_by=written_by if refs else "",
+                preserved=undecoded is not None and undecoded.preserved,
             )
         )
     lists: dict[str, Any] = {}
@@ -235,10 +250,10 @@ def describe(written: WrittenAgent) -> Generator[None, None, AgentSnapshot]:
 
 def _format_of(name: str, written: WrittenAgent) -> tuple[Any, str, str]:
     """The `shape`, `serializer` and `written_by` of a field's `FieldRef`."""
-    carried = written.frozen.carried
-    if carried is not None:
+    undecoded = written.frozen.undecoded(name)
+    if undecoded is not None:
         # A pickle also names its Python version in its own bytes, which is checked when it is loaded.
-        return carried.fields[name].shape, carried.fields[name].serializer, ""
+        return undecoded.shape, undecoded.serializer, ""
     state = written.host.state
     cell = state.cells[name]
     if cell.serializer == "cloudpickle":

@@ -55,7 +55,7 @@ def read_fields(snapshot: AgentSnapshot, read: Callable[[Iterable[ChunkRef]], by
 def _read_field(agent: str, field: FieldRef, read: Callable[[Iterable[ChunkRef]], bytes]) -> SavedField:
     segments, removed = [read(segment) for segment in field.segments], read(field.removed)
     if field.serializer != "json":
-        return SavedField(field.shape, field.serializer, segments, removed)
+        return SavedField(field.shape, field.serializer, segments, removed, field.preserved)
     if segments and field.shape != "keyed":
         segments = [b"".join(segments)]
     name = f"field {field.name} of {agent}"

@@ -73,7 +73,19 @@ _step_watch: Final = STEP_WATCH.get
 class AgentState:
     """The fields of one agent and whether a turn is open."""
 
-    __slots__ = ("adopted", "agent_id", "as_json", "cells", "changes", "clock", "kept", "logged", "open", "touched")
+    __slots__ = (
+        "adopted",
+        "agent_id",
+        "as_json",
+        "cells",
+        "changes",
+        "clock",
+        "kept",
+        "logged",
+        "open",
+        "touched",
+        "unknown",
+    )
 
     def __init__(self, agent_id: str, specs: Iterable[tuple[Field[Any], Serializer]]) -> None:
         self.agent_id = agent_id
@@ -90,6 +102,8 @@ class AgentState:
         self.changes: list[Change] = []
         """What the last turn commit changed, if turn commits are logged."""
         self.cells: dict[str, Any] = {spec.name: spec.make_cell(self, serializer) for spec, serializer in specs}
+        self.unknown: tuple[tuple[str, Any], ...] = ()
+        """The name and `SavedField` of each saved field that the class lacks. They are written back unchanged."""
 
     def adopt(self, clock: CutClock) -> None:
         """Make what ``__init__`` set the first committed state, on the participant's clock.
@@ -105,6 +119,10 @@ class AgentState:
         self.clock = clock
         for cell in self.cells.values():
             cell.start(clock)
+
+    def field_names(self) -> set[str]:
+        """The names of all fields that are saved, including the preserved ones."""
+        return {*self.cells, *(name for name, _ in self.unknown)}
 
     def in_turn(self) -> bool:
         """Whether a turn is open, and it is not a task of an earlier one that asks."""

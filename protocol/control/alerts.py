@@ -50,6 +50,8 @@ OUTPUT_IN_DOUBT: Final = "output-in-doubt"
 """An output was put aside lately, and its sink cannot tell whether it had an effect."""
 UNDONE_CALLS: Final = "undone-calls"
 """A rollback has undone calls lately whose callers had their replies."""
+HELD_MESSAGE: Final = "held-message"
+"""An agent's next message needs another version of the application."""
 RETRYING: Final = "retrying"
 """Messages have failed, and wait for their next attempt."""
 SUSPENDED: Final = "suspended"
@@ -78,6 +80,7 @@ KINDS: Final = (
     DEADLOCK,
     SUSPENDED,
     MISSING_AGENT,
+    HELD_MESSAGE,
     INCOMPLETE_HISTORY,
     ASYNC_STANDBY,
     RETRYING,

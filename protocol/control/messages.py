@@ -21,6 +21,7 @@ from protocol.audit import ROWS_MAX, AuditEntry
 from protocol.channels.resumption import Resumption, UnfitLog
 from protocol.control.alerts import Alerts, Restart
 from protocol.control.answered import AnsweredCall
+from protocol.control.catalogs import CatalogStatus
 from protocol.control.gaps import NO_GAPS, Gaps
 from protocol.control.lease import LeaseRule
 from protocol.control.operator_requests import ConsultRequest, ReadReply, ReadStreams
@@ -84,6 +85,8 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     """The host in whose process it runs, and whose token it may have (`StandIn`); "": it is the participant itself."""
     rules: dict[str, bool] = {}
     """The rules of its program -> whether they hold outputs back."""
+    catalog: str = ""
+    """The messages that its code can read (`protocol.control.catalogs`)."""
 
 
 class WaitingAgent(msgspec.Struct, frozen=True, kw_only=True):
@@ -414,6 +417,8 @@ class Registered(Control, frozen=True, kw_only=True, tag="registered"):
     clearance: Clearance | None = None
     """As in `OutputsCleared`."""
     gaps: Gaps = NO_GAPS
+    catalogs: tuple[CatalogStatus, ...] = ()
+    """As in `CatalogsChanged`."""
     brief_lease: bool | msgspec.UnsetType = msgspec.UNSET
     """The effect leases of this cluster last `BRIEF_EFFECT_LEASE_NS`."""
 
@@ -424,6 +429,15 @@ class GapsChanged(Control, frozen=True, kw_only=True, tag="gaps-changed"):
     term: int
     session: int
     gaps: Gaps
+
+
+class CatalogsChanged(Control, frozen=True, kw_only=True, tag="catalogs-changed"):
+    """A version of the application has gained its first live worker, or lost its last."""
+
+    term: int
+    session: int
+    catalogs: tuple[CatalogStatus, ...]
+    """Oldest first."""
 
 
 class OutputsCleared(Control, frozen=True, kw_only=True, tag="outputs-cleared"):
@@ -753,7 +767,7 @@ ToParticipant: TypeAlias = (
 
 FromParticipant: TypeAlias = ToCoordinator | Ingested | Inspected | Consulted | CallsAnswered | AskRevoked
 """All that a participant says on its connection."""
-FromLeader: TypeAlias = ToParticipant | StandIn | AskRule | OutputsCleared | GapsChanged
+FromLeader: TypeAlias = ToParticipant | StandIn | AskRule | OutputsCleared | GapsChanged | CatalogsChanged
 """What the leader's machine sends. A participant's machine gets only `ToParticipant`."""
 FromCoordinator: TypeAlias = FromLeader | Ingest | Inspect | Consult | Revoked | Coordinators
 """All that a participant is sent."""

@@ -70,6 +70,8 @@ class FieldRef(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
     """Chunks that joined are one msgpack array of keys that segments hold and the state does not."""
     written_by: Text = ""
     """Python and cloudpickle of a pickled field (`protocol.values.pickles`)."""
+    preserved: bool = False
+    """The code that wrote this epoch did not have the field, and kept it unchanged."""
 
 
 class StopCause(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

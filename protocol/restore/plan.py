@@ -70,6 +70,8 @@ class SavedAgent(msgspec.Struct, frozen=True, kw_only=True):
     """As in `AgentCode`, of those that were set; None: not read."""
     messages: tuple[tuple[str, int, int], ...] = ()
     """Registered name, version and number of the messages that wait for it."""
+    preserved: tuple[str, ...] = ()
+    """Names of the fields with `FieldRef.preserved`."""
     pickled_by: str = ""
     """`FieldRef.written_by` of its fields."""
 
@@ -330,21 +332,34 @@ def _downgrade(saved: int, code: int) -> str:
     )
 
 
+def rename_problem(lost: Iterable[str], added: Iterable[str]) -> str:
+    """Why a class that both lacks saved fields and has new ones needs a migration; empty if it does only one of these."""
+    lost_names = ", ".join(sorted(set(lost) - {UNDO_FIELD}))
+    added_names = ", ".join(sorted(set(added) - {UNDO_FIELD}))
+    if not lost_names or not added_names:
+        return ""
+    return (
+        f"its class has no field {lost_names} that the epoch holds, and has the new field {added_names}. "
+        "That looks like a rename: raise state_version, with a migration"
+    )
+
+
 def _field_problem(agent: SavedAgent, code: AgentCode) -> str:
-    """Saved fields that the class does not have, or has in another form, although the state version is the same."""
+    """Saved fields that the class seems to have renamed, or has in another form, although the state version is the same."""
     if agent.fields is None or code.fields is None:
         return ""
     now = {name: (shape, serializer) for name, shape, serializer in code.fields}
     for name, shape, serializer in (each for each in agent.fields if each[0] != UNDO_FIELD):
         have = now.get(name)
         if have is None:
-            return f"its class has no field {name} that the epoch holds; raise state_version, with a migration"
+            continue
         if have[0] != shape or (have[1] != serializer and {have[1], serializer} != {"msgpack", "json"}):
             return (
                 f"field {name} was saved as {shape} with {serializer}, its class says {have[0]} with {have[1]}; raise "
                 f"state_version, with a migration"
             )
-    return ""
+    saved = {name for name, _, _ in agent.fields}
+    return rename_problem(saved.difference(now, agent.preserved), now.keys() - saved)
 
 
 def _unhandled(agent: SavedAgent, code: AgentCode) -> tuple[str, ...]:
@@ -386,6 +401,7 @@ def saved_agents(reader: EpochReader, *, messages: bool = True) -> list[SavedAge
                 participant=reader.host_of(agent),
                 state_version=snapshot.state_version,
                 fields=tuple((field.name, field.shape, field.serializer) for field in snapshot.fields),
+                preserved=tuple(field.name for field in snapshot.fields if field.preserved),
                 pickled_by=max((field.written_by for field in snapshot.fields), default=""),
                 messages=tuple(
                     (name, version, count) for (name, version), count in sorted(waiting.get(agent, {}).items())

@@ -18,6 +18,7 @@ from protocol.control.alerts import (
     DISK_FULL,
     FAILED_START,
     GAP,
+    HELD_MESSAGE,
     INCOMPLETE_HISTORY,
     KINDS,
     LOST_INPUT,
@@ -147,6 +148,11 @@ _WORDS: Final = {
         "messages wait for agents that nobody hosts",
         "start a participant that hosts {agent}; if the name is wrong, correct the sender, too",
     ),
+    HELD_MESSAGE: Words(
+        "agent holds a message for another version of the code",
+        "agents hold a message for another version of the code",
+        "finish the rollout, or repeat it if it was undone: {agent} continues on a worker with that code",
+    ),
     INCOMPLETE_HISTORY: Words(
         "participant's history is incomplete",
         "participants' histories are incomplete",
@@ -196,7 +202,7 @@ def alert(participant: str, found: Alert) -> dict[str, Any]:
         rule=shlex.quote(found.detail.partition(" ")[0]),
     )
     return {
-        # disk-full, database-away, blocked-loop, unreachable-peer, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, incomplete-history, async-standby or retrying
+        # disk-full, database-away, blocked-loop, unreachable-peer, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, incomplete-history, async-standby or retrying
         "kind": found.kind,
         "participant": participant,  # that reports it
         "agent": found.agent or None,  # that it concerns; null: none

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.agents.carried import CarriedState, MissingKind, version_needed
 from participant.agents.fitness import Tried, unfit_kinds
-from participant.agents.loading import check_fields, load_fields
+from participant.agents.loading import check_fields, load_fields, preserved_fields
 from participant.agents.logged_state import OldFields
 from participant.agents.migration_turn import OldState, decode_old_state
 from participant.agents.unmade import Unmade
@@ -54,7 +54,7 @@ class ReplayedState:
         allowed: The right to unpickle.
     """
 
-    __slots__ = ("_allowed", "_apply", "_host", "_latest", "_loaded", "_old", "_version")
+    __slots__ = ("_allowed", "_apply", "_host", "_latest", "_loaded", "_old", "_unknown", "_version")
 
     def __init__(self, host: AgentHost, allowed: PickleAllowed | None) -> None:
         self._host = host
@@ -62,6 +62,8 @@ class ReplayedState:
         self._version = host.agent.state_version
         self._old: OldFields | None = None
         """`AgentHost.unmigrated`, once a turn has changed it."""
+        self._unknown: OldFields | None = None
+        """The fields that the class lacks, once a turn has changed one of them."""
         self._loaded = False
         """A turn has brought a state along."""
         self._latest: dict[str, msgspec.Raw] = {}
@@ -92,7 +94,11 @@ class ReplayedState:
                     old.apply(change)
                 return
             for field, payload, removed in record.changes:
-                if removed == UNSET:
+                if field not in self._apply:
+                    if self._unknown is None:
+                        self._unknown = OldFields(OldState(self._version, dict(host.state.unknown)))
+                    self._unknown.apply((field, payload, removed))
+                elif removed == UNSET:
                     self._latest.pop(field, None)
                     host.state.cells[field].load([], b"", self._allowed)
                 elif (function := self._apply[field]) is None:
@@ -126,6 +132,7 @@ class ReplayedState:
     def _begin_with(self, encoded: bytes) -> None:
         host, state = self._host, decode_old_state(encoded)
         self._latest.clear()
+        self._unknown = None
         self._old, host.state_is_logged = None, False
         self._loaded = state.version == self._version
         if state.version <= self._version:
@@ -140,7 +147,7 @@ class ReplayedState:
             finally:
                 if host.whole is not None:
                     host.whole.gives = True
-            host.state_is_logged = state.fields.keys() == host.state.cells.keys()
+            host.state_is_logged = state.fields.keys() == host.state.field_names()
 
     def _migrate(self) -> Tried | None:
         """None: there was nothing to migrate."""
@@ -186,6 +193,8 @@ class ReplayedState:
             raise RecoveryError(f"agent {host.id}: neither an epoch nor the log has its state, so its class is needed")
         if host.unmigrated is not None:
             return self._migrate()
+        if self._unknown is not None:
+            host.state.unknown = preserved_fields(host.agent, self._unknown.state().fields, self._allowed)
         field = ""
         try:
             for field, payload in self._latest.items():

@@ -11,6 +11,7 @@ from participant.events import EpochPartFailed, Lost
 from participant.machine.events import ControlArrived
 from protocol.control.messages import (
     AskRule,
+    CatalogsChanged,
     Consult,
     Coordinators,
     EpochCommitted,
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
     from participant.runtime.shared.program import Program
     from participant.runtime.steps.gaps import GapWatch
     from participant.runtime.turn_log.log import TurnLog
+    from participant.runtime.turns.held_messages import HeldMessages
     from protocol.control.messages import FromCoordinator, Heartbeat
     from protocol.errors import SnapshotError
 
@@ -76,6 +78,7 @@ class CoordinatorLink:
         departure: Departure,
         output_delivery: OutputDelivery,
         input_log: InputLog | None,
+        held_messages: HeldMessages,
         gaps: GapWatch | None,
         turn_log: TurnLog | None,
         events: EventStream,
@@ -102,6 +105,7 @@ class CoordinatorLink:
                 for rule in program.rules
             }
         self._input_log = input_log
+        self._held_messages = held_messages
         self._gaps = gaps
         self._turn_log = turn_log
         self._events = events
@@ -163,6 +167,7 @@ class CoordinatorLink:
             unfit=unfit,
             shared_log=self._shared_log is not None,
             stands_in=program.stands_in,
+            catalog=program.versions.catalog,
             rules={rule.name: rule.otherwise == "hold" for rule in program.rules},
         )
 
@@ -185,7 +190,9 @@ class CoordinatorLink:
             return
         if isinstance(message, Registered | GapsChanged) and self._gaps and message.term >= core.machine.term:
             self._gaps.told(message.gaps)
-        if isinstance(message, GapsChanged):
+        if isinstance(message, Registered | CatalogsChanged) and message.term >= core.machine.term:
+            self._held_messages.update(message.catalogs)
+        if isinstance(message, GapsChanged | CatalogsChanged):
             return
         if isinstance(message, AskRule | OutputsCleared):
             if (message.term, message.session) == (core.machine.term, core.machine.session):

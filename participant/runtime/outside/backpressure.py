@@ -98,6 +98,7 @@ class Backpressure:
                 or waits
                 or host.dead
                 or host.lacks_code
+                or host.hold_reason
                 or host.retries
                 or host.id in self._scheduler.held
             ):

@@ -233,7 +233,8 @@ class InputGate:
             if asked.call or asked.read:
                 await self.reads.wait_for_class(asked.agent)
             if not asked.encoded:
-                name, version, body = self._program.registry.encode_json(name, version, body, ignored)
+                held = self._program.versions.hold_json(asked.agent, name, version, body)
+                name, version, body = held or self._program.registry.encode_json(name, version, body, ignored)
             if (asked.call or asked.read) and (read := await self.reads.asked(asked, name, version, body)):
                 return Ingested(
                     session=asked.session, request=asked.request, message=read[0], reply=read[1], ignored=tuple(ignored)

@@ -43,7 +43,14 @@ from protocol.control.alerts import one_line
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.epochs.documents import loaded_refs
 from protocol.epochs.packs import ChunkReader
-from protocol.errors import LimitExceeded, LocalProtocolError, Overloaded, Refused, SnapshotError, describe
+from protocol.errors import (
+    LimitExceeded,
+    LocalProtocolError,
+    Overloaded,
+    Refused,
+    SnapshotError,
+    describe,
+)
 from protocol.ids import MESSAGE_ID_BYTES, agent_id
 from protocol.limits import (
     CONTENT_BYTES_MAX,
@@ -73,6 +80,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant")
 
 _PAUSE_SECONDS: Final = 0.02
+_HELD_PAUSE_SECONDS: Final = 0.25
+"""How often a read that needs other code checks whether its agent has moved."""
 _HEAD_BYTES_MAX: Final = 4096
 """Room for all that an answer's message has beside its value."""
 
@@ -197,6 +206,12 @@ class Reads(Part):
             if self._scheduler.running and not self._may_come(agent):
                 if not core.machine.router.is_here(agent):
                     return None
+                mismatch = self._program.versions.mismatch(agent, request.type, request.version, request.body)
+                if mismatch is not None:
+                    if not mismatch.in_rollout:
+                        return Answer(request.id, to, reason=one_line(mismatch.reason, REASON_CHARS_MAX), read=True)
+                    await asyncio.sleep(_HELD_PAUSE_SECONDS)
+                    continue
                 try:
                     if request.type == LOOK_TYPE:
                         if (seen := await self._look(agent, request.body)) is not None:
@@ -251,7 +266,7 @@ class Reads(Part):
         known = registry.find(name, version) or registry.generic_among(agent.__cleancut_handlers__, name, version)
         assert known is not None, "it has a handler"
         asked = _Asked(request, self._scheduler.calls.time_of_day)
-        value = entry.function(agent, asked, known.schema.read(request.body))
+        value = entry.function(agent, asked, known.schema.read(registry.converted(name, version, request.body)))
         if inspect.iscoroutine(value):
             limit = asyncio.timeout(READ_SECONDS)
             before = self._program.hooks.bind(agent.id, f"{type(agent).__name__}.{entry.name}")
@@ -317,7 +332,13 @@ class Reads(Part):
         cls, agent = self._class_here(asked.agent), asked.agent
         if cls is None:
             raise self._has_left(agent)
-        if name != LOOK_TYPE and not (_has_reads(cls) and self._handler(cls, name, version)):
+        is_read = name == LOOK_TYPE or (_has_reads(cls) and self._handler(cls, name, version))
+        if is_read or asked.read:
+            mismatch = self._program.versions.mismatch(agent, name, version, body)
+            if mismatch is not None and mismatch.in_rollout:
+                # No mailbox keeps a read, so its caller has to repeat it.
+                raise Overloaded(f"{agent} cannot be read until the rollout reaches it: {mismatch.problem}")
+        if not is_read:
             if asked.read:
                 raise Refused("not-a-read", f"{agent} has no read-only handler for {name!a:.80}")
             return None

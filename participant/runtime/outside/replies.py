@@ -182,6 +182,8 @@ class Replies(Part):
         host = self._core.roster.get(agent)
         if host is not None and host.parked is not None:
             return f"a turn is parked: {host.parked.reason.removeprefix(f'agent {agent}: ')}"
+        if host is not None and host.hold_reason:
+            return host.hold_reason
         if request in self._failing:
             return f"its last attempt has failed with {self._failing[request]}"
         if host is None:

@@ -14,6 +14,7 @@ from participant.agents.carried import MissingKind
 from participant.agents.host import AgentHost
 from participant.agents.messages import MessageRegistry
 from participant.agents.unmade import Unmade
+from participant.agents.versions.policy import MessageVersions
 from participant.rules.rule import Rule, listed_rules
 from participant.runtime.shared.roster import Roster
 from participant.runtime.user_code.exits import contained
@@ -89,6 +90,7 @@ class Program:
         self.declared_classes: dict[str, type[Agent]] = {agent.id: type(agent) for agent in agents}
         self.messages = tuple(messages)
         self.registry = MessageRegistry.of_agents((*agents, *classes), self.messages)
+        self.versions = MessageVersions(self.classes, self.registry)
         self.cut_clock = CutClock()
         self.roster = Roster(AgentHost(agent, self.registry, self.cut_clock) for agent in agents)
         self.stands_in = ""
@@ -145,6 +147,7 @@ class Program:
         other.agents = tuple(make_agent(partial(make, agent.partition("/")[0]), agent) for agent in agents)
         other.stands_in, other.hosted, other.hooks, other.cut_clock = host, hosted, Hooks(), CutClock()
         other.rules = ()
+        other.versions = MessageVersions((), self.registry)  # it runs no turn, so it reads no message
         other.roster = Roster(AgentHost(agent, self.registry, other.cut_clock) for agent in other.agents)
         other.allow_carrying(named=True)
         return other

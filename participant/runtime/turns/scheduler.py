@@ -58,6 +58,7 @@ if TYPE_CHECKING:
 
     from participant.agents.host import AgentHost
     from participant.agents.turn import TurnResult
+    from participant.agents.versions.policy import Mismatch
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Cancellable, Clock
     from participant.runtime.base.tasks import TaskSet
@@ -162,6 +163,8 @@ class TurnScheduler(Part):
         """Finds messages that kill the process; None: nobody does."""
         self._inline_agent = ""
         """The agent whose turns `run` is executing without a task."""
+        self.check_version: Callable[[AgentHost], Mismatch | None] | None = None
+        """Says whether an agent's next message needs other code. It is set only while versions are mixed."""
         self._dropped_wakes = 0
         self._noted: dict[AgentHost, None] = {}
         """See `troubled`."""
@@ -655,6 +658,13 @@ class TurnScheduler(Part):
                 if not has_run:
                     self._cancelling.drop(host, [mailbox[0]])
                     continue
+            mismatch = None if self.check_version is None else self.check_version(host)
+            if mismatch is not None:
+                host.wait_until = 0  # a retry that is already due would wake the agent in a loop
+                if host.held is not None:
+                    break
+                self._not_handled(host, host.refuse(mismatch.reason, 0, now))
+                continue
             suspect = None if suspects is None else suspects.begins(mailbox[0][0], now)
             if not (self._turn(runner, now) if suspect is None else self._turn_of_suspect(runner, now, suspect)):
                 break

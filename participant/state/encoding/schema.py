@@ -292,6 +292,13 @@ class Schema:
             )
         return value
 
+    def has_unknown_fields(self, data: bytes) -> bool:
+        """Whether an encoded value can be decoded, but only by ignoring some of its fields."""
+        try:
+            return data[0] != self._full_header and bool(self._unread(data, self.decode(data)))
+        except Exception:  # noqa: BLE001 - a class's own validation may raise anything
+            return False
+
     def _unread(self, data: bytes, value: Any) -> Sequence[UnknownField]:  # noqa: ANN401 - of the declared type
         try:
             # Mostly the same code wrote it, and would write it so again.

@@ -40,6 +40,7 @@ class Gap(Agent, kind="buyer", state_version=4):
 
 class Same(Agent, kind="buyer", state_version=2):
     note = value(str)
+    purchases = keyed(str, dict)
 
 old, gap, same, nothing, wrong = [Old, Ledger], [Gap, Ledger], [Same, Ledger], [], ["text"]
 """
@@ -97,7 +98,7 @@ def test_without_code_every_agent_is_unclaimed_and_it_is_exit_6(cli: Cli, made: 
     [
         ("old", "code cannot go back"),
         ("gap", "there is no migration from 2 to 3"),
-        ("same", "its class has no field orders that the epoch holds"),
+        ("same", "orders that the epoch holds, and has the new field purchases"),
     ],
 )
 def test_code_that_does_not_fit_is_exit_6_and_named(

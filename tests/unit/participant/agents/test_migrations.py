@@ -260,9 +260,10 @@ def test_the_same_version_with_other_fields_says_what_to_do():
         total = value(int, default=0)
         orders = keyed(int, dict[str, int])
         never = value(str)
+        renamed = value(str)
 
     world, snapshot = old_state("a")
-    with pytest.raises(RecoveryError, match="no field gone that the epoch holds; raise its state_version"):
+    with pytest.raises(RecoveryError, match=r"no field gone that the epoch holds.*raise state_version"):
         world.restored(Forgot("main"), snapshot)
 
 

@@ -82,12 +82,16 @@ def test_a_gap_in_the_chain_and_a_downgrade_are_refused_and_named(manifest):
     assert unknown.fate == "migrated"
 
 
-def test_fields_of_the_same_version_must_be_there_in_the_same_shape(manifest):
+def test_fields_of_the_same_version_must_keep_their_names_and_shapes(manifest):
     saved = SavedAgent(id="x/1", participant="p", fields=(("a", "value", "msgpack"), ("b", "keyed", "msgpack")))
     good = AgentCode(kind="x", fields=(("a", "value", "msgpack"), ("b", "keyed", "msgpack"), ("c", "value", "msgpack")))
     assert one(saved, good, manifest).fate == "matched"
     gone = one(saved, AgentCode(kind="x", fields=(("a", "value", "msgpack"),)), manifest)
-    assert "no field b that the epoch holds" in gone.reason
+    assert gone.fate == "matched"
+    renamed = AgentCode(kind="x", fields=(("a", "value", "msgpack"), ("c", "keyed", "msgpack")))
+    assert "no field b that the epoch holds" in one(saved, renamed, manifest).reason
+    left_by_a_rollback = SavedAgent(id="x/1", participant="p", fields=saved.fields, preserved=("b",))
+    assert one(left_by_a_rollback, renamed, manifest).fate == "matched"
     other = one(saved, AgentCode(kind="x", fields=(("a", "value", "cloudpickle"), ("b", "keyed", "msgpack"))), manifest)
     assert "field a was saved as value with msgpack, its class says value with cloudpickle" in other.reason
 

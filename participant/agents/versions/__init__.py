@@ -1,0 +1,1 @@
+"""Messages between workers that run different versions of the application, as during a rolling deploy."""

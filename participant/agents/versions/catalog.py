@@ -1,0 +1,203 @@
+"""Builds a program's message catalog (`protocol.control.catalogs`) from its declared types, and decodes catalogs. Pure."""
+
+from __future__ import annotations
+
+import binascii
+import zlib
+from functools import lru_cache
+from types import UnionType
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias, Union, get_args, get_origin
+
+import msgspec
+import msgspec.inspect as types
+
+from participant.agents.message_types import MessageType, is_message_type, nearest, subclasses_of
+from participant.agents.versions.shapes import Field, Node, Shape, fingerprint
+from participant.state.encoding.describing import described
+from participant.state.encoding.models import aliases_of, is_pydantic
+from participant.state.encoding.unknown_fields import name_of
+from participant.state.warn_once import warn_once
+from protocol.errors import ConfigError
+from protocol.limits import CATALOG_CHARS_MAX, CATALOG_DECODED_BYTES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from participant.agents.agent import Agent
+    from participant.state.encoding.schema import Schema
+
+MessageKey: TypeAlias = tuple[str, str, int]
+"""An agent kind, and the registered name and version of a message type."""
+Shapes: TypeAlias = dict[MessageKey, Shape]
+
+_ANY: Final = Node("any")
+_SCALARS: Final[dict[type, Node]] = {
+    types.NoneType: Node("none"),
+    types.BoolType: Node("bool"),
+    types.IntType: Node("int"),
+    types.FloatType: Node("float"),
+    types.StrType: Node("str"),
+}
+_CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
+"""Any other default factory may return a new value each time, as ``uuid4`` does."""
+
+
+def encode_catalog(classes: Iterable[type[Agent]]) -> str:
+    """The catalog of these agent classes. If it is too large, the largest types are listed without their fields."""
+    shapes: Shapes = {}
+    for cls in classes:
+        for handled in _handled_types(cls):
+            for kind in cls.__cleancut_kinds__:
+                for name in (handled.name, *handled.old_names):
+                    shapes.setdefault((kind, name, handled.version), shape_of(handled.schema))
+    by_size = sorted(shapes, key=lambda key: (len(msgspec.msgpack.encode(shapes[key])), key))
+    while True:
+        compressed = zlib.compress(msgspec.msgpack.encode(sorted(shapes.items())))
+        data = binascii.b2a_base64(compressed, newline=False).decode()
+        if len(data) <= CATALOG_CHARS_MAX:
+            return data
+        if not by_size:
+            return ""
+        largest = by_size.pop()
+        shapes[largest] = (_ANY,)
+        warn_once(
+            f"The message types of this program are too large to describe to other workers, so a rolling deploy cannot "
+            f"detect new fields of {largest[1]}. Start sending a new field only after all workers have it."
+        )
+
+
+def decode_catalog(data: str) -> Shapes:
+    """The shapes in a catalog. A malformed catalog is treated as empty, so that it cannot stop other workers."""
+    try:
+        packed = zlib.decompressobj().decompress(binascii.a2b_base64(data), CATALOG_DECODED_BYTES_MAX)
+        return dict(msgspec.msgpack.decode(packed, type=list[tuple[MessageKey, Shape]]))
+    except (ValueError, RecursionError, zlib.error, msgspec.MsgspecError):
+        return {}
+
+
+def _handled_types(cls: type[Agent]) -> Iterator[MessageType]:
+    handlers = cls.__cleancut_handlers__
+    yield from map(MessageType, handlers)
+    for declared in handlers:
+        for subclass in subclasses_of(declared):
+            if is_message_type(subclass) and nearest(subclass, handlers) is not None:
+                try:
+                    yield MessageType(subclass)
+                except ConfigError:
+                    continue  # it cannot be sent either
+
+
+@lru_cache(1024)
+def shape_of(schema: Schema) -> Shape:
+    """The shape of a declared type."""
+    builder = _ShapeBuilder(schema.declared)
+    builder.add(schema.info)
+    root, *nested = builder.nodes
+    # A message travels under its registered name, so renaming its class must not change its shape.
+    return (msgspec.structs.replace(root, name=""), *nested)
+
+
+class _ShapeBuilder:
+    def __init__(self, message_class: object) -> None:
+        self._message_class = message_class
+        self.nodes: list[Node] = []
+        self._indexes: dict[object, int] = {}
+        self._visited: list[types.Type] = []
+        """Keeps descriptions alive while their ``id`` is a key of `_indexes`."""
+
+    def add(self, info: types.Type, *, coerces: bool = False) -> int:
+        """Add a type, and return its index. `coerces`: it belongs to a pydantic model, which reads "5" as a number."""
+        if isinstance(info, types.Metadata):
+            return self.add(info.type, coerces=coerces)
+        key = (getattr(info, "cls", None) or _SCALARS.get(type(info)) or id(info), coerces)
+        if key not in self._indexes:
+            self._visited.append(info)
+            self._indexes[key] = len(self.nodes)
+            self.nodes.append(_ANY)  # reserves the index, since the type may contain itself
+            self.nodes[self._indexes[key]] = self._node(info, coerces=coerces)
+        return self._indexes[key]
+
+    def _node(self, info: types.Type, *, coerces: bool) -> Node:
+        match info:
+            case types.UnionType():
+                members = tuple(self.add(member, coerces=coerces) for member in info.types)
+                return Node("union", members)
+            case types.EnumType():
+                return Node("enum", values=tuple(fingerprint(member.value) for member in info.cls))
+            case types.LiteralType():
+                return Node("enum", values=tuple(sorted(map(fingerprint, info.values))))
+            case types.CollectionType():
+                return Node("list", (self.add(info.item_type, coerces=coerces),))
+            case types.DictType():
+                return Node("map", (self.add(info.value_type, coerces=coerces),))
+            case types.TupleType():
+                items = (self.add(item, coerces=coerces) for item in info.item_types)
+                return Node("tuple", fields=tuple(Field(("item",), item, required=True) for item in items))
+            case types.StructType() | types.DataclassType() | types.TypedDictType() | types.NamedTupleType():
+                return self._record(info, coerces=coerces)
+            case types.CustomType() if is_pydantic(info.cls):
+                return self._model(info.cls)
+            case types.AnyType() | types.CustomType():
+                return _ANY
+            case _ if type(info) in _SCALARS and not coerces:
+                return _SCALARS[type(info)]
+            case _:
+                return Node("scalar")
+
+    def _record(self, info: Any, *, coerces: bool) -> Node:  # noqa: ANN401 - a description with fields
+        fields = []
+        if getattr(info, "tag", None) is not None:
+            tag = self.add(types.LiteralType((info.tag,)))
+            fields.append(Field((info.tag_field,), tag, required=False, default=fingerprint(info.tag)))
+        for field in info.fields:
+            default = _default_fingerprint(field.default, field.default_factory)
+            fields.append(Field((field.encode_name,), self.add(field.type, coerces=coerces), field.required, default))
+        positional = isinstance(info, types.NamedTupleType) or getattr(info, "array_like", False)
+        return Node("tuple" if positional else "record", fields=tuple(fields), name=name_of(info))
+
+    def _model(self, cls: Any) -> Node:  # noqa: ANN401 - a pydantic model's class
+        fields = []
+        for name, field in cls.model_fields.items():
+            node = self.add(_describe_annotation(field.annotation), coerces=True)
+            default = _default_fingerprint(field.default, field.default_factory)
+            fields.append(Field((name, *sorted(aliases_of(field))), node, field.is_required(), default))
+        record = Node("record", fields=tuple(fields), name=cls.__name__)
+        alternatives = []
+        if getattr(cls, "__pydantic_root_model__", False):
+            alternatives.append(fields[0].node)  # it is sent as a record, but its JSON is the bare value
+        elif cls is not self._message_class and not cls.__module__.startswith("pydantic"):
+            # A field may hold a subclass of its model. A subclass of the message itself has its own name and shape.
+            alternatives += (self.add(types.CustomType(subclass)) for subclass in type.__subclasses__(cls))
+        if not alternatives:
+            return record
+        self.nodes.append(record)
+        return Node("union", (len(self.nodes) - 1, *alternatives))
+
+
+def _describe_annotation(annotation: object) -> types.Type:
+    """Describe a field of a pydantic model. Parts that only pydantic can read, such as a URL, accept any value."""
+    try:
+        return described(annotation)
+    except (TypeError, NameError):
+        origin = get_origin(annotation)
+        arguments = get_args(annotation)
+    if origin is Annotated:
+        return _describe_annotation(arguments[0])
+    if origin in {Union, UnionType}:
+        return types.UnionType(tuple(map(_describe_annotation, arguments)))
+    if origin is list:
+        return types.ListType(_describe_annotation(arguments[0]))
+    if origin is dict:
+        return types.DictType(types.AnyType(), _describe_annotation(arguments[1]))
+    return types.AnyType()
+
+
+def _default_fingerprint(default: object, factory: Any) -> bytes:  # noqa: ANN401 - a function, or a library's sentinel
+    if factory in _CONSTANT_FACTORIES:
+        return fingerprint(factory())
+    if isinstance(default, set | frozenset) and len(default) > 1:
+        return b""  # its order, and so its encoding, differs between processes
+    try:
+        return fingerprint(default)
+    except Exception:  # noqa: BLE001 - a library's sentinel for "no default", or a value whose own code raises
+        return b""

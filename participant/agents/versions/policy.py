@@ -1,0 +1,219 @@
+"""Decides what a worker does with a message of which another version of the application reads more. Pure.
+
+Another version *reads more* if the message fits its shape, and this code has no handler for the message, cannot decode
+it, or would ignore a field whose value is not the default.
+
+=======================================================  ==========================================================
+the version that reads more                              the message
+=======================================================  ==========================================================
+has a live worker                                        is held, until its agent moves or this worker is replaced
+is newer, and had one within `ROLLOUT_GRACE_NS`          is held: that worker may only be restarting
+is newer, and has had none for longer (rollout undone)   is held until it `blocks_work`, then becomes a dead letter
+is older and has none (a field was removed on purpose)   is handled as if there were no other version
+=======================================================  ==========================================================
+
+Of two shapes of a message, the *newer* is the one that the cluster first saw later. Each message type is ordered
+separately, so a release that reverts one type and changes another still counts as undoing the first.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+
+from participant.agents.message_types import nearest
+from participant.agents.messages import json_body, json_in
+from participant.agents.timers import is_tick
+from participant.agents.versions.catalog import decode_catalog, encode_catalog, shape_of
+from participant.agents.versions.shapes import fields_read, is_default
+from participant.state.encoding.unknown_fields import listed
+from protocol.epochs.contents import decode_value
+from protocol.errors import ObjectCorrupt
+from protocol.limits import ROLLOUT_GRACE_NS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from participant.agents.agent import Agent
+    from participant.agents.message_types import MessageType
+    from participant.agents.messages import MessageRegistry
+    from participant.agents.versions.catalog import MessageKey, Shapes
+    from participant.agents.versions.shapes import Shape
+    from protocol.control.catalogs import Catalog, CatalogStatus
+    from protocol.envelope import Envelope
+
+
+class Mismatch(NamedTuple):
+    """Why this code must not handle a message."""
+
+    problem: str
+    in_rollout: bool
+    """A worker that can read the message is live, or may be restarting. False: the rollout was undone."""
+
+    @property
+    def reason(self) -> str:
+        """The explanation for callers and operators."""
+        if self.in_rollout:
+            return f"{self.problem}; it is held for the version of the code that can read it"
+        return f"{self.problem}, and the version that could read it no longer runs; deploy that version again"
+
+
+class Hold(NamedTuple):
+    """A message that waits at the head of its mailbox."""
+
+    message: Envelope
+    mismatch: Mismatch
+    last_checked: Envelope
+    """The end of the mailbox at the last check. Only messages after it can change the decision."""
+
+
+class MessageVersions:
+    """Compares the messages of one program with the catalogs of the cluster."""
+
+    def __init__(self, classes: Sequence[type[Agent]], registry: MessageRegistry) -> None:
+        self._classes = classes
+        self._registry = registry
+        self._kinds = {kind for cls in classes for kind in cls.__cleancut_kinds__}
+        self._registered = False
+        self._catalogs: dict[Catalog, Shapes] = {}
+        """Oldest first."""
+        self._live: set[Catalog] = set()
+        self._grace_ends: dict[Catalog, int] = {}
+        self._others: dict[MessageKey, dict[Shape, bool]] = {}
+        """The other shapes that matter for each message type, each with its `Mismatch.in_rollout`."""
+
+    @cached_property
+    def catalog(self) -> str:
+        """The encoded catalog of this program; empty if it has no agent classes."""
+        return encode_catalog(self._classes) if self._classes else ""
+
+    @property
+    def mixed(self) -> bool:
+        """Whether `mismatch` can find anything."""
+        return bool(self._others)
+
+    @property
+    def next_expiry(self) -> int | None:
+        """The instant at which `expire` must be called next."""
+        return min(self._grace_ends.values(), default=None)
+
+    def update(self, statuses: Sequence[CatalogStatus], now: int) -> None:
+        """Take the cluster's catalogs, oldest first."""
+        self._registered = True
+        relevant = [status.catalog for status in statuses if not self._kinds.isdisjoint(status.catalog.kinds)]
+        self._catalogs = {catalog: self._catalogs.get(catalog) or decode_catalog(catalog.data) for catalog in relevant}
+        live = {status.catalog for status in statuses if status.live and status.catalog in self._catalogs}
+        for catalog in self._live - live:
+            self._grace_ends[catalog] = now + ROLLOUT_GRACE_NS
+        self._live = live
+        self.expire(now)
+
+    def expire(self, now: int) -> None:
+        """End the grace periods that are over, and find the shapes that matter now."""
+        self._grace_ends = {catalog: end for catalog, end in self._grace_ends.items() if end > now}
+        self._others = {}
+        own = decode_catalog(self.catalog) if self._catalogs else {}
+        for catalog, shapes in self._catalogs.items():
+            kinds = self._kinds.intersection(catalog.kinds)
+            for key, shape in shapes.items():
+                if key[0] not in kinds or shape == own.get(key):
+                    continue
+                if catalog in self._live or self._is_newer(key, shape, own.get(key)):
+                    others = self._others.setdefault(key, {})
+                    others[shape] = others.get(shape) or catalog in self._live or catalog in self._grace_ends
+
+    def _is_newer(self, key: MessageKey, shape: Shape, own: Shape | None) -> bool:
+        history = [shapes.get(key) for catalog, shapes in self._catalogs.items() if key[0] in catalog.kinds]
+        return own in history[: history.index(shape)]
+
+    def mismatch(self, agent: str, name: str, version: int, body: bytes) -> Mismatch | None:
+        """Why this code must not handle a message to an agent; None if no other version reads more of it."""
+        key = (agent.partition("/")[0], name, abs(version))
+        found = None
+        for shape, in_rollout in self._others.get(key, {}).items():
+            try:
+                problem = self._problem(key, body, shape)
+            except (ObjectCorrupt, msgspec.DecodeError, ValueError, RecursionError, IndexError):
+                continue  # the message or the other worker's shape is malformed
+            if problem:
+                found = Mismatch(problem, in_rollout)
+                if in_rollout:
+                    break
+        return found
+
+    def blocks_work(self, message: Envelope, behind: Iterable[Envelope]) -> bool:
+        """Whether a held message keeps a caller waiting, or one of these later messages that this code could handle."""
+        return message.is_call or any(
+            later.is_call or is_tick(later) or not self.mismatch(later.target, later.type, later.version, later.body)
+            for later in behind
+        )
+
+    def _problem(self, key: MessageKey, body: bytes, other: Shape) -> str:
+        """What this code misses of a message, compared to another shape; empty if nothing."""
+        _, name, version = key
+        text = json_in(body)
+        data = decode_value(body, name) if text is None else msgspec.json.decode(text)
+        theirs = fields_read(other, data)
+        if theirs is None:
+            return ""
+        handled = self._handled_type(key)
+        if handled is None:
+            return f"this worker has no handler for {name} version {version}"
+        ours = fields_read(shape_of(handled.schema), data)
+        if ours is not None:
+            ignored = (entry for position, entry in theirs.items() if position not in ours)
+            names = {field.names[0] for field, value in ignored if not is_default(field, value)}
+            if names:
+                return f"{name} has fields that this worker does not know ({listed(sorted(names))})"
+        if ours is None or not _decodes(handled, body):
+            return f"{name} has a value that this worker cannot decode"
+        return ""
+
+    def _handled_type(self, key: MessageKey) -> MessageType | None:
+        kind, name, version = key
+        handlers = [
+            handled for cls in self._classes if kind in cls.__cleancut_kinds__ for handled in cls.__cleancut_handlers__
+        ]
+        registered = self._registry.find(name, version)
+        if registered is not None and nearest(registered.cls, handlers) is not None:
+            return registered
+        return self._registry.generic_among(handlers, name, version)
+
+    def hold_json(self, agent: str, name: str, version: int, text: bytes) -> tuple[str, int, bytes] | None:
+        """The name, version and body for posted JSON that must be held; None if this code should convert it.
+
+        Version 0 means the newest one, which only other workers may know.
+        """
+        kind = agent.partition("/")[0]
+        versions = [key[2] for key in self._others if key[:2] == (kind, name)]
+        for candidate in sorted(versions, reverse=True):
+            if candidate == version or (not version and candidate >= self._registry.newest_version(name)):
+                body = json_body(text)
+                mismatch = self.mismatch(agent, name, candidate, body)
+                if mismatch is not None and mismatch.in_rollout:
+                    return name, candidate, body
+        return None
+
+    def can_compare(self, agent: str, name: str, version: int, body: bytes) -> bool:
+        """Whether this code reads enough of an input to compare it with an earlier one under the same idempotency key."""
+        if json_in(body) is not None:
+            return False
+        if self._registered:
+            return self.mismatch(agent, name, version, body) is None
+        # A log is replayed before the catalogs arrive, so any unknown field may matter.
+        registered = self._registry.find(name, version)
+        return registered is None or not registered.schema.has_unknown_fields(body)
+
+
+def _decodes(handled: MessageType, body: bytes) -> bool:
+    text = json_in(body)
+    try:
+        if text is None:
+            handled.schema.decode(body)
+        else:
+            handled.schema.decode_json(text, ignored=[])
+    except (Exception, SystemExit):  # noqa: BLE001 - a message class's own validation may raise anything
+        return False
+    return True

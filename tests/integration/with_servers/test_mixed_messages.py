@@ -1,0 +1,58 @@
+"""Real workers of two releases on one database."""
+
+import itertools
+from concurrent.futures import ThreadPoolExecutor
+
+from cleancut import BlockingClient
+from tests.mixed_versions_program import Forward, Paid, PaidSince, PartialRefund, Voucher
+from tests.waiting import block_until
+from tests.worker_program import Where
+
+
+def start(workers, release):
+    (worker,) = workers.start(program="tests.mixed_versions_program", env={"RELEASE": release})
+    return worker
+
+
+def tills_at(client, worker):
+    names = (f"till/{number}" for number in itertools.count())
+    return (name for name in names if client.call(name, Where()) == worker.process.pid)
+
+
+def held(workers):
+    listed = workers.api("/v1/status")["alerts"]["listed"]
+    return {alert["agent"] for alert in listed if alert["kind"] == "held-message"}
+
+
+def test_new_messages_from_every_source_wait_for_the_new_release_and_new_state_survives_a_crash(workers):
+    old = start(workers, "old")
+    new = start(workers, "new")
+    workers.wait_spread([old, new])
+    with BlockingClient(database=workers.url) as client, ThreadPoolExecutor() as pool:
+        sent, called, posted, voucher, free = itertools.islice(tills_at(client, old), 5)
+        client.call(next(tills_at(client, new)), Forward(sent))
+        call = pool.submit(client.call, called, PartialRefund("called", 6))
+        refund = {"type": "Refund", "body": {"order": "posted", "cents": 7}, "token": "posted"}
+        workers.api(f"/v1/agents/{posted}/messages", refund)
+        workers.api(f"/v1/agents/{voucher}/messages", {"type": "Voucher", "body": {"code": "x"}})
+        assert client.call(free, PartialRefund("default")) == 900
+        read = pool.submit(client.call, free, PaidSince(1))
+        block_until(lambda: held(workers) == {sent, called, posted, voucher})
+        assert client.call(free, PartialRefund("default")) == 900
+        assert not read.done()
+
+        assert old.stop() == 0
+        assert (call.result(), read.result()) == (6, [900])
+        assert workers.api(f"/v1/agents/{posted}/messages", refund)["duplicate"]
+        for till, cents in [(sent, 5), (called, 6), (posted, 7)]:
+            client.call(till, Where())  # a read would overtake the mailbox
+            assert client.call(till, PaidSince()) == [cents]
+        assert client.call(voucher, Voucher("x")) == [2, 2]
+
+        new.kill()
+        old = start(workers, "old")
+        assert client.call(voucher, PartialRefund("default")) == 900
+        assert old.call(voucher, Paid()) == [900]
+        assert old.stop() == 0
+        start(workers, "new")
+        assert client.call(voucher, Voucher("x")) == [3, 3]
