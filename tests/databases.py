@@ -107,12 +107,12 @@ def postgresql():
 
 
 @contextmanager
-def pgbouncer(server, schema):
+def pgbouncer(server, schema, database="postgres"):
     """Gives the URL of a pooler in transaction mode, which passes its two connections around."""
     port = free_ports(1)[0]
     with _folder() as folder:
         Path(folder, "pgbouncer.ini").write_text(
-            f"[databases]\nteam = host=127.0.0.1 port={server.port} dbname=postgres user=postgres "
+            f"[databases]\nteam = host=127.0.0.1 port={server.port} dbname={database} user=postgres "
             f"connect_query='SET search_path = {schema}'\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n"
             "unix_socket_dir =\nauth_type = any\npool_mode = transaction\ndefault_pool_size = 2\nserver_round_robin = 1\n"
         )

@@ -35,7 +35,7 @@ from protocol.epochs.digests import manifest_key
 from protocol.epochs.stored import StoredEpoch, read_outline
 from protocol.errors import ConfigError
 from protocol.keys import ClusterKeys, read_secret
-from protocol.postgres.cluster import TABLES, found_cluster, read_cluster
+from protocol.postgres.cluster import TABLES, create_own_schema, found_cluster, read_cluster
 from protocol.postgres.pool import Pool
 from protocol.restore.forks import read_fork
 from protocol.storage import connect, moving, ready
@@ -101,6 +101,7 @@ class Move:
             ledger = self._ledger()
             identity = ledger.state.identity or old.cluster
             self._demand_all_logs(ledger, identity)
+            create_own_schema(pool)
             target = connect(self._store or url, old.cluster, writable=True)
             copies = not self._stays and (
                 "move" not in before or moving.is_filling(target) or not moving.described(target)

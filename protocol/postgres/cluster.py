@@ -6,6 +6,7 @@ All functions block, and raise `StoreError`.
 
 from __future__ import annotations
 
+import logging
 import secrets  # noqa: TID251 - only drivers found a cluster
 import zlib
 from typing import TYPE_CHECKING, Final
@@ -17,6 +18,7 @@ from protocol.errors import ConfigError, StoreError
 from protocol.ids import ClusterName, cluster_name
 from protocol.keys import ClusterKeys
 from protocol.limits import LEAD_NS, LEADERS_SEATS_MAX, SEAT_NS, SEATS_TOLD_MAX, SECRET_BYTES_MIN
+from protocol.postgres import own_schema
 from protocol.postgres.statements import making
 from protocol.postgres.witness import TABLE, Witness, first_mark
 from protocol.system.disk_space import SERVER_AWAY
@@ -25,6 +27,8 @@ if TYPE_CHECKING:
     import ssl
 
     from protocol.postgres.pool import Pool
+
+log = logging.getLogger("cleancut.service")
 
 # ruff: noqa: S608 - statements are made of constants
 
@@ -138,9 +142,30 @@ def read_unchecked(pool: Pool) -> Cluster | None:
     return Cluster(cluster_name(name), secret, store, leader, tuple(dict.fromkeys(filter(None, (leader, *seats)))))
 
 
+def create_own_schema(pool: Pool) -> None:
+    """Give a new cluster a schema of its own, unless one is chosen or has tables. Call this before creating any."""
+    survey = pool.survey()
+    if survey is None or survey.is_final:
+        return
+    pool.run(own_schema.CREATE)
+    schema, role = pool.run("SELECT current_schema()::text, quote_ident(current_user)")[0]
+    if schema != own_schema.NAME:
+        log.warning(
+            "%s: this role may not create the schema %s, so the cluster's tables go into %s, where a migration tool "
+            "may drop them. Exclude the cleancut_* tables from migrations, or run "
+            "CREATE SCHEMA %s AUTHORIZATION %s before the first start",
+            pool.where,
+            own_schema.NAME,
+            schema,
+            own_schema.NAME,
+            role,
+        )
+
+
 def found_cluster(pool: Pool, name: str = "", store: str = "", secret: bytes | None = None, dump: str = "") -> Cluster:
     """Make the tables and the cluster, with `dump` as its ledger. If somebody else was first, theirs is returned."""
     name, secret = cluster_name(name or DEFAULT_NAME), secret or secrets.token_bytes(SECRET_BYTES_MIN)
+    create_own_schema(pool)
     pool.run(SCHEMA)
     demand_whole(pool)
     pool.run(

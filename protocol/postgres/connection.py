@@ -12,7 +12,8 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
 from protocol.errors import ConfigError
-from protocol.postgres.prepared import NOT_KEPT, Prepared
+from protocol.postgres import own_schema
+from protocol.postgres.prepared import NOT_KEPT, Prepared, run_in_schema
 from protocol.postgres.statements import Frequent
 from protocol.postgres_url import read_pasted
 
@@ -51,12 +52,20 @@ class Connection:
         if wrong := [each for each in port.split(",") if each.isdecimal() and int(each) not in _PORTS]:
             raise ConfigError(setting, f"has the port {wrong[0]}; ports go from 1 to 65535, and PostgreSQL's is 5432")
         self.where = f"postgresql://{host}{':' if port else ''}{port}/{database}"
-        self._options = _DEFAULTS | ({"target_session_attrs": "read-write"} if "," in host else {}) | given
+        self.has_several_hosts = "," in host
+        self._options = _DEFAULTS | ({"target_session_attrs": "read-write"} if self.has_several_hosts else {}) | given
         # Otherwise it is the database's. In SQL_ASCII, psycopg would give bytes for each text.
         self._options["client_encoding"] = "UTF8"
         if self._schema and not pooled:
             path = re.sub(r"[\\\s]", r"\\\g<0>", _quoted(self._schema))
             self._options["options"] = f"{given.get('options', os.environ.get('PGOPTIONS', ''))} -csearch_path={path}"
+        server_options = given.get("options", os.environ.get("PGOPTIONS", ""))
+        self._names_schema = bool(self._schema or re.search("search[_-]path", server_options, re.IGNORECASE))
+        self._pooled = pooled
+        self.survey: own_schema.Survey | None = None
+        """Where the tables were last found. None if the URL names the schema, or before the first statement."""
+        self._statement_schema = ""
+        """The ``search_path`` that is sent with each statement; "": the session has the right one."""
         self._role = "ROLE"
         self._open: psycopg.Connection[tuple[Any, ...]] | None = None
         self._prepared: dict[str, Prepared] = {}
@@ -71,6 +80,7 @@ class Connection:
     def open(self) -> None:
         """Connect. Raises `ConfigError` if the schema that the URL names is not the one that statements would use."""
         self._open = psycopg.connect(autocommit=True, prepare_threshold=None, **self._options)
+        self.survey = None
         # A start that is cancelled never gets what its thread has opened, and so cannot close it.
         self._dropped = weakref.finalize(self, _close_own, self._open, os.getpid())
         self._dropped.atexit = False  # a thread may still use it then
@@ -87,15 +97,36 @@ class Connection:
     def execute(self, statement: str, values: dict[str, Any]) -> list[tuple[Any, ...]]:
         """Run a statement as a transaction of its own, and return its rows."""
         assert self._open is not None, "opened before"
+        if not self._names_schema and not (self.survey and self.survey.is_final):
+            self._find_schema(self._open)
         if self._prepares and isinstance(statement, Frequent):
             try:
                 if statement not in self._prepared:
-                    self._prepared[statement] = Prepared(self._open, statement, values)
+                    self._prepared[statement] = Prepared(self._open, statement, values, self._statement_schema)
                 return self._prepared[statement].run(values)
             except NOT_KEPT:
                 self._prepares = False
+        if self._statement_schema:
+            return run_in_schema(self._open, statement, values, self._statement_schema)
         cursor = self._open.execute(statement.encode(), values, binary=True)
         return [] if cursor.description is None else cursor.fetchall()
+
+    def _find_schema(self, connection: psycopg.Connection[tuple[Any, ...]]) -> None:
+        survey = own_schema.Survey(*connection.execute(own_schema.SURVEY.encode()).fetchall()[0])
+        name = own_schema.NAME
+        if survey.uses_own and not survey.may_use:
+            raise ConfigError(
+                self._setting,
+                f"{self.where} has a cluster in the schema {name}, which this role may not use. Have its owner run "
+                f"GRANT USAGE ON SCHEMA {name} TO {self._role}, or add ?schema=... to the URL for a separate cluster",
+            )
+        self._statement_schema = name if survey.uses_own else ""
+        # A pooler makes up the process id. Behind one, SET would leak into the sessions of other applications.
+        is_direct = not self._pooled and survey.backend_pid == connection.info.backend_pid
+        if survey.uses_own and survey.is_final and is_direct:
+            connection.execute(f"SET search_path = {name}".encode())
+            self._statement_schema = ""
+        self.survey = survey
 
     def close(self) -> None:
         """Disconnect, if it is open."""
@@ -109,7 +140,9 @@ class Connection:
         """An error's text without the password, whether the error may pass, and whether a start should wait for that."""
         text, password = str(error), self._options.get("password")
         if isinstance(error, psycopg.errors.InsufficientPrivilege | psycopg.errors.InvalidSchemaName):
-            grant = f"have their owner run GRANT SELECT, INSERT, UPDATE, DELETE ON {', '.join(self._tables)} TO {self._role}"
+            prefix = f"{own_schema.NAME}." if self.survey and self.survey.uses_own else ""
+            tables = ", ".join(prefix + table for table in self._tables)
+            grant = f"have their owner run GRANT SELECT, INSERT, UPDATE, DELETE ON {tables} TO {self._role}"
             text = f"{error.diag.message_primary}: {error.diag.message_hint or grant}"
         may_pass = isinstance(error, psycopg.OperationalError | psycopg.errors.ReadOnlySqlTransaction)
         may_pass &= not isinstance(error, psycopg.errors.ProgramLimitExceeded)

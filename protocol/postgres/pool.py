@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from protocol.postgres.connection import Connection
+    from protocol.postgres.own_schema import Survey
 
 _ERRNO_NAMES: Final = {"53100": "ENOSPC", "XX001": "EIO"}
 """By SQLSTATE: the server's disk is full, or a page is damaged."""
@@ -66,6 +67,12 @@ class Pool:
         with self._borrowed() as connection:
             self._repeating(connection, IN_RECOVERY, {})
             return connection.execute(statement, values)
+
+    def survey(self) -> Survey | None:
+        """Which schemas have Cleancut's tables. None if the URL names the schema."""
+        with self._borrowed() as connection:
+            self._repeating(connection, IN_RECOVERY, {})
+            return connection.survey
 
     def close(self) -> None:
         """Disconnect for good. It does not wait for statements that are under way."""

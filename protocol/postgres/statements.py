@@ -4,10 +4,21 @@ from __future__ import annotations
 
 from typing import Final
 
+# ruff: noqa: S608 - statements are made of constants
+
 UNSAFE: Final = """CASE
   WHEN current_setting('fsync') = 'off' AND coalesce(current_setting('neon.timeline_id', true), '') = '' THEN 'fsync'
   WHEN current_setting('synchronous_commit') = 'off' THEN 'synchronous_commit' ELSE '' END"""
 """The setting with which the server would lose commits. At Neon a commit waits for Neon's own storage, and the disk is only a cache."""
+ASYNC_REPLICAS: Final = """
+SELECT FROM pg_stat_replication
+WHERE pid NOT IN (SELECT active_pid FROM pg_replication_slots WHERE active AND slot_type = 'logical')
+AND (current_setting('synchronous_standby_names') = '' OR current_setting('synchronous_commit') = 'local') LIMIT 1"""
+"""Has a row if a standby is connected and commits wait for none."""
+SETUP_LOCK: Final = "pg_advisory_xact_lock(hashtext('cleancut_logs'))"
+"""Held while a schema or tables are created."""
+_OUR_RELATIONS: Final = """relname ^@ 'cleancut_'
+  AND relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = current_schema())"""
 STANDBY: Final = "it is a standby, which may lack commits: name the primary"
 
 
@@ -18,11 +29,14 @@ class Frequent(str):
 
 
 def making(last_table: str, definitions: str) -> str:
-    """A statement that runs `definitions` unless the first schema of the ``search_path`` has `last_table`. Many may run it at once."""
+    """A statement that runs `definitions` unless the first schema of the ``search_path`` has `last_table`.
+
+    Many may run it at once. It revokes what default privileges have granted to other roles on the new tables.
+    """
     # The catalog is read as a table, because its cache does not learn what others have made while this waited for the lock.
     is_there = f"EXISTS (SELECT FROM pg_tables WHERE schemaname = current_schema() AND tablename = '{last_table}')"
     return f"""
-DO $schema$ BEGIN
+DO $schema$ DECLARE existing oid[]; granted record; BEGIN
 IF current_schema() IS NULL THEN
   RAISE invalid_schema_name USING MESSAGE = format('its search_path, %s, has no schema that exists and that it may use',
     current_setting('search_path')), HINT = format('run CREATE SCHEMA ... AUTHORIZATION %I, or GRANT USAGE, CREATE ON SCHEMA ... TO %I',
@@ -33,9 +47,16 @@ ELSIF NOT has_schema_privilege(current_schema(), 'CREATE') THEN
   RAISE insufficient_privilege USING MESSAGE = 'it may not make its tables',
     HINT = format('run GRANT CREATE ON SCHEMA %I TO %I, or give it a schema of its own', current_schema(), current_user);
 END IF;
-PERFORM pg_advisory_xact_lock(hashtext('cleancut_logs'));
+PERFORM {SETUP_LOCK};
 IF {is_there} THEN RETURN; END IF;
+existing := ARRAY(SELECT oid FROM pg_class WHERE {_OUR_RELATIONS});
 {definitions.strip().removesuffix(";")};
+FOR granted IN
+  SELECT DISTINCT oid::regclass AS relation, coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') AS grantee_name
+  FROM pg_class, aclexplode(relacl) WHERE {_OUR_RELATIONS} AND oid <> ALL(existing) AND grantee <> relowner
+LOOP
+  EXECUTE format('REVOKE ALL ON %s FROM %s', granted.relation, granted.grantee_name);
+END LOOP;
 END $schema$""".replace("%", "%%")
 
 

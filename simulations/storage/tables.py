@@ -16,7 +16,7 @@ from participant.runtime.ledgers import postgres_ledger
 from participant.runtime.postgres import database, folder, gone_logs, log_rows
 from participant.runtime.postgres.schema import SCHEMA
 from protocol.data_format import DATA_FORMAT
-from protocol.postgres.statements import UNSAFE
+from protocol.postgres.statements import ASYNC_REPLICAS, UNSAFE
 from simulations.storage import step_tables
 from simulations.storage.step_tables import Rows, StepTables, Values, first_bytes
 
@@ -209,7 +209,7 @@ _READS: Final[dict[str, Callable[[LogTables, Values], Rows]]] = {
     "SELECT pg_is_in_recovery()": lambda *_: [(False,)],
     "SHOW transaction_isolation": lambda *_: [("read committed",)],
     f"SELECT {UNSAFE}": lambda *_: [("",)],
-    f"SELECT EXISTS ({database._LAGS})": lambda *_: [(False,)],
+    f"SELECT EXISTS ({ASYNC_REPLICAS})": lambda *_: [(False,)],
     database._LATER_SCHEMAS: lambda *_: [],
     database._HEAD: lambda log, _: [(False, "", *(log.head[:5] if log.head else (None,) * 5), PLACE)],
     log_rows._EXTENTS: _extents,

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from coordinator.cli.settings import Session
+    from protocol.postgres.pool import Pool
 
 FREE_BYTES_MIN = 1_000_000_000
 """Free space below which a store fills up within minutes."""
@@ -148,6 +149,7 @@ def _settings(session: Session) -> Iterator[Check]:
         return
     if session.database is not None:
         yield Check(name="secret", ok=True, detail=f"in {session.database}; whoever can read it there is an operator")
+        yield from _database(session.database.pool)
     elif keys is None:
         yield Check(name="secret", ok=True, detail="none named; signatures and tokens need --secret-file or --dir")
     else:
@@ -162,6 +164,16 @@ def _settings(session: Session) -> Iterator[Check]:
                 "shared: each participant has the secret, and can speak for all; `cleancut keys separate` ends that"
             )
             yield Check(name="keys", ok=True, detail=detail)
+
+
+def _database(pool: Pool) -> Iterator[Check]:
+    from coordinator.cli.database_doctor import describe_server
+
+    try:
+        for name, detail in describe_server(pool).items():
+            yield Check(name=name, ok=True, detail=detail)
+    except SnapshotError as error:
+        yield Check(name="database", ok=False, detail=str(error), hint=as_failure(error).hint)
 
 
 def _store_here(session: Session) -> Iterator[Check]:

@@ -133,6 +133,12 @@ def _recover_database(
     url = session.database_url
     pool = Pool(url, setting="--database", tables=TABLES)
     click.get_current_context().call_on_close(pool.close)
+    survey = pool.survey()
+    if survey is not None and survey.uses_own and survey.tables_in_path:
+        # A worker that started before a dump of `public` was restored has founded a cluster that hides it.
+        problem = f"{pool.where} has Cleancut's tables in two schemas, and this URL leads to the schema cleancut"
+        hint = "add ?schema=cleancut or ?schema=public, here and for the workers, or drop the unwanted tables"
+        raise Failure(Exit.REFUSED, problem, hint)
     demand_whole(pool)
     if (cluster := read_unchecked(pool)) is None:
         raise Failure(Exit.NOT_FOUND, f"{pool.where} has no cluster", "put its dump back first, with pg_restore")

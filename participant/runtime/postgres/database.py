@@ -24,7 +24,7 @@ from participant.runtime.postgres.schema import SCHEMA, TABLES
 from protocol.data_format import DATA_FORMAT, too_new
 from protocol.errors import ConfigError, FencedError, StoreError
 from protocol.postgres.receipts import receipts_for
-from protocol.postgres.statements import STANDBY, UNSAFE, Frequent, loses_commits
+from protocol.postgres.statements import ASYNC_REPLICAS, STANDBY, UNSAFE, Frequent, loses_commits
 from protocol.system.disk_space import SERVER_AWAY, SERVER_OLDER, DiskSpace
 
 if TYPE_CHECKING:
@@ -40,9 +40,6 @@ log = logging.getLogger("cleancut.participant.log")
 _RETRY_SECONDS: Final = 0.2
 SILENT_SECONDS: Final = 5.0
 """After so long without an answer the server counts as away. The statement goes on waiting."""
-_LAGS: Final = """
-SELECT FROM pg_stat_replication WHERE pid NOT IN (SELECT active_pid FROM pg_replication_slots WHERE active AND slot_type = 'logical')
-AND (current_setting('synchronous_standby_names') = '' OR current_setting('synchronous_commit') = 'local') LIMIT 1"""
 _COMMIT: Final = f"""
 WITH allowed AS (
   UPDATE cleancut_logs
@@ -87,7 +84,7 @@ WITH noted AS (UPDATE cleancut_ledgers SET gap = %(gap)s WHERE {_OUR_LEDGER} AND
 unsure AS (DELETE FROM cleancut_steps WHERE state = 'released' AND ledger IN (SELECT jsonb_object_keys(fences) FROM noted))
 SELECT gap FROM noted UNION SELECT gap FROM cleancut_ledgers WHERE {_OUR_LEDGER} ORDER BY 1 DESC"""
 """A step that had not happened may have been claimed again in the lost commits."""
-_LOSSES: Final = f"SELECT (SELECT gap FROM cleancut_ledgers WHERE {_OUR_LEDGER}), EXISTS ({_LAGS})"
+_LOSSES: Final = f"SELECT (SELECT gap FROM cleancut_ledgers WHERE {_OUR_LEDGER}), EXISTS ({ASYNC_REPLICAS})"
 
 
 class _Head(NamedTuple):
@@ -174,10 +171,10 @@ class Database:
         if (isolation := self.run("SHOW transaction_isolation")[0][0]) != "read committed":
             way_out = "ALTER ROLE ... SET default_transaction_isolation = 'read committed'"
             raise ConfigError("log", f"{self.where}: a commit that is {isolation} may miss a rollback: {way_out}")
-        if self.run(f"SELECT EXISTS ({_LAGS})")[0][0]:
+        if self.run(f"SELECT EXISTS ({ASYNC_REPLICAS})")[0][0]:
             log.warning(
-                "%s has a standby for which commits do not wait, so a failover may lose what was acknowledged: "
-                "set synchronous_standby_names, and synchronous_commit=on",
+                "%s has a standby for which commits do not wait, so a failover may lose what was acknowledged. "
+                "Unless it is only a read replica, set synchronous_standby_names, and synchronous_commit=on",
                 self.where,
             )
         if not self._is_in_a_later_schema():
@@ -314,12 +311,13 @@ class Database:
             )
 
     def losses(self, closed: Sequence[str]) -> tuple[str, bool]:
-        """The gap, unless it is among `closed`, which closes it; and whether a standby lags by design."""
+        """The gap, unless it is among `closed`, which closes it; and whether a failover target may lag."""
         gap, lags = self.run(_LOSSES)[0]
         if gap in closed:
             self.ledger_names(settled=[gap])
             gap = ""
-        return gap or "", lags
+        # With one host in the URL, the standby may be a read replica that is never promoted.
+        return gap or "", lags and self._connection.has_several_hosts
 
     # --- the writer ---------------------------------------------------------------------------------------------------
 

@@ -7,6 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from coordinator.cli.commands.recover import recover
+from coordinator.cli.database_doctor import describe_server
 from coordinator.election import Election
 from coordinator.runtime.database.recovery import recover_if_older
 from coordinator.runtime.database.rows import LedgerRows, read_ledger
@@ -83,8 +84,8 @@ def test_upkeep_and_restarts_raise_no_alarm(server):
     upkeep = (
         "VACUUM FULL",
         "VACUUM FREEZE",
-        "CLUSTER cleancut_mark USING cleancut_mark_one_key",
-        "REINDEX SCHEMA public",
+        "CLUSTER cleancut.cleancut_mark USING cleancut_mark_one_key",
+        "REINDEX SCHEMA cleancut",
     )
     for each in (*upkeep, server.crash, shut_down):
         if isinstance(each, str):
@@ -109,7 +110,7 @@ def test_a_dump_in_the_same_place_is_noticed_by_all(server, way):
         sql(server, f"DROP DATABASE {name} (FORCE)")
         sql(server, f"CREATE DATABASE {name} OWNER team")
     elif way == "--data-only":
-        sql(server, f"TRUNCATE {', '.join(TABLES)}", name)
+        sql(server, f"SET search_path = cleancut; TRUNCATE {', '.join(TABLES)}", name)
     backups.restore(url, dumped, *[way] * way.startswith("-"))
     for attempt in (old.look, old.write):
         with pytest.raises(FencedError, match="recover --database"):
@@ -144,6 +145,7 @@ def test_without_the_control_functions_a_cluster_runs_and_notices_a_dump(server,
     sql(server, removal, name)
     Coordinator(url).write()
     assert gap_after_a_start(url) is None
+    assert "goes unnoticed" in describe_server(Pool(url))["database failover"]
     backups.restore(url, backups.dump(url, "--no-acl"), "--clean")
     with pytest.raises(ConfigError, match=COPIED):
         newcomer(url)
@@ -174,6 +176,17 @@ def test_an_operator_can_declare_a_dump_lossless(server):
     assert recover_lossless(url, "--copy").exit_code == 2
     assert recover_lossless(url).exit_code == 0
     assert gap_after_a_start(url) is None
+
+
+def test_an_asynchronous_standby_is_an_alert_only_if_the_url_names_a_failover_target(server, stack):
+    name = backups.new_database(server)
+    replica = stack.enter_context(databases.postgresql_server(standby_of=server))
+    pool = Coordinator(url_of(name, server)).pool
+    backups.await_standby(server, replica)
+    assert "asynchronous replica" in describe_server(pool)["database failover"]
+    for hosts, alerts in (([server], False), ([server, replica], True)):
+        with closing(Database(url_of(name, *hosts), "cleancut/one")) as log:
+            assert log.losses(()) == ("", alerts)
 
 
 def test_nothing_begins_in_half_a_restore(server):
