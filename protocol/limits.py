@@ -104,7 +104,9 @@ ASKED_PAUSE_SECONDS_MAX: Final = 3_600
 STEP_SECONDS: Final = 900
 """Time limit of a step that sets none. Clients of language models give up after ten minutes, so theirs comes first."""
 STEP_THREADS_MAX: Final = 256
-"""Threads of one process for steps that are plain functions. A call that hangs keeps its thread."""
+"""Threads of one participant for steps that are plain functions. A call that hangs keeps its thread."""
+LEAVE_SECONDS: Final = 30.0
+"""The default timeout of a shutdown or a shard handover. Kubernetes and ECS wait this long before SIGKILL."""
 
 CONCURRENT_EPOCHS_MAX: Final = 8
 EPOCH_HISTORY_MAX: Final = 1_000

@@ -104,3 +104,9 @@ def _no_settings_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
     """CLEANCUT_* variables of the person who runs the tests would change what commands do, and cloud credentials where they go."""
     for name in [name for name in os.environ if name.startswith(_OUTSIDE_SETTINGS)]:
         monkeypatch.delenv(name)
+
+
+@pytest.fixture(autouse=True)
+def _short_shutdowns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Many tests end while a handler hangs on purpose, and each would wait for the whole grace period."""
+    monkeypatch.setattr("participant.runtime.life.LEAVE_SECONDS", 9.0)

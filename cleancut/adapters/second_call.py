@@ -7,7 +7,8 @@ called again only if the first is recorded and the second is not. So the code th
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 
@@ -39,11 +40,14 @@ class Stretch:
         self._runs_left = self._reading.runs_ended
         self._context: object = None
         self._has_opened = self.is_open = False
+        self._is_running = False
 
     def again(self, steps: list[str]) -> bool | InDoubt:
         """For `WithSteps`."""
         if self._has_rule:
             return False
+        if self._is_running:
+            return self.is_open and goes_on(steps)  # a drain asks, which must not change what the tool records
         self._has_opened = self.is_open = goes_on(steps)
         if self.is_open or not _has_run_an_agent(steps):
             return self.is_open
@@ -53,10 +57,16 @@ class Stretch:
             f"called again and that agent goes on. If a second call never does harm, say cut_off={{{self._tool!r}: 'repeat'}}"
         )  # fmt: skip
 
-    def entered(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def entered(self) -> Iterator[None]:
         """Goes around the tool's function, inside its step."""
         self._context = INNER.get()
-        return setting(_STRETCH, self)
+        self._is_running = True
+        try:
+            with setting(_STRETCH, self):
+                yield
+        finally:
+            self._is_running = False
 
     def first_step(self) -> str:
         """The step to take before the function; "": none."""

@@ -28,7 +28,7 @@ from cleancut.adapters.turns import Work, awaited, in_turn, setting
 from participant import CallFailed, CallTimeout, Codec, NotDone, Rejected, current
 from participant.agents.failures.pauses import errors_in
 from participant.agents.steps.arguments import values_bound_to
-from participant.agents.steps.rules import PLAIN, Parking, WithSteps
+from participant.agents.steps.rules import PLAIN, Parking, WithSteps, is_async
 from participant.effects.entries import shown_arguments
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
@@ -144,6 +144,8 @@ def _settings(name: str, cut_off: CutOff, unknown: object, codec: Codec | None) 
 class _Call(Work):
     """The function of a tool's step."""
 
+    __cleancut_needs_thread__ = False
+
     def __init__(
         self, name: str, arguments: object, run: Callable[[], Any], cut_off: CutOff, rules: ToolRules | None
     ) -> None:
@@ -202,6 +204,11 @@ def tool_failure(error: BaseException) -> Rejected | None:
     return None
 
 
+def is_plain(function: object) -> bool:
+    """Whether a tool's function is known and not async, so that its framework calls it in a thread."""
+    return callable(function) and not is_async(function)
+
+
 async def tool_step(
     name: str,
     call_id: str,
@@ -212,6 +219,7 @@ async def tool_step(
     unknown: object = UNKNOWN,
     codec: Codec | None = None,
     rules: ToolRules | None = None,
+    in_thread: bool = False,
 ) -> T:
     """Run one tool call as a step of the current turn, in a lane of its own. An error of the tool is raised as it is.
 
@@ -227,8 +235,11 @@ async def tool_step(
         unknown: The result under the rule ``tell``: `UNKNOWN` in the form that `run` returns.
         codec: For a result that cannot be saved as it is.
         rules: For the runs inside the tool: see `rules_around`.
+        in_thread: `run` calls a plain function with ``asyncio.to_thread``. The step is then claimed only once a thread
+            is reserved for that.
     """
     ctx, call = current(), _Call(name, arguments, run, cut_off, rules)
+    call.__cleancut_needs_thread__ = in_thread
     with ctx.lane(call_id), call.around():
         return cast("T", await awaited(ctx.step, call.awaiting, arguments, call_id, **call.settings(unknown, codec)))
 

@@ -42,11 +42,18 @@ def shared_by(tool: Any, channels: Iterable[str]) -> set[str]:
     return set()
 
 
-def rule_of(tool: Any, rules: ToolRules, *, blocks: bool = False) -> CutOff:
-    """What happens to a call of this tool that is cut off. `blocks`: it is called with ``run``, and not with ``arun``."""
-    function, marks = tool._run if blocks or type(tool)._arun is BaseTool._arun else tool._arun, tool.metadata or {}  # noqa: SLF001
+def function_of(tool: Any, *, blocks: bool = False) -> object:
+    """The function behind a tool. `blocks`: the tool is called with ``run``, and not with ``arun``."""
+    function = tool._run if blocks or type(tool)._arun is BaseTool._arun else tool._arun  # noqa: SLF001
     if function.__module__.startswith("langchain_core.tools"):
-        function = (not blocks and getattr(tool, "coroutine", None)) or getattr(tool, "func", None)
+        return (not blocks and getattr(tool, "coroutine", None)) or getattr(tool, "func", None)
+    return function
+
+
+def rule_of(tool: Any, rules: ToolRules, *, blocks: bool = False) -> CutOff:
+    """What happens to a call of this tool that is interrupted. `blocks` is as for `function_of`."""
+    function = function_of(tool, blocks=blocks)
+    marks = tool.metadata or {}
     # langchain.mcp nests the server's annotations, and langchain-mcp-adapters does not.
     hints = marks.get("mcp", {}).get("tool", {}).get("annotations") if isinstance(marks.get("mcp"), dict) else marks
     harmless = "__handoff_destination" in marks or (

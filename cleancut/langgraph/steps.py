@@ -46,9 +46,10 @@ from cleancut.adapters import Approval, Line, calling, show_results, tool_step, 
 from cleancut.adapters.inputs import Naming, input_of
 from cleancut.adapters.models import in_client
 from cleancut.adapters.second_call import record, record_blocking, run_has_ended, run_has_ended_blocking
+from cleancut.adapters.tools import is_plain
 from cleancut.adapters.turns import Work, setting
 from cleancut.langgraph import shown
-from cleancut.langgraph.harmless import rule_of, shared_by
+from cleancut.langgraph.harmless import function_of, rule_of, shared_by
 from cleancut.langgraph.memory import ANSWERED, Part, add_notes, as_json, calls_so_far, notes_of, plain
 from cleancut.langgraph.pools import follow_pools, warn_of_a_stray_thread, watching_threads
 from cleancut.langgraph.running import RUNNING, Running, running
@@ -336,6 +337,8 @@ async def _tool(way: _Way, inner: Callable[..., Any], tool: Any, tool_input: Any
     arguments = plain(tool._filter_injected_args(tool_input) if isinstance(tool_input, dict) else tool_input)
     rule = rule_of(tool, run.rules, blocks=way.blocks)
     step = functools.partial(tool_step_blocking if way.blocks else tool_step, cut_off=rule, rules=run.rules)
+    if not way.blocks:
+        step = functools.partial(step, in_thread=is_plain(function_of(tool)))
     lane, part, text = call_id or str(way.ctx.uuid()), run.part.begin(tool.name), as_json(arguments)
     if not (call_id or run.stored):
         lane = await Naming("call").name([tool.name, arguments], run.part.answers, blocks=way.blocks) or lane

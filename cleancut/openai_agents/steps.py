@@ -39,6 +39,7 @@ from cleancut.adapters.inputs import Naming
 from cleancut.adapters.models import in_client
 from cleancut.adapters.recording.shown import asked
 from cleancut.adapters.second_call import run_has_ended
+from cleancut.adapters.tools import is_plain
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes, packed, unpacked
 from cleancut.openai_agents.items import call_of, dumped, events_of, text_of, waits
@@ -343,7 +344,9 @@ def _output_of(outcome: Any) -> Any:
     return without_type(msgspec.msgpack.decode(outcome["output"]))
 
 
-async def _tool_step(run: Run, tool: Any, call_id: str, arguments: str, context: Any, invoke: Any) -> tuple[Any, bool]:
+async def _tool_step(
+    run: Run, tool: Any, call_id: str, arguments: str, context: Any, invoke: Any, *, in_thread: bool = False
+) -> tuple[Any, bool]:
     """`invoke` gives what this does: the output, and whether it stands for an error."""
     made = False
 
@@ -357,9 +360,12 @@ async def _tool_step(run: Run, tool: Any, call_id: str, arguments: str, context:
         return Outcome(packed(output) or b"", failed, changes) if changes or failed else output
 
     rule = run.rules.of(tool.name, getattr(tool, "__wrapped__", None), hints=getattr(tool, "mcp_annotations", None))
+    in_thread = in_thread or is_plain(getattr(tool, "__wrapped__", None))
     unknown = Outcome(packed(UNKNOWN) or b"", failed=True, changes={})
     with adapters.calling(call_id, tool.name, arguments) as call:
-        end = await adapters.tool_step(tool.name, call_id, arguments, recorded, cut_off=rule, unknown=unknown, rules=run.rules)  # fmt: skip
+        end = await adapters.tool_step(
+            tool.name, call_id, arguments, recorded, cut_off=rule, unknown=unknown, rules=run.rules, in_thread=in_thread
+        )
     output, failed = (unpacked(end.output), end.failed) if isinstance(end, Outcome) else (end, False)
     Changes.apply(end.changes if isinstance(end, Outcome) and not made else {}, context)
     if not getattr(tool, "tool_output_guardrails", None):
@@ -423,7 +429,9 @@ async def _native(field: str, original: Any, *, call: Any, **rest: Any) -> Any:
                     raise  # it ends the run
                 return tool_execution.format_shell_error(error), True
 
-        output, failed = await _tool_step(run, tool, call_id, arguments, rest["context_wrapper"].context, invoke)
+        output, failed = await _tool_step(
+            run, tool, call_id, arguments, rest["context_wrapper"].context, invoke, in_thread=is_plain(function)
+        )
         if failed and not isinstance(tool, agents.LocalShellTool):
             raise RuntimeError(output)
         return output

@@ -7,11 +7,13 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, Final
 
+from anyio.to_thread import current_default_thread_limiter
 from pydantic_ai import (
     ModelResponse,
     RunContext,
@@ -40,7 +42,7 @@ from cleancut.adapters import (
 )
 from cleancut.adapters.inputs import input_of
 from cleancut.adapters.models import in_client
-from cleancut.adapters.tools import runs_in_steps
+from cleancut.adapters.tools import is_plain, runs_in_steps
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from participant import current, report_usage
@@ -233,6 +235,20 @@ async def _step(operation: Any, params: Any, *, config: object = None) -> Any:
     return result
 
 
+@contextmanager
+def _thread_for(function: object) -> Iterator[None]:
+    """A plain tool has reserved a thread before its claim, so it must not queue again for one of anyio's 40."""
+    if not is_plain(function):
+        yield
+        return
+    limiter = current_default_thread_limiter()
+    limiter.total_tokens += 1
+    try:
+        yield
+    finally:
+        limiter.total_tokens -= 1
+
+
 async def _tool(params: Any, body: Callable[[], Awaitable[Any]]) -> Any:
     """A tool may change its ``deps`` and the ``usage``. Where it does not run again, the recorded changes are made."""
     (call, definition, rules), ctx, ran = CALL.get(), params.ctx, False
@@ -245,7 +261,7 @@ async def _tool(params: Any, body: Callable[[], Awaitable[Any]]) -> Any:
         ran, watch, added = True, Changes(own if call.tool_name in watched else ctx.deps, "deps"), RunUsage()
         watched.add(call.tool_name)
         try:
-            with setting(USED, (*USED.get(), (ctx.usage, added))):
+            with setting(USED, (*USED.get(), (ctx.usage, added))), _thread_for(function):
                 result = await body()
         except Exception as error:
             vars(error)["cleancut_changes"] = {} if own is None else watch.found()  # a hook may go on after it
@@ -263,7 +279,16 @@ async def _tool(params: Any, body: Callable[[], Awaitable[Any]]) -> Any:
     rule = rules.of(call.tool_name, function, harmless=bool(marks and (marks.read_only or marks.idempotent)))
     unknown = [{"kind": "tool_return", "result": UNKNOWN}, {}]
     try:
-        end = await tool_step(call.tool_name, place(ctx, call), call.args_as_dict(), recorded, cut_off=rule, unknown=unknown, rules=rules)  # fmt: skip
+        end = await tool_step(
+            call.tool_name,
+            place(ctx, call),
+            call.args_as_dict(),
+            recorded,
+            cut_off=rule,
+            unknown=unknown,
+            rules=rules,
+            in_thread=is_plain(function),
+        )
     except Exception as error:
         Changes.apply({} if ran else vars(error).get("cleancut_changes", {}), own)
         raise

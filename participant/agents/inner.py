@@ -22,7 +22,8 @@ from protocol.errors import LocalProtocolError
 from protocol.ids import agent_id
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
+    from concurrent.futures import Executor
 
     from participant.agents.context import SinkName
 
@@ -52,7 +53,18 @@ class InnerContext(Context):
         begins: Called before the function's first step, call or question.
     """
 
-    __slots__ = ("_begins", "before", "held", "outer", "repeats", "step_name", "top", "within")
+    __slots__ = (
+        "_begins",
+        "before",
+        "held",
+        "outer",
+        "pool",
+        "release_thread",
+        "repeats",
+        "step_name",
+        "top",
+        "within",
+    )
 
     def __init__(self, outer: Context, step: str, within: str, begins: Callable[[], None]) -> None:
         host, message_id, message = outer.host, outer._message_id, outer._message  # noqa: SLF001 - of this class
@@ -63,6 +75,10 @@ class InnerContext(Context):
         self._begins: Callable[[], None] | None = begins
         self.held: Held | None = None
         """See `hold_sends`."""
+        self.release_thread: Callable[[], None] | None = None
+        """Frees the step's thread slot, if it has one. See `release_threads`."""
+        self.pool: Executor | None = None
+        """Serves ``asyncio.to_thread`` for an async step that has reserved a thread."""
         self.repeats = True
         """False: the step must not be repeated."""
         self.before: Before | None = None
@@ -153,6 +169,20 @@ def release_sends(ctx: Context, held: Held) -> None:
             ctx.set_timer(to, tuple(content), msgspec.msgpack.decode(timer[0], type=Timer | None))
         else:
             ctx.emit(to, content)
+
+
+def enclosing_steps(context: Context) -> Iterator[InnerContext]:
+    """The contexts of the steps in which code with this context runs, innermost first."""
+    while isinstance(context, InnerContext):
+        yield context
+        context = context.outer
+
+
+def release_threads(context: Context) -> None:
+    """Stop counting the threads of the enclosing steps. They now wait for something that may need a thread itself."""
+    for inner in enclosing_steps(context):
+        if inner.release_thread is not None:
+            inner.release_thread()
 
 
 def top_of(context: Context) -> Context:

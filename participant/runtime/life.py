@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from participant.agents import defined_again
 from participant.config import ParticipantConfig
@@ -25,7 +25,6 @@ from participant.runtime.control.durability import SecondStart, clusters_durabil
 from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.disk.processes import NOTED
 from participant.runtime.driver import Driver
-from participant.runtime.one_folder import open_folder
 from participant.runtime.one_folder.open_folder import OpenFolder
 from participant.runtime.outside.measures import measures
 from participant.runtime.shared.event_stream import EventStream
@@ -34,6 +33,7 @@ from participant.runtime.shared.observer import Observer
 from participant.runtime.shared.program import Program
 from protocol.errors import Refused, SnapshotError
 from protocol.ids import ParticipantId
+from protocol.limits import LEAVE_SECONDS
 from protocol.ports import Transport
 from protocol.system.disk_space import start_with_room
 
@@ -44,8 +44,6 @@ if TYPE_CHECKING:
     from participant.runtime.one_url.rejoin import Rejoin
 
 log = logging.getLogger("cleancut.participant")
-
-LEAVE_SECONDS: Final = 30.0
 
 
 class Life:
@@ -227,7 +225,7 @@ class Life:
 
     async def _end_in_order(self, driver: Driver) -> None:
         if self._open_folder is not None and self._open_folder.alone:
-            await self._open_folder.leave(driver)
+            await self._open_folder.leave(driver, LEAVE_SECONDS)
         elif not self._is_real or driver.machine.topology is None or self._lifetime.ended.is_set():
             return
         elif not (self.config.local or self.config.log):
@@ -238,7 +236,7 @@ class Life:
                 )
         else:
             try:
-                await self._leave_if_there(open_folder.LEAVE_SECONDS, drain=False)
+                await self._leave_if_there(LEAVE_SECONDS, after_signal=False)
             except TimeoutError as error:
                 log.warning("%s", error)
             except SnapshotError:
@@ -256,13 +254,15 @@ class Life:
             if self._open_database is not None:
                 await self._open_database.close()
 
-    async def _leave_if_there(self, seconds: float, *, drain: bool = True) -> None:
+    async def _leave_if_there(self, seconds: float, *, after_signal: bool = True) -> None:
         async with self._leaving():
             if self._driver is not None and self._driver.machine.session and not self._lifetime.ended.is_set():
                 self._signalled = True
                 driver = self._running()
                 driver.heartbeats.say_ending()
-                await driver.departure.hand_over(seconds=seconds, drain=drain, last=True)
+                await driver.departure.hand_over(
+                    seconds=seconds, drain=after_signal, last=True, lead_in=not after_signal
+                )
 
     async def _terminate(self) -> None:
         try:

@@ -38,7 +38,7 @@ from participant.runtime.control.durability import (
 )
 from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.disk.processes import NOTED
-from participant.runtime.life import LEAVE_SECONDS, Life
+from participant.runtime.life import Life
 from participant.runtime.one_folder.open_folder import OpenFolder
 from participant.runtime.one_folder.settings import NamedFolder
 from participant.runtime.operators.failures import Decided, dead_lettered, stop_reason
@@ -64,6 +64,7 @@ from protocol.limits import (
     IDLE_AFTER_SECONDS,
     IN_FLIGHT_BYTES_MAX,
     INPUT_LOG_BYTES_MAX,
+    LEAVE_SECONDS,
     OWN_CHECKPOINT_BYTES,
     RECORDING_BYTES_MAX,
 )
@@ -332,7 +333,7 @@ class Participant(Life, GoingBack):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Leave in order, and stop. Running turns get six seconds; for more, call `leave` first.
+        """Shut down gracefully, as ``leave(drain=False)`` does. For another timeout, call `leave` first.
 
         A participant with none of `folder`, `local` and `log` does not leave by itself, and stops as in `abort`.
 
@@ -415,13 +416,14 @@ class Participant(Life, GoingBack):
     async def leave(self, *, timeout: float = LEAVE_SECONDS, drain: bool = True, keep_agents: bool = True) -> None:
         """Leave the cluster in order, as for a deploy. Nobody is rolled back, and nothing is lost.
 
-        The participant takes no more input, and lets running turns end. A last epoch saves its agents with their
-        messages and timers. They go on at the next participant that declares them, or that takes their kind. Messages
-        to them wait meanwhile.
+        The participant takes no more input. Running steps finish, and each turn is suspended before its next step. A
+        last epoch saves the agents with their turns, messages and timers. They continue at the next participant that
+        declares them, or that takes their kind. Messages to them wait meanwhile.
 
         Args:
-            timeout: Seconds. Turns that still run after two thirds of it are cut short, and run again later.
-            drain: First handle the messages that are here, for at most a third of the time.
+            timeout: Seconds. The last three, or at most a third, are reserved for the epoch. A step or handler that
+                still runs then is interrupted, as by a crash.
+            drain: First handle the messages that are here, each up to its first step, for at most a third of the time.
             keep_agents: False: the agents end for good, with the messages that they have not handled. `drain` then
                 waits until there is none.
 

@@ -434,7 +434,7 @@ class Wiring(ABC):
             left=lambda: self.retention.left(),
         )
         self.release = ShardRelease(
-            core, program=program, scheduler=scheduler, departure=self.departure, turn_log=turn_log
+            core, program=program, scheduler=scheduler, departure=self.departure, steps=steps, turn_log=turn_log
         )
         self.on_demand = OnDemand(
             core,

@@ -218,6 +218,7 @@ def step_call(
         retry=retry or _ONCE,
         resolve=resolve,
         with_steps=with_steps,
+        needs_thread=not signature.is_async or getattr(holder, "__cleancut_needs_thread__", False) is True,
         idempotent=idempotent,
         timeout_ns=limit,
         default_seconds=default_seconds,

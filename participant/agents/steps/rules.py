@@ -152,7 +152,8 @@ class WithSteps(msgspec.Struct, frozen=True):
 
     again: Callable[[list[str]], bool | InDoubt]
     """Whether a function that was cut off is called again. It gets the names of the steps that this has begun, and is
-    not asked if records may be lost. `InDoubt` gives the reason why a person has to decide."""
+    not asked if records may be lost. `InDoubt` gives the reason why a person has to decide. A drain also asks it
+    while the function runs, to learn whether it may suspend the step."""
     resolve: Callable[[str], Any] | None = None
     """The step's resolver, if it is not."""
 
@@ -392,6 +393,8 @@ class StepCall(Call, kw_only=True):
     keywords: dict[str, Any]
     wants_token: bool
     is_async: bool
+    needs_thread: bool = False
+    """The function is plain, or is an adapter's wrapper around a plain one."""
     codec: Codec | None
     retry: Retry
     resolve: Callable[[str], Any] | None

@@ -37,14 +37,16 @@ _own: Final = threading.local()
 class DaemonThreads(Executor):
     """A pool of daemon threads. Nobody has to wait for it at the end."""
 
-    def __init__(self, count: int, name: str) -> None:
+    def __init__(self, count: int | None, name: str) -> None:
         """Make a pool without threads.
 
         Args:
             count: The highest number of threads. One is started when there is work and none is idle, and it stays.
+                None: the callers limit their work themselves.
             name: Name of the threads.
         """
-        self._count = count
+        self._limited = count is not None
+        self._count = count or 0
         self._name = name
         self.reset()
 
@@ -65,7 +67,7 @@ class DaemonThreads(Executor):
         return future
 
     def _start(self) -> None:
-        if self._started < self._count:
+        if not self._limited or self._started < self._count:
             self._started += 1
             threading.Thread(target=self._run, name=f"{self._name}-{self._started}", daemon=True).start()
 
@@ -91,7 +93,8 @@ class DaemonThreads(Executor):
                 self._count -= 1
 
     def _run(self) -> None:
-        _own.pool = self
+        if self._limited:
+            _own.pool = self
         while True:
             future, work = self._work.get()
             if future.set_running_or_notify_cancel():

@@ -7,15 +7,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Final
 
+from participant.agents.steps.drain import deadlines
 from participant.effects.reach import is_shared
 from participant.machine.events import EpochWanted, LeaveRequested, SuspendRequested
+from participant.runtime.steps.gate import Drain
 from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Mapping
+    from contextlib import AbstractContextManager
 
     from participant.machine.events import EndSuspended
     from participant.runtime.outputs import OutputDelivery
@@ -29,10 +32,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant")
 
-# Shares of the caller's time after which each wait ends. The rest is for the last epoch.
-_MESSAGES_UNTIL: Final = 1 / 3
-_TURNS_UNTIL: Final = 2 / 3
-_OUTPUTS_UNTIL: Final = 5 / 6
 _FOLLOW_UP_SECONDS: Final = 1.0
 """Messages that come after the call are handled for so long. Under load they never end."""
 _PASS_ON_SECONDS: Final = 20.0
@@ -78,6 +77,8 @@ class Departure:
         self.alone_since: int | None = None
         """When the connection to the coordinators was lost; None: there is one."""
         self._last = False
+        self._portable: dict[str, list[str]] = {}
+        """See `StepRunner.portable_entries`."""
         self.over = False
         """The coordinators have let the participant go."""
 
@@ -95,16 +96,19 @@ class Departure:
                 core.feed(LeaveRequested())
             await core.lifetime.wait(core.lifetime.ended)
 
-    async def hand_over(self, *, seconds: float, drain: bool, last: bool = False) -> None:
+    async def hand_over(self, *, seconds: float, drain: bool, last: bool = False, lead_in: bool = True) -> None:
         """Leave, and have the agents kept. See `Participant.leave`.
 
         With `last` the process ends afterwards in any case. It does not wait for coordinators that have gone.
+        `lead_in` is False after a signal, so that no further step starts.
         """
         self._last = last
-        began = asyncio.get_running_loop().time()
+        until = deadlines(asyncio.get_running_loop().time(), seconds, lead_in=lead_in)
+        step_drain = Drain(None, until, self._scheduler.calls.callees)
         try:
             async with asyncio.timeout(seconds), self._one_caller:
-                await self._hand_over(lambda share: began + share * seconds, drain=drain)
+                with self.draining(step_drain):
+                    await self._hand_over(step_drain, handle_messages=drain)
         except TimeoutError:
             missing = "it is no member" if self._core.machine.topology is None else "no epoch has taken its agents"
             why = f" within {seconds:g} s: {missing}; `cleancut doctor` says why"
@@ -116,20 +120,24 @@ class Departure:
             ) from None
         self._core.lifetime.check()
 
-    async def _hand_over(self, after: Callable[[float], float], *, drain: bool) -> None:
+    def draining(self, drain: Drain) -> AbstractContextManager[None]:
+        """Apply a drain to the steps of this participant, if it can take any."""
+        return nullcontext() if self._steps is None else self._steps.gate.draining(drain)
+
+    async def _hand_over(self, drain: Drain, *, handle_messages: bool) -> None:
+        until = drain.until
         machine = self._core.machine
         self._gate.closed = self.waits = True
         try:
             # A rollback starts the agents again. Then they are brought to rest once more.
             while await self._until(lambda: self._settled() and not machine.suspending):
                 incarnation = machine.incarnation
-                if drain and not self._scheduler.paused:
-                    await self._drain(after(_MESSAGES_UNTIL))
-                self._scheduler.paused = True
-                await self._until(lambda: not self._scheduler.active, after(_TURNS_UNTIL))
-                await self._file_agents(after(_TURNS_UNTIL))
-                await self._release_outputs(after(_OUTPUTS_UNTIL))
-                need_ledger = await self._need_ledger(after(_OUTPUTS_UNTIL))
+                if handle_messages and not self._scheduler.paused:
+                    await self._handle_messages(until.messages)
+                await self._finish_steps(drain, until.steps)
+                await self._file_agents(until.steps)
+                await self._release_outputs(until.outputs)
+                need_ledger = await self._need_ledger(until.outputs)
                 if machine.incarnation == incarnation and not self._core.lifetime.ended.is_set():
                     self._suspend(need_ledger)
         finally:
@@ -154,14 +162,38 @@ class Departure:
         """Whether the process is to end, its turns have ended, and no epoch can be expected."""
         since = self.alone_since
         alone = since is not None and self._core.clock.now() - since >= _ALONE_NS
-        return self._last and alone and not self._scheduler.active
+        return self._last and alone and self._is_quiet()
 
     def _settled(self) -> bool:
         """Whether this is a member, and all input that it has accepted has entered."""
         gate = self._gate
         return self._core.machine.topology is not None and not gate.taking and not (gate.log and gate.log.busy)
 
-    async def _drain(self, end: float) -> None:
+    def _is_quiet(self) -> bool:
+        """Whether all turns are suspended or only wait, and no step is worth waiting for."""
+        if self._scheduler.active:
+            return False
+        if self._steps is None:
+            return True
+        at_risk = self._steps.gate.agents_at_risk()
+        # A step that waits for a person is unlikely to finish within the grace period.
+        return at_risk <= self._steps.agents_asking_in_steps()
+
+    async def _finish_steps(self, drain: Drain, end: float) -> None:
+        scheduler = self._scheduler
+
+        def has_finished() -> bool:
+            # A running step may call an agent here, which needs a turn to reply.
+            if scheduler.paused and drain.awaited:
+                self._core.wake()
+            scheduler.paused = not drain.awaited
+            return self._is_quiet()
+
+        await self._until(has_finished, end)
+        scheduler.paused = True
+        drain.sealed = True
+
+    async def _handle_messages(self, end: float) -> None:
         scheduler = self._scheduler
         goal = scheduler.turns + sum(len(host.mailbox) for host in self._core.roster.hosts)
         soon = asyncio.get_running_loop().time() + _FOLLOW_UP_SECONDS
@@ -188,12 +220,16 @@ class Departure:
 
     async def _need_ledger(self, end: float) -> tuple[str, ...] | None:
         """See `SuspendedPart.need_ledger`. Without it, each step at a host with another ledger would be in doubt."""
+        self._portable = {}
         steps, ancestry = self._steps, self._core.machine.ancestry
         if steps is None or is_shared(steps.extras.ledger_name) or ancestry is None or ancestry.named:
             return None
         if not await self._until(lambda: not steps.busy, end):
             return None
-        return await self.agents_in_ledger()
+        portable = await steps.portable_entries()
+        needing = await self.agents_in_ledger(portable)
+        self._portable = {agent: portable[agent] for agent in sorted(portable.keys() - needing)}
+        return needing
 
     @property
     def has_own_ledger(self) -> bool:
@@ -201,14 +237,22 @@ class Departure:
         name = "" if self._steps is None else self._steps.extras.ledger_name
         return bool(name) and not is_shared(name)
 
-    async def agents_in_ledger(self) -> tuple[str, ...]:
-        """Agents that may still ask the effect ledger here for a step, if they begin no further turn."""
+    async def agents_in_ledger(self, portable: Mapping[str, list[str]]) -> tuple[str, ...]:
+        """Agents that may still ask the effect ledger here for a step, if they begin no further turn.
+
+        Args:
+            portable: For agents that can start no further step, see `StepRunner.portable_entries`.
+        """
         steps = self._steps
         assert steps is not None, "there is an effect ledger"
+        hosts = self._core.roster.hosts
         agents = await steps.agents_with_undone()
         # Only turns that run now can add entries while the ledger is read.
-        agents.update(host.id for host in self._core.roster.hosts if host.turn is not None or host.letters)
-        agents.update(await steps.search(lambda view: view.unspent_agents()))
+        agents.update(host.id for host in hosts if host.turn is not None)
+        agents.difference_update(portable)
+        ignored = {token for tokens in portable.values() for token in tokens}
+        agents.update(await steps.search(lambda view: view.unspent_agents(ignored)))
+        agents.update(host.id for host in hosts if host.letters or (host.id in portable and host.questions))
         return tuple(sorted(agents))
 
     def _suspend(self, need_ledger: tuple[str, ...] | None) -> None:
@@ -223,6 +267,7 @@ class Departure:
         self._scheduler.halt()
         if self._steps is not None:
             self._steps.stay(())
+            self._steps.close_entries(self._portable)
         bound = Shards.all_of(self._program.hosted) if self.has_own_ledger else NO_SHARDS
         if bound and need_ledger is not None:
             bound &= Shards.around(need_ledger)

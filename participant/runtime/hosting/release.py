@@ -1,7 +1,8 @@
 """Brings shards to rest that are more than this participant's fair share, and has the machine hand them over.
 
-Nothing forces such a move, so it must cost nothing. A shard stays while one of its agents is in the middle of work, or
-needs an effect ledger that only this participant has. Other shards are tried then, after growing pauses.
+Idle shards go first. If those are not enough, busy ones are drained (`participant.agents.steps.drain`), and each goes
+once its steps have finished. Nothing forces such a move, so it interrupts no step: a shard stays if one outlasts the
+grace period, or if it needs an effect ledger that only this participant has. Others are tried then, after a pause.
 
 Shards with carried agents (`participant.agents.carried`) are released too, as soon as a member can run these agents.
 """
@@ -12,9 +13,12 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final
 
+from participant.agents.steps.drain import deadlines
 from participant.machine.events import EpochWanted, ReleaseRequested
 from participant.runtime.base.part import Part
+from participant.runtime.steps.gate import Drain
 from protocol.errors import SnapshotError
+from protocol.limits import LEAVE_SECONDS
 from protocol.shards import NO_SHARDS, Shards, fair_share
 
 if TYPE_CHECKING:
@@ -23,13 +27,14 @@ if TYPE_CHECKING:
     from participant.runtime.hosting.departure import Departure
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.program import Program
+    from participant.runtime.steps.runner import StepRunner
     from participant.runtime.turn_log.log import TurnLog
     from participant.runtime.turns.scheduler import TurnScheduler
 
 log = logging.getLogger("cleancut.participant")
 
 _REST_SECONDS: Final = 2.0
-"""Running turns and their outputs get so long to end. All agents of the chosen shards wait meanwhile."""
+"""The length of one round of a drain. Shards that are ready wait at most this long for the others."""
 _LOOK_SECONDS: Final = 0.02
 _FIRST_PAUSE_SECONDS: Final = 0.25
 _PAUSE_SECONDS_MAX: Final = 60.0
@@ -45,12 +50,20 @@ class ShardRelease(Part):
     """Gives shards of one participant to hosts that have joined."""
 
     def __init__(
-        self, core: Core, *, program: Program, scheduler: TurnScheduler, departure: Departure, turn_log: TurnLog | None
+        self,
+        core: Core,
+        *,
+        program: Program,
+        scheduler: TurnScheduler,
+        departure: Departure,
+        steps: StepRunner | None,
+        turn_log: TurnLog | None,
     ) -> None:
         self._core = core
         self._program = program
         self._scheduler = scheduler
         self._departure = departure
+        self._steps = steps
         self._turn_log = turn_log
         self._task: asyncio.Task[None] | None = None
         self._gone = asyncio.Event()
@@ -138,6 +151,26 @@ class ShardRelease(Part):
         if not chosen:
             self._warn(bound)
             return
+        loop = asyncio.get_running_loop()
+        until = deadlines(loop.time(), LEAVE_SECONDS)
+        drain = Drain(chosen, until, scheduler.calls.callees)
+        with self._departure.draining(drain):
+            while chosen and loop.time() < until.steps:
+                await self._release_ready(chosen - Shards.around(drain.awaited), pause)
+                chosen = self._surplus(chosen & self._core.machine.router.shards & self._in_steps())
+                drain.agents = chosen
+                if chosen:
+                    await asyncio.sleep(_LOOK_SECONDS)
+
+    def _in_steps(self) -> Shards:
+        """Shards with a step that runs or is held back. Others gain nothing from a longer drain."""
+        if self._steps is None:
+            return NO_SHARDS
+        return Shards.around(self._steps.agents_in_steps() | self._steps.gate.agents_suspended())
+
+    async def _release_ready(self, chosen: Shards, pause: float) -> None:
+        """Hand over those of the chosen shards that become ready within one round."""
+        scheduler = self._scheduler
         scheduler.hold(chosen)
         await self._rest(chosen)
         chosen -= self._busy(chosen)
@@ -172,7 +205,7 @@ class ShardRelease(Part):
 
     async def _bound(self) -> Shards:
         departure = self._departure
-        return Shards.around(await departure.agents_in_ledger()) if departure.has_own_ledger else NO_SHARDS
+        return Shards.around(await departure.agents_in_ledger({})) if departure.has_own_ledger else NO_SHARDS
 
     def _warn(self, bound: Shards) -> None:
         if not self._warned and self._surplus(self._core.machine.router.shards):

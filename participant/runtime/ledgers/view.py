@@ -13,7 +13,7 @@ from participant.effects.shown import cursor
 from protocol.limits import CONSULT_ROWS_MAX, UNDONE_LOADED_BYTES_MAX, UNDONE_LOADED_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Iterator, Mapping
+    from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 
     from participant.effects.entries import Entry
     from participant.runtime.ledgers.archive import Archive
@@ -60,10 +60,11 @@ class LedgerView(NamedTuple):
                 count += self.archive.count_steps(first, last, self.recent)
         return by_time(found, tuple(State))[:limit], count
 
-    def unspent_agents(self) -> set[str]:
-        """Agents with an entry that is not `Entry.spent`."""
-        older = self.archive.unspent_agents(self.recent) if self.archive else set()
-        return older | {entry.had_by[-1].agent for entry in self.recent.values() if not (entry.spent or rests(entry))}
+    def unspent_agents(self, ignored: Collection[str] = ()) -> set[str]:
+        """Agents with an entry that is not `Entry.spent`, apart from the `ignored` tokens."""
+        older = self.archive.unspent_agents({*self.recent, *ignored}) if self.archive else set()
+        recent = (entry for entry in self.recent.values() if entry.token not in ignored)
+        return older | {entry.had_by[-1].agent for entry in recent if not (entry.spent or rests(entry))}
 
     def not_closed_before(self, epoch: int | None) -> Iterator[Entry]:
         """Entries whose turns have not committed, or have since this epoch."""

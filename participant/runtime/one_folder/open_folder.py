@@ -32,8 +32,6 @@ _COORDINATOR: Final = "coordinator.runtime.embedded.folder"
 """Loaded by name when it is needed, because the two packages do not import each other."""
 FIRST_EPOCH_SECONDS: Final = 1.0
 """An epoch follows so soon after each start. A program that never runs for a whole interval gets epochs, too."""
-LEAVE_SECONDS: Final = 9.0
-"""For the end of ``async with``. Running turns get two thirds of it."""
 
 
 class OpenFolder:
@@ -115,12 +113,12 @@ class OpenFolder:
                 await _wait_for_agents(driver)
             driver.lifetime.check()
 
-    async def leave(self, driver: Driver) -> None:
+    async def leave(self, driver: Driver, seconds: float) -> None:
         """Let a program that runs alone end with an epoch, so that other code can go on from there."""
         if self._coordinator is None or driver.lifetime.ended.is_set() or driver.machine.topology is None:
             return
         try:
-            await driver.departure.hand_over(seconds=LEAVE_SECONDS, drain=False)
+            await driver.departure.hand_over(seconds=seconds, drain=False)
         except TimeoutError:
             log.warning("%s has no last epoch; the next start is as after a crash", self._folder.path)
 

@@ -105,6 +105,8 @@ class Order:
         self.closed = False
         self.paused = False
         """Nothing is handed out, because the handler has not begun yet or has ended. Its workspace is being seen to."""
+        self.suspended = 0
+        """How many steps of this run, or nested in it, a drain holds back. Nothing is handed out meanwhile."""
         self.tasks: dict[asyncio.Task[Any], None] = {}
         """The turn's tasks, but for those that are in a call."""
         self.calls: dict[Position, Wait] = {}
@@ -288,6 +290,9 @@ class Order:
     def _look(self) -> None:
         self._looks = False
         if self.closed or self.paused:
+            return
+        if self.suspended:
+            self.busy = False
             return
         if self._spins < _SPINS_MAX and not self.rests():
             self._calm, self._spins = 0, self._spins + 1

@@ -12,7 +12,7 @@ from zlib import crc32
 from participant.agents.calls.errors import CallFailed
 from participant.agents.cancelling import MARK, later_turns
 from participant.agents.code_digest import code_version
-from participant.agents.inner import top_of
+from participant.agents.inner import release_threads, top_of
 from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.steps.errors import encode_error
 from participant.agents.steps.matching import Matcher, is_twin
@@ -661,6 +661,8 @@ class Run:
             if order.trail is None or begun.placed is not None:
                 await self._wait_for_place(begun)
             order.open(begun)
+            if self.step is not None and not isinstance(begun.call, StepCall):
+                release_threads(self._context)
             begun.task = task
             if self._host.history is not None:
                 self.began.setdefault(begun.of if begun.call is None else begun.call.position, read_clocks().wall)

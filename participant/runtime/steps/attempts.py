@@ -14,6 +14,7 @@ from participant.agents.calls.errors import Rejected
 from participant.agents.failures.failed_steps import DONE_BUT
 from participant.agents.host import files_of
 from participant.agents.in_threads import call_hooked, renew_for_async
+from participant.agents.inner import release_threads
 from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.running import watched
 from participant.agents.steps.courses import meet
@@ -39,7 +40,9 @@ from participant.effects.ledger import Claimed, Known
 from participant.hooks import StepInfo
 from participant.runtime.replay.mishaps import cut_off, has_raised, last_error
 from participant.runtime.replay.run import run_of
+from participant.runtime.steps.gate import StepGate, StepSuspended
 from participant.runtime.steps.inner import InnerSteps
+from participant.runtime.steps.thread_slots import STEP_POOL, Slot
 from participant.runtime.steps.time_limit import LateTimers, TimeLimit
 from participant.runtime.user_code.exits import EXITS, contained
 from protocol.epochs.course import IN_DOUBT, RAN, RESOLVED
@@ -84,6 +87,7 @@ class StepCaller:
     Args:
         ledger: The effect ledger that records them.
         places: Knows what undone turns have left.
+        gate: Has the threads, and knows of drains.
         pause: Waits between two attempts. Called with the step and nanoseconds.
         hooks: They go around each call of a step's function or resolver.
         lease: Says when a step that must not be repeated may begin; None: always.
@@ -93,6 +97,7 @@ class StepCaller:
         self,
         ledger: LedgerClient,
         places: Places,
+        gate: StepGate,
         pause: Callable[[RunningStep, int], Awaitable[None]],
         hooks: Hooks | None,
         lease: LeaseKeeper | None,
@@ -102,6 +107,7 @@ class StepCaller:
         self._instead = None if hooks is None else hooks.instead
         self._ledger = ledger
         self._places = places
+        self._gate = gate
         self._pause = pause
         self._timers = LateTimers()
         self.counts = dict.fromkeys(("steps_done", "steps_replayed", "steps_in_doubt", "steps_diverged"), 0)
@@ -124,6 +130,7 @@ class StepCaller:
 
         Raises:
             Parking: Its resolver cannot tell, or a step inside it has parked.
+            StepSuspended: A drain has stopped it between two attempts.
             Exception: The error that the function raised at its last attempt.
         """
         ledger, call, token = self._ledger, step.call, step.token
@@ -192,6 +199,8 @@ class StepCaller:
 
     async def run_again(self, context: Context, call: StepCall, token: str) -> Any:  # noqa: ANN401 - the user's own
         """Run the function of a step that has its end. It finds its inner steps, and its own end is not recorded."""
+        if call.needs_thread:
+            release_threads(context)
         with InnerSteps(context, call, token, self.inner) as inner, StepSource():
             function = self._own(call.function, call, context, token)
             return await self._with_files(context, call, token, function, self._keywords(call, token), None, inner)
@@ -251,9 +260,13 @@ class StepCaller:
                     function, keywords = self._own(call.function, call, context, token), self._keywords(call, token)
                     try:
                         if context.host.files is None:
-                            value = await self._limited(call, function, call.arguments, keywords, check, inner)
+                            value = await self._limited(
+                                call, function, call.arguments, keywords, check, inner, step.slot
+                            )
                         else:
-                            value = await self._with_files(context, call, token, function, keywords, check, inner)
+                            value = await self._with_files(
+                                context, call, token, function, keywords, check, inner, step.slot
+                            )
                     finally:
                         self.times[plain_name(call.name)].add(self._ledger.now() - began)
                 fp("effect.called")
@@ -293,6 +306,11 @@ class StepCaller:
             if call.turn_id == context.turn_id:  # else the turn has gone on without it, through a commit
                 has_raised(run_of(context), call, failure)
             await self._pause(step, call.retry.backoff.wait_ns(attempt))
+            if self._gate.stops_retries(step):
+                if not doubtful:
+                    # Only this process knows that nothing has happened under the claim.
+                    await self._end(token, claim_id, State.RELEASED, reason=self._came_about(call, RAN, claim_id))
+                raise StepSuspended
             attempt, asked_at = attempt + 1, _LONG_AGO
             if doubtful:
                 found = await self._reconcile(step, context, claim_id, f"raised {describe(failure)}")
@@ -371,6 +389,10 @@ class StepCaller:
         value: object = None
         resolved = False
         if not call.idempotent:
+            # The resolver may need a thread itself.
+            release_threads(context)
+            if step.slot is not None:
+                step.slot.release()
             value = await self._resolve(agent, context, call, token, what)
             resolved = not isinstance(value, DidNotHappen)
         taken = await self._ledger.ask(
@@ -442,6 +464,7 @@ class StepCaller:
         keywords: dict[str, Any],
         check: Callable[[], None] | None = None,
         inner: InnerSteps | None = None,
+        slot: Slot | None = None,
     ) -> Any:  # noqa: ANN401 - the user's own
         """Call a function within the step's time limit.
 
@@ -452,10 +475,11 @@ class StepCaller:
             TimeoutError: The call took longer. A plain function runs on in its thread.
         """
         limit = TimeLimit(call.name, call.default_seconds if call.timeout_ns is None else call.timeout_ns / 1e9)
-        make = partial(self._call, call, function, arguments, keywords, limit, check, inner)
+        limit.inner = inner
+        make = partial(self._call, call, function, arguments, keywords, limit, check, inner, slot)
         made = watched(call.name, make, (*arguments, *keywords.values()))
         if call.timeout_ns is None:
-            limit.inner = inner
+            limit.is_default = True
             # Most calls have no limit of their own, so they do not pay for a second task.
             return await limit.within(made, self._timers, "; timeout=... sets another limit")
         called = asyncio.get_running_loop().create_task(made)
@@ -478,6 +502,7 @@ class StepCaller:
         limit: TimeLimit,
         check: Callable[[], None] | None,
         inner: InnerSteps | None,
+        slot: Slot | None,
     ) -> Any:  # noqa: ANN401 - the user's own
         inside, context = IN_STEP.set(call.name), INNER.set(None if inner is None else inner.context)
         lane = LANE.set(NO_LANE if inner is None else None)
@@ -485,12 +510,20 @@ class StepCaller:
             if call.is_async if function is call.function else is_async(function):
                 if check is not None:
                     check()
+                if slot is not None and inner is not None:
+                    # A framework calls the plain function of a tool from here.
+                    inner.context.pool = STEP_POOL
+                    inner.context.release_thread = slot.release_early
                 renew_for_async()
                 return await function(*arguments, **keywords)
             work = partial(
                 contextvars.copy_context().run, call_hooked, "step", call.name, function, *arguments, **keywords
             )
-            found = await limit.in_thread(work, check)
+            if slot is None or not slot.is_reserved:
+                slot = self._gate.slots.request(call.name, urgent=True)
+            if inner is not None:
+                inner.context.release_thread = slot.release_early
+            found = await limit.in_thread(slot, work, check)
             return await found if hasattr(found, "__await__") else found
         except EXITS as error:
             raise contained(error) from error

@@ -44,6 +44,7 @@ from participant.runtime.replay.begun import Begun
 from participant.runtime.replay.mishaps import course_so_far
 from participant.runtime.replay.run import Run, run_of
 from participant.runtime.steps.beside import is_settled_meanwhile
+from participant.runtime.steps.gate import StepGate, StepSuspended
 from participant.runtime.steps.inner import misses_calls
 from participant.runtime.steps.running import RunningStep
 from protocol.control.gaps import NO_GAPS
@@ -61,6 +62,7 @@ if TYPE_CHECKING:
     from participant.runtime.steps.places import Places
     from participant.runtime.steps.questions import Questions
     from participant.runtime.steps.running import Runner, RunningSteps
+    from participant.runtime.steps.thread_slots import Slot
     from protocol.epochs.journal import FinishedStep, Position
     from protocol.ids import ClusterIdentity
 
@@ -93,6 +95,7 @@ class Dispatcher:
         ledger: LedgerClient,
         places: Places,
         running: RunningSteps,
+        gate: StepGate,
         caller: StepCaller,
         questions: Questions,
         cluster: Callable[[], ClusterIdentity],
@@ -101,6 +104,7 @@ class Dispatcher:
         self._ledger = ledger
         self._places = places
         self._running = running
+        self._gate = gate
         self._caller = caller
         self._questions = questions
         self._cluster = cluster
@@ -128,6 +132,8 @@ class Dispatcher:
             while not isinstance(verdict, Recorded):
                 try:
                     await (self._do(way, verdict) if isinstance(verdict, Do) else self._act(way, verdict))
+                except StepSuspended:
+                    way.claimed = None
                 except StepUndecided as why:
                     if not await is_settled_meanwhile(run, begun, why, self._ledger):
                         raise
@@ -301,7 +307,7 @@ class Dispatcher:
     async def _do(self, way: _Way, do: Do) -> None:
         """Claim a token, and ask the question or make the call. If the step runs already, wait for that."""
         context, calls, run, call = way.context, way.calls, way.run, way.call
-        if run.has_past and way.host.may_have_slept and run.came_to(way.begun):
+        if run.has_past and self._may_be_closed(way) and run.came_to(way.begun):
             await self._questions.resting.use(way.host.id, do.token)
             run.cancel_if_over()
         if run.order.closed or run.in_ledger:
@@ -314,7 +320,16 @@ class Dispatcher:
         else:
             assert isinstance(call, StepCall), "there are two kinds"
             found = self._running.by_token.get(do.token)
-            step, ended = self._begin_or_join(way, call, do, found)
+            slot = None
+            if found is None and (self._gate.drains or call.needs_thread):
+                slot = await self._gate.admit(context, calls, call)
+                if do.token in self._running.by_token or (run.top.cancellation and run.holds(way.begun)):
+                    # During the wait, a call with the same key has started the step, or the turn was cancelled.
+                    if slot is not None:
+                        slot.release()
+                    way.facts = way.facts or self._new_facts(way)
+                    return
+            step, ended = self._begin_or_join(way, call, do, found, slot)
             try:
                 await ended
             except asyncio.CancelledError:
@@ -337,7 +352,7 @@ class Dispatcher:
             way.facts = self._new_facts(way)  # the ledger knows of a past after all
 
     def _begin_or_join(
-        self, way: _Way, call: StepCall, do: Do, found: RunningStep | None
+        self, way: _Way, call: StepCall, do: Do, found: RunningStep | None, slot: Slot | None
     ) -> tuple[RunningStep, asyncio.Future[None]]:
         running, agent = self._running, way.host.id
         if way.host.history is not None:
@@ -355,7 +370,7 @@ class Dispatcher:
             # The agent may have been renamed since the step began.
             found.agent, found.elsewhere, found.late = agent, False, False
             return found, running.join(found, way.context, way.calls)
-        step = RunningStep(agent, do.token, call)
+        step = RunningStep(agent, do.token, call, slot)
         call.inside = do.token if way.facts is None else self._inside(way, do.token)
         ended = running.join(step, way.context, way.calls)
         if found is not None and found.unwanted:
@@ -374,9 +389,13 @@ class Dispatcher:
             return self.token_at(host, context, call.position, 0)
         return token
 
+    def _may_be_closed(self, way: _Way) -> bool:
+        """Whether the turn's entries may have been closed while it slept, or when a drain suspended it."""
+        return way.host.may_have_slept or not self._ledger.backend.shared
+
     async def _enter_for_decision(self, way: _Way, token: str, end: FinishedStep | None) -> None:
-        """A decision about a finished call needs its entry, which may have gone while the turn slept."""
-        if end is None or not way.host.may_have_slept or token != way.token:
+        """A decision about a finished call needs its entry, which may have gone since the turn last ran."""
+        if end is None or not self._may_be_closed(way) or token != way.token:
             return
         ledger = self._ledger
         await self._questions.resting.use(way.host.id, token, ended_too=True)

@@ -52,6 +52,11 @@ class InnerSteps:
         self._task = asyncio.current_task()
         self._cut_off = self.used = False
 
+    @property
+    def suspended(self) -> bool:
+        """Whether a drain holds back a step inside this one."""
+        return self.used and run_of(self.context).order.suspended > 0
+
     def __enter__(self) -> Self:
         return self
 

@@ -146,9 +146,9 @@ class LedgerClient:
         """The time of the participant's clock."""
         return self._clock.now()
 
-    async def sleep(self, ns: int) -> None:
-        """Wait by the participant's clock."""
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    async def sleep(self, ns: int, wake: asyncio.Future[None] | None = None) -> None:
+        """Wait by the participant's clock, or until `wake` is done."""
+        future: asyncio.Future[None] = wake or asyncio.get_running_loop().create_future()
         timer = self._clock.call_at(self._clock.now() + ns, lambda: None if future.done() else future.set_result(None))
         try:
             await future

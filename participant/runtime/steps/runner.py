@@ -1,7 +1,7 @@
 """A participant's steps and questions: puts their parts together, and tells the effect ledger of turns and rollbacks.
 
-`dispatch` leads each call of a turn to its end, `running` has the steps that run, `attempts` calls their functions, and
-`questions` waits for people.
+`dispatch` leads each call of a turn to its end, `gate` says when a step may be claimed, `running` has the steps that
+run, `attempts` calls their functions, and `questions` waits for people.
 
 If the ledger does not answer, it is asked again as long as the turn lasts. Meanwhile this agent waits, and others go
 on. If the ledger is broken for good, or says that this process is a zombie, the participant ends.
@@ -17,14 +17,16 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from participant.agents.failures.failed_steps import round_of
 from participant.agents.host import files_of
-from participant.agents.steps.rules import DoubtfulStep, encode_given
-from participant.agents.trail import decode_page, rests
+from participant.agents.steps.drain import is_portable
+from participant.agents.steps.rules import DoubtfulStep, encode_given, finished_of
+from participant.agents.trail import decode_page, decode_traits, rests
 from participant.effects.entries import LEFT_OVER, Kind, State, effect_token, round_token, step_around
 from participant.effects.undone import Descent
 from participant.runtime.base.part import Part
 from participant.runtime.replay.run import Run, is_busy, run_of
 from participant.runtime.steps.attempts import StepCaller
 from participant.runtime.steps.dispatch import Dispatcher
+from participant.runtime.steps.gate import StepGate
 from participant.runtime.steps.inner import only_waits
 from participant.runtime.steps.ledger_client import LedgerClient, LedgerListener
 from participant.runtime.steps.places import Places
@@ -37,7 +39,17 @@ from protocol.limits import ROLLBACK_TOLD_SECONDS
 from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Container, Coroutine, Iterable, Iterator, Sequence
+    from collections.abc import (
+        Awaitable,
+        Callable,
+        Collection,
+        Container,
+        Coroutine,
+        Iterable,
+        Iterator,
+        Mapping,
+        Sequence,
+    )
 
     from participant.agents.context import Context
     from participant.agents.host import AgentHost
@@ -124,12 +136,13 @@ class StepRunner(Part):
         self._places = Places(self._ledger, hosts)
         self._running = RunningSteps(self._ledger, self)
         self.stay = self._running.stay
-        self._caller = StepCaller(self._ledger, self._places, self._running.pause, hooks, lease)
+        self.gate = StepGate(self._running, self)
+        self._caller = StepCaller(self._ledger, self._places, self.gate, self._running.pause, hooks, lease)
         self.times = self._caller.times
         self.questions = Questions(self._ledger, hosts, clock, self, listener.question_asked)
         self.trails = Trails(self._ledger, self._places, cluster, self.spawn)
         self.dispatcher = Dispatcher(
-            self, self._ledger, self._places, self._running, self._caller, self.questions, cluster
+            self, self._ledger, self._places, self._running, self.gate, self._caller, self.questions, cluster
         )
         self._looking: asyncio.Task[None] | None = None
         self._others: set[asyncio.Task[None]] = set()
@@ -207,10 +220,51 @@ class StepRunner(Part):
         """Agents with a step that runs, even if its turn has ended."""
         inner = self._caller.inner
         steps = self._running.by_token.values()
-        return {step.agent for step in steps if step.token not in inner or not only_waits(inner[step.token].context)}
+        working = {step.agent for step in steps if step.token not in inner or not only_waits(inner[step.token].context)}
+        return working | self.gate.agents_at_risk()
+
+    def agents_asking_in_steps(self) -> set[str]:
+        """Agents with a running step whose function waits for a person."""
+        return {
+            inner.context.self_id
+            for inner in self._caller.inner.values()
+            if any(position[0] == Kind.QUESTION for position in run_of(inner.context).order.calls)
+        }
 
     async def agents_with_undone(self) -> set[str]:
         return await self._places.agents_with_undone()
+
+    async def portable_entries(self) -> dict[str, list[str]]:
+        """For each agent whose running turn could continue elsewhere, the open entries that it can do without.
+
+        Call this when no further step can start.
+        """
+        at_risk = self.gate.agents_at_risk()  # their claims may not be in the ledger yet
+        hosts = [host for host in self._hosts if host.turn is not None and host.id not in at_risk]
+        if not hosts:
+            return {}
+        entries = await self.search(lambda view: list(view.not_closed_before(None)))
+        journals = {
+            (host.id, host.turn.context.turn_id): host.journals.get(host.turn.context.turn_id, {})
+            for host in hosts
+            if host.turn is not None and (host.undone is None or host.undone.is_plain)
+        }
+        portable: dict[str, list[str]] = {agent: [] for agent, _ in journals}
+        for entry in entries:
+            journal = journals.get((entry.agent, entry.message_id))
+            if journal is None:
+                continue
+            in_journal = entry.ended and finished_of(entry).position in journal
+            harmless = bool(entry.traits) and decode_traits(entry.traits).harmless
+            if is_portable(entry, in_journal=in_journal, harmless=harmless):
+                portable[entry.agent].append(entry.token)
+        return portable
+
+    def close_entries(self, portable: Mapping[str, list[str]]) -> None:
+        """Close the entries of suspended turns like those of sleeping ones, since the turns may commit elsewhere."""
+        for agent, tokens in portable.items():
+            if tokens:
+                self.questions.resting.close(agent, tokens, (), self._epoch())
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:

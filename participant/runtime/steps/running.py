@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from participant.agents.streaming import StepSource
     from participant.effects.ledger import Known
     from participant.runtime.steps.ledger_client import LedgerClient
+    from participant.runtime.steps.thread_slots import Slot
 
     Work = Callable[["RunningStep"], Coroutine[Any, Any, Known]]
 
@@ -48,14 +49,28 @@ class RunningStep:
     """One step, from its claim until its task has ended."""
 
     __slots__ = (
-        "agent", "call", "calling", "elsewhere", "has_started", "late", "pausing", "source", "task", "token",
-        "unwanted", "waiters",
-    )  # fmt: skip
+        "agent",
+        "backoff",
+        "call",
+        "calling",
+        "elsewhere",
+        "has_started",
+        "late",
+        "pausing",
+        "slot",
+        "source",
+        "task",
+        "token",
+        "unwanted",
+        "waiters",
+    )
 
-    def __init__(self, agent: str, token: str, call: StepCall) -> None:
+    def __init__(self, agent: str, token: str, call: StepCall, slot: Slot | None) -> None:
         self.agent = agent
         self.token = token
         self.call = call
+        self.slot = slot
+        """The thread that is reserved for the first call of a plain function."""
         self.task: asyncio.Task[Known]
         self.waiters: dict[asyncio.Future[None], tuple[Context, TurnSteps]] = {}
         self.source: StepSource | None = None
@@ -66,6 +81,8 @@ class RunningStep:
         """Its function runs."""
         self.pausing = False
         """It is between two attempts."""
+        self.backoff: asyncio.Future[None] | None = None
+        """Setting its result ends that pause."""
         self.elsewhere = False
         """Its agent has moved to another participant, so its function is not called here again."""
         self.late = False
@@ -105,6 +122,8 @@ class RunningSteps:
             self._over(step)
 
     def _over(self, step: RunningStep) -> None:
+        if step.slot is not None:
+            step.slot.release()
         if self.by_token.get(step.token) is step:
             del self.by_token[step.token]
         elif step in self.hanging:
@@ -138,9 +157,11 @@ class RunningSteps:
             await asyncio.sleep(0)
             return
         self._note_pause(step, pausing=True)
+        step.backoff = asyncio.get_running_loop().create_future()
         try:
-            await self._ledger.sleep(ns)
+            await self._ledger.sleep(ns, step.backoff)
         finally:
+            step.backoff = None
             self._note_pause(step, pausing=False)
 
     def _note_pause(self, step: RunningStep, *, pausing: bool) -> None:

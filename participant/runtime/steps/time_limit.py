@@ -1,4 +1,4 @@
-"""The time limit of one call of a step's function, and the threads in which plain functions run.
+"""The time limit of one call of a step's function.
 
 The limit is in real time, since the other side does not follow a test's clock. It counts from when the function begins.
 A call that only waits for a thread has done nothing outside, so it must not fail and leave its step in doubt.
@@ -8,28 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import logging
-import os
 from typing import TYPE_CHECKING, Final, TypeVar
-
-from participant.runtime.base.threads import DaemonThreads
-from protocol.limits import STEP_THREADS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from participant.runtime.steps.inner import InnerSteps
+    from participant.runtime.steps.thread_slots import Slot
 
 T = TypeVar("T")
 
-log = logging.getLogger("cleancut.participant.steps")
-
 _LATE_SECONDS: Final = 1.0
-_SAY_SECONDS: Final = 60.0
-"""The log names a call that has waited so long for a thread."""
-_threads: Final = DaemonThreads(STEP_THREADS_MAX, "participant-step")
-"""The loop's own few threads write the logs, so calls that hang must not use them up."""
-os.register_at_fork(after_in_child=_threads.reset)
 
 
 class LateTimers:
@@ -55,7 +44,7 @@ class LateTimers:
 class TimeLimit:
     """The limit of one call, which begins now or when it has its thread. None for `seconds`: it has no limit."""
 
-    __slots__ = ("_began", "_loop", "_over", "_queued_at", "_seconds", "_step", "_timer", "inner")
+    __slots__ = ("_began", "_loop", "_over", "_queued_at", "_seconds", "_step", "_timer", "inner", "is_default")
 
     def __init__(self, step: str, seconds: float | None) -> None:
         self._loop = asyncio.get_running_loop()
@@ -67,9 +56,10 @@ class TimeLimit:
         self._began: float | None = self._queued_at
         """None: the call waits for a thread."""
         self.inner: InnerSteps | None = None
-        """The limit does not hold once this is used: inner steps have their own, and a question may stay open for days."""
+        self.is_default = False
+        """The default limit ends when `inner` is used: nested steps have their own, and a question may take days."""
 
-    def in_thread(self, work: Callable[[], T], check: Callable[[], None] | None = None) -> Awaitable[T]:
+    def in_thread(self, slot: Slot, work: Callable[[], T], check: Callable[[], None] | None = None) -> Awaitable[T]:
         """Make the call in a thread, unless `check` raises there."""
 
         def begin() -> T:
@@ -83,7 +73,7 @@ class TimeLimit:
                 raise RuntimeError(f"step {self._step} raised StopIteration") from error
 
         self._began = None
-        return self._loop.run_in_executor(_threads, begin)
+        return slot.run(begin)
 
     async def within(self, made: Awaitable[T], late: LateTimers, advice: str = "") -> T:
         """Await the call, and cancel that when its time is over.
@@ -121,17 +111,18 @@ class TimeLimit:
         self._timer = self._loop.call_at(self._queued_at + self._seconds, self._look, task, self._seconds)
 
     def _look(self, task: asyncio.Task[object], seconds: float) -> None:
-        if self.inner is not None and self.inner.used:
+        if self.is_default and self.inner is not None and self.inner.used:
             return
-        began, now = self._began, self._loop.time()
+        began = self._began
         if began is not None:
-            self._timer = self._loop.call_at(began + seconds, self._cancel, task)
+            self._timer = self._loop.call_at(began + seconds, self._cancel, task, seconds)
             return
-        if now - self._queued_at >= _SAY_SECONDS:
-            self._queued_at = now
-            log.warning("step %s still waits for a thread: other steps have all %d", self._step, STEP_THREADS_MAX)
         self._timer = self._loop.call_later(seconds, self._look, task, seconds)
 
-    def _cancel(self, task: asyncio.Task[object]) -> None:
+    def _cancel(self, task: asyncio.Task[object], seconds: float) -> None:
+        if self.inner is not None and self.inner.suspended:
+            # The function is not slow: a drain holds its next step back.
+            self._timer = self._loop.call_later(seconds, self._cancel, task, seconds)
+            return
         self._over = True
         task.cancel()

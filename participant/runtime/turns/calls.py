@@ -479,6 +479,10 @@ class CallRunner:
         """The calls for whose answers an agent's turn waits."""
         return [wait for wait, _ in self._callers[agent].waits.values()] if agent in self._callers else []
 
+    def callees(self, agent: str) -> list[str]:
+        """The agents for whose answers an agent's turn waits."""
+        return [wait.target for wait in self.waits_of(agent)]
+
     def sleeps(self, agent: str) -> bool:
         """Whether an agent's turn is in ``ctx.sleep``."""
         return any(each and context.self_id == agent for context, each in self._sleeps.items())

@@ -109,6 +109,8 @@ def _rests(context: Context, calls: CallRunner) -> bool:
         return False
     if order.busy or order.timers or order.stalled or order.unplaced or order.at_rest or order.trail.ahead:
         return False
+    if order.suspended:
+        return False  # it waits for the end of a drain, which wakes no sleeping turn
     waiting = steps.waiting + len(run.inner) + len(calls.ends_of_sleeps(context))
     if waiting != sum(of[0] != CALL for of in order.calls):
         return False

@@ -10,6 +10,7 @@ import asyncio
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
+from participant.agents.inner import InnerContext
 from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.steps.rules import IN_STEP, INNER
 from participant.state.fields import TURN_CONTEXT
@@ -40,6 +41,9 @@ class _Split(ThreadPoolExecutor):
         self.of_turns = of_turns
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **more: Any) -> Future[Any]:  # noqa: ANN401 - the function's own
+        inner = INNER.get()
+        if isinstance(inner, InnerContext) and inner.pool is not None and LANE.get() is not NO_LANE:
+            return inner.pool.submit(fn, *args, **more)
         if TURN_CONTEXT.get() is not None and (LANE.get() is not NO_LANE or (IN_STEP.get() and INNER.get() is None)):
             return self.of_turns.submit(fn, *args, **more)
         return super().submit(fn, *args, **more)

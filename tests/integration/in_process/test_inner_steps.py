@@ -7,7 +7,7 @@ import pytest
 
 from cleancut import Backoff, Happened, InDoubt, LocalProtocolError, NotDone, Retry, State, StepFailed, current
 from cleancut.testing import Cluster
-from participant.runtime.steps import time_limit
+from participant.runtime.steps import thread_slots
 from tests.long_turns import WAYS, Block, Desk, Go, Note, Worker, World, answer_all, interrupt, pay
 from tests.waiting import until
 
@@ -313,7 +313,7 @@ async def test_any_thread_below_a_turn_takes_steps_calls_and_asks_once(tmp_path,
 
 @pytest.mark.parametrize("as_steps", [False, True])
 async def test_threads_that_wait_for_people_do_not_use_up_their_pool(tmp_path, monkeypatch, as_steps):
-    monkeypatch.setattr(time_limit, "_threads", time_limit.DaemonThreads(2, "few"))
+    monkeypatch.setattr(thread_slots, "STEP_THREADS_MAX", 2)
 
     def tool(number):
         return current().blocking.ask(current().blocking.step(str, number))

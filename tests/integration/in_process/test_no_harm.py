@@ -15,8 +15,7 @@ import anyio
 import pytest
 
 from participant import Agent, BlockingContext, Codec, Context, DeadLetter, Participant, Retry, handler, value
-from participant.runtime.base.threads import DaemonThreads
-from participant.runtime.steps import time_limit
+from participant.runtime.steps import thread_slots
 from participant.testing import Cluster
 from protocol.errors import Overloaded
 from tests.waiting import until
@@ -278,18 +277,18 @@ class Billing(Agent, kind="billing"):
 @pytest.mark.parametrize("limit", ["own", "default"])
 @pytest.mark.parametrize("hangs", [False, True])
 async def test_the_limit_of_a_step_counts_from_when_it_has_a_thread(limit, hangs, tmp_path, monkeypatch, caplog):
-    pool, taken, agent = DaemonThreads(1, "test"), threading.Event(), Billing("main")
+    agent = Billing("main")
     agent.may_end = threading.Event()
-    monkeypatch.setattr(time_limit, "_threads", pool)
-    monkeypatch.setattr(time_limit, "_SAY_SECONDS", 0)
+    monkeypatch.setattr(thread_slots, "STEP_THREADS_MAX", 1)
+    monkeypatch.setattr(thread_slots, "_WARN_SECONDS", 1.1)
     monkeypatch.setattr("participant.agents.steps.options.STEP_SECONDS", 1)
-    pool.submit(taken.wait)
     async with Participant(agent, folder=tmp_path / "team") as team:
+        taken = team._driver.steps.gate.slots.request("another step")
         call = asyncio.create_task(team.call("billing/main", Awaits(limit)))
         await until(lambda: "charge still waits for a thread" in caplog.text, "the limit would be over")
         if not hangs:
             agent.may_end.set()
-        taken.set()
+        taken.release()
         assert ("took longer than 1 s" if hangs else "paid") in await call
         agent.may_end.set()
 
@@ -403,7 +402,7 @@ async def fill(team, agent, wait, size):
 
 @pytest.mark.parametrize("wait", ["question", "call", "step", "event"])
 async def test_a_backlog_refuses_input_only_for_its_agent(wait, tmp_path, monkeypatch):
-    monkeypatch.setattr("participant.runtime.one_folder.open_folder.LEAVE_SECONDS", 1)
+    monkeypatch.setattr("participant.runtime.life.LEAVE_SECONDS", 1)
     async with Participant(hosts=[Uploads], folder=tmp_path / "team", in_flight_bytes_max=50_000) as team:
         await fill(team, "uploads/ann", wait, 10_000)
         assert await team.call("uploads/bob", Upload("hi")) == 2

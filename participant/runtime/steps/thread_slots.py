@@ -1,0 +1,126 @@
+"""The threads in which steps run plain functions. A step reserves a *slot* before its claim, so it starts right after.
+
+A slot is held until the function returns, even if nobody waits for it any more. A function gives up its slot
+when it calls, asks or sleeps, which may take days, and when a step nested in it needs a slot or is suspended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+import os
+from collections import OrderedDict
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from participant.runtime.base.threads import DaemonThreads
+from protocol.limits import STEP_THREADS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+T = TypeVar("T")
+
+log = logging.getLogger("cleancut.participant.steps")
+
+_WARN_SECONDS: Final = 60.0
+"""The log names a step after the queue has not been empty for this long."""
+STEP_POOL: Final = DaemonThreads(None, "participant-step")
+"""The slots limit this pool. The loop's own few threads write the logs, so calls that hang must not use them up."""
+os.register_at_fork(after_in_child=STEP_POOL.reset)
+
+
+class Slot:
+    """The right to run one function in a thread, or a place in the queue for that."""
+
+    __slots__ = ("_abandoned", "_loop", "_running", "_slots", "granted", "held", "step")
+
+    def __init__(self, slots: ThreadSlots, step: str) -> None:
+        self._slots = slots
+        self._loop = asyncio.get_running_loop()
+        self._running = False
+        self._abandoned = False
+        self.step = step
+        self.held = False
+        self.granted: asyncio.Future[None] | None = None
+        """Done when the wait in the queue is over; None: a slot was free at once."""
+
+    @property
+    def is_reserved(self) -> bool:
+        """Whether the slot is held, and no earlier attempt has used it."""
+        return self.held and not self._abandoned
+
+    async def run(self, work: Callable[[], T]) -> T:
+        """Wait for the slot, run a function in a thread, and release the slot."""
+        try:
+            if not self.held and self.granted is not None:
+                await self.granted
+            return await self._loop.run_in_executor(STEP_POOL, self._in_thread, work)
+        finally:
+            self.release()
+
+    def _in_thread(self, work: Callable[[], T]) -> T:
+        self._running = True
+        try:
+            return work()
+        finally:
+            # `release` uses the two flags in the opposite order, so at least one side frees the slot.
+            self._running = False
+            if self._abandoned:
+                with suppress(RuntimeError):  # the loop is closed, so nobody waits for a slot
+                    self._loop.call_soon_threadsafe(self.release_early, context=contextvars.Context())
+
+    def release(self) -> None:
+        """Leave the queue, or free the slot as soon as its function does not run. It is safe to call this twice."""
+        self._abandoned = True
+        if not self._running:
+            self._slots.free(self)
+
+    def release_early(self) -> None:
+        """Free the slot even if its function still runs."""
+        self._slots.free(self)
+
+
+class ThreadSlots:
+    """The slots of one participant, granted in the order of the requests."""
+
+    def __init__(self) -> None:
+        self._held = 0
+        self._queue: OrderedDict[Slot, asyncio.Future[None]] = OrderedDict()
+        self._warning: asyncio.TimerHandle | None = None
+
+    def request(self, step: str, *, urgent: bool = False) -> Slot:
+        """Take a slot, or join the queue. An `urgent` request goes first: a claimed step depends on it."""
+        slot = Slot(self, step)
+        if self._held < STEP_THREADS_MAX:
+            self._held += 1
+            slot.held = True
+            return slot
+        loop = asyncio.get_running_loop()
+        slot.granted = self._queue[slot] = loop.create_future()
+        self._queue.move_to_end(slot, last=not urgent)
+        if self._warning is None:
+            self._warning = loop.call_later(_WARN_SECONDS, self._warn, context=contextvars.Context())
+        return slot
+
+    def free(self, slot: Slot) -> None:
+        """Take a slot back, and pass it to the next step in the queue."""
+        self._queue.pop(slot, None)
+        if slot.held:
+            slot.held = False
+            self._held -= 1
+        while self._queue and self._held < STEP_THREADS_MAX:
+            waiting, granted = self._queue.popitem(last=False)
+            if not granted.done():
+                self._held += 1
+                waiting.held = True
+                granted.set_result(None)
+        if self._warning is not None and not self._queue:
+            self._warning.cancel()
+            self._warning = None
+
+    def _warn(self) -> None:
+        self._warning = None
+        first = next(iter(self._queue))
+        log.warning("step %s still waits for a thread: other steps have all %d", first.step, STEP_THREADS_MAX)
