@@ -45,6 +45,8 @@ def describe_fault(fault: Any) -> str:  # noqa: ANN401 - a Fault, imported late
 
 
 FORMAT: Final = 1
+FOLLOWER: Final = "a follower"
+"""As `Fault.who`: the first worker that does not lead."""
 LEADER: Final = "leader"
 """As `Fault.who`, with `Options.one_url`: the participant that leads when the fault begins."""
 TOPOLOGIES: Final = ("mesh", "ring", "line", "star", "random", "one-way", "isolated")

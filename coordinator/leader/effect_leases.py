@@ -56,7 +56,7 @@ class EffectLeases:
         """Answer a live session, unless this leader may have been replaced without knowing it."""
         if self._is_unrivalled is not None and not self._is_unrivalled(now):
             return
-        if self._context.leases.was_awake(now):
+        if lease.evict_at is None and self._context.leases.was_awake(now):
             self._send(lease.session, asked_at)
 
     def keep(self) -> None:

@@ -153,6 +153,8 @@ class Probed(Plain, frozen=True, kw_only=True):
     found: Literal["listens", "refuses", ""]
     """``listens``: a process took the connection. ``refuses``: the machine answered that no process listens. "": everything else,
     above all no answer."""
+    request: bool = False
+    """As in the `Probe`."""
 
 
 class ProcessEnded(Plain, frozen=True, kw_only=True):
@@ -461,6 +463,8 @@ class Probe(Plain, frozen=True, kw_only=True):
     session: int
     """Of the participant."""
     address: str
+    request: bool = False
+    """Send a request instead of saying nothing. Then only an answer to it counts as ``listens``."""
 
 
 class AssembleCut(Plain, frozen=True, kw_only=True):

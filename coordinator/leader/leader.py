@@ -71,6 +71,7 @@ from coordinator.leader.events import (
     TimerFired,
     UnpinRequested,
 )
+from coordinator.leader.fitness import Fitness
 from coordinator.leader.handovers import Handovers
 from coordinator.leader.live import LiveNotes
 from coordinator.leader.members import Members
@@ -188,7 +189,10 @@ class Leader:
         self._epochs = Epochs(self._context)
         self._effect_leases = EffectLeases(self._context, needed=effect_leases, is_unrivalled=is_unrivalled)
         self._stand_ins = StandIns(self._context)
-        self._members = Members(self._context, self._epochs.where, settle_ns, self._effect_leases, self._stand_ins)
+        self.fitness = Fitness(self._context, can_commit=is_unrivalled)
+        self._members = Members(
+            self._context, self._epochs.where, settle_ns, self._effect_leases, self._stand_ins, self.fitness
+        )
         self._rollbacks = Rollbacks(self._context, fences, self._stand_ins)
         self._handovers = Handovers(self._context)
         self._rules = Rules(self._context)
@@ -296,6 +300,7 @@ class Leader:
         if isinstance(message, Heartbeat):
             self.collector.bases[lease.session] = message.base
             self._members.wrote(lease.participant, message.written)
+            self.fitness.reported(lease.session, message.alerts, now)
             self._epochs.heartbeat(lease.session, message.open_epochs)
         else:
             self._epochs.progress(lease, message, now)
@@ -322,6 +327,7 @@ class Leader:
             case ParticipantBusy():
                 if (lease := self._context.leases.lease(event.session)) is not None:
                     self._context.leases.busy(lease, now)
+                    self.fitness.busy(lease.session, now)
                     self._rollbacks.restoring.busy(lease, now)
             case Disconnected():
                 self._members.disconnected(event, now)
@@ -566,6 +572,7 @@ class Leader:
             case Heartbeat():
                 self.collector.bases[lease.session] = message.base
                 self._members.wrote(lease.participant, message.written)
+                self.fitness.reported(lease.session, message.alerts, now)
                 if MISSING_AGENT in message.alerts.totals:
                     self._handovers.missing(message.alerts, now)
                 self._epochs.heartbeat(lease.session, message.open_epochs)

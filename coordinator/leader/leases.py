@@ -41,6 +41,8 @@ class Lease(msgspec.Struct, kw_only=True):
     """When this leader saw its connection close; None: it is connected, or has not connected to this leader yet."""
     listens: bool = False
     """Its port accepted the last probe, so a closed connection does not mean that the process has ended."""
+    evict_at: int | None = None
+    """When it will be evicted as unfit (`coordinator.leader.fitness`). Its effect lease is not renewed meanwhile."""
     newcomer: bool = False
     """It became a member with the current topology version, and this leader saw that."""
     grace_ns: int = 0

@@ -71,6 +71,7 @@ if TYPE_CHECKING:
     from coordinator.leader.context import LeaderContext
     from coordinator.leader.effect_leases import EffectLeases
     from coordinator.leader.events import Disconnected, Probed, ProcessEnded
+    from coordinator.leader.fitness import Fitness
     from coordinator.leader.leases import Lease
     from coordinator.leader.stand_ins import StandIns
     from coordinator.ledger import ParticipantRecord, Result
@@ -94,11 +95,19 @@ class Members:
         settle_ns: A join or leave waits this long for others.
         effect_leases: Has the rule that a participant is told when it registers.
         stand_ins: Knows which host may register for a lost participant.
+        fitness: Knows which workers cannot commit or cannot be reached.
     """
 
     def __init__(
-        self, context: LeaderContext, where: Where, settle_ns: int, effect_leases: EffectLeases, stand_ins: StandIns
+        self,
+        context: LeaderContext,
+        where: Where,
+        settle_ns: int,
+        effect_leases: EffectLeases,
+        stand_ins: StandIns,
+        fitness: Fitness,
     ) -> None:
+        self._fitness = fitness
         self._stand_ins = stand_ins
         self._effect_leases = effect_leases
         self._context = context
@@ -137,6 +146,7 @@ class Members:
         self._before.clear()
         self._settled_at, self._gaps = None, ledger.state.gaps
         self._prober.clear()
+        self._fitness.clear()
         self._context.leases.begin(((each.id, each.session) for each in ledger.participants.all() if each.live), now)
         for record in ledger.participants.all():
             if record.live:
@@ -248,7 +258,13 @@ class Members:
                 continue
             if context.proposals.full:
                 return
+            objection = self._fitness.objection(message, now)
+            if objection is None:
+                continue
             del self._waiting[connection]
+            if objection:
+                self.refuse_for_now(connection, objection)
+                continue
             self._proposed[message.participant] = (connection, message)
             self._before[message.participant] = "" if known is None else known.boot_id
             self._propose_next_part(message, 0)
@@ -304,7 +320,9 @@ class Members:
             if record is None or record.boot_id == message.boot_id:
                 continue
             if without_key(record.address) == without_key(message.address):
-                self._mark_lost(lease, f"disconnected, and a new process listens at {without_key(record.address)}", now)
+                self._mark_lost(
+                    lease, f"disconnected, and another process listens at {without_key(record.address)}", now
+                )
 
     def announced(self, participant: str, result: Result) -> None:
         """A part of a long list of agents is in the ledger: propose the next part."""
@@ -426,6 +444,7 @@ class Members:
         state = context.ledger.state
         record = context.ledger.participants.by_session(session)
         self._prober.attached(session, "" if record is None else record.address, now)
+        self._fitness.attached(session, message, now)
         context.send(
             session,
             Registered(
@@ -503,11 +522,16 @@ class Members:
                     )
 
     def keep_probing(self, now: Instant) -> None:
-        """Probe the addresses of participants whose connection has closed."""
+        """Probe the addresses of participants whose connection has closed, and evict workers that are unfit."""
         self._prober.keep(now)
+        for lease, cause in self._fitness.check(now):
+            self._mark_lost(lease, cause, now)
 
     def probed(self, event: Probed, now: Instant) -> None:
         """An address was probed: a participant that does not listen there any more is lost."""
+        if event.request:
+            self._fitness.answered(event, now)
+            return
         lease = self._prober.answered(event, now)
         if lease is not None:
             gone = f"disconnected ({lease.why_gone or 'no reason given'})"

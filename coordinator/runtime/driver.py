@@ -72,7 +72,7 @@ from coordinator.leader.fences import read_epoch_from_store
 from coordinator.ledger import SealCommand, encode_command
 from coordinator.runtime.collector.collecting import Collecting
 from coordinator.runtime.participants.connections import CLOSE_ORDERED, ParticipantHub
-from coordinator.runtime.participants.probes import PROBES_MAX, probe
+from coordinator.runtime.participants.probes import PROBES_MAX, probe, request_liveness
 from protocol.control.messages import Register
 from protocol.epochs.digests import digest, manifest_key, snapshot_key
 from protocol.errors import ConfigError, LimitExceeded, ObjectConflict, Refused, SnapshotError, Unreachable
@@ -175,6 +175,7 @@ class Driver:
         fences: Stores and sinks by the names that the machine has for them.
         threads: Makes a pool of so many threads of a name, for blocking work on the store.
         probe: Whether anybody listens at an address.
+        request_liveness: Whether a participant answers at an address.
         keep_ages: Keeps the machine's notes of when things happened. Blocks.
     """
 
@@ -194,6 +195,7 @@ class Driver:
         fences: Mapping[str, Fence],
         threads: Callable[[int, str], concurrent.futures.Executor] = concurrent.futures.ThreadPoolExecutor,
         probe: Callable[[str], Awaitable[Found]] = probe,
+        request_liveness: Callable[[str], Awaitable[Found]] = request_liveness,
         keep_ages: Callable[[Mapping[str, int]], None] = lambda _: None,
     ) -> None:
         self.leader = leader
@@ -224,6 +226,7 @@ class Driver:
             lambda work: self.in_thread(work, threads=self._history_threads),
         )
         self._probe_address = probe
+        self._request_liveness = request_liveness
         self._probes = asyncio.Semaphore(PROBES_MAX)
         self._keep_ages = keep_ages
         self._ages: dict[str, int] | None = None
@@ -389,9 +392,10 @@ class Driver:
         self.feed(JobEnded(number=order.number, outcome=await self.collecting.run(order.job)))
 
     async def _probe(self, order: Probe) -> None:
+        ask = self._request_liveness if order.request else self._probe_address
         async with self._probes:
-            found = await self._probe_address(order.address)
-        self.feed(Probed(session=order.session, address=order.address, found=found))
+            found = await ask(order.address)
+        self.feed(Probed(session=order.session, address=order.address, found=found, request=order.request))
 
     async def _assemble(self, order: AssembleCut) -> None:
         begun = self._clock.now()

@@ -1,6 +1,7 @@
 """Alerts: what holds work up at a participant, and may need a person. Heartbeats carry them to the leader.
 
-An alert describes the present. It ends when a heartbeat no longer has it. No machine decides anything by it.
+An alert describes the present. It ends when a heartbeat no longer has it. The leader evicts a worker by two of
+them (`coordinator.leader.fitness`).
 
 They also carry `Restart`: what a participant that logs its turns says about its next restart.
 """
@@ -24,6 +25,8 @@ BLOCKED_LOOP: Final = "blocked-loop"
 """Code holds the participant's event loop."""
 UNREACHABLE_PEER: Final = "unreachable-peer"
 """Nothing comes from another participant, although the leader hears both."""
+NOT_JOINED: Final = "not-joined"
+"""A worker runs and reaches the database, but has no session. The leader finds this out itself."""
 FAILED_START: Final = "failed-start"
 """An agent's ``on_start``, ``on_restored`` or migration has failed, and is tried again."""
 MISSING_CODE: Final = "missing-code"
@@ -66,6 +69,7 @@ KINDS: Final = (
     DATABASE_AWAY,
     BLOCKED_LOOP,
     UNREACHABLE_PEER,
+    NOT_JOINED,
     RULE_BROKEN,
     RULE_UNKNOWN,
     FAILED_START,

@@ -93,3 +93,5 @@ class Whereabouts(NamedTuple):
     """That, and some coordinators that pass requests on."""
     failure: SnapshotError | None = None
     """Why the coordinator has ended."""
+    unready: tuple[str, ...] = ()
+    """Why the worker should get no traffic."""

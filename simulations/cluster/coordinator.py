@@ -30,6 +30,7 @@ from coordinator.ledger import Ledger
 from coordinator.policy import PolicySettings
 from coordinator.runtime.driver import REQUEST_SECONDS_MAX, Clock, Driver
 from coordinator.runtime.http.errors import ApiError
+from coordinator.runtime.participants.probes import REQUEST_SECONDS
 from protocol.epochs.digests import digest, snapshot_key
 from protocol.errors import Refused, Unreachable
 from protocol.ids import Instant
@@ -278,6 +279,7 @@ class CoordinatorLife(Process):
             fences=self._fences(),
             threads=lambda count, _: SimulatedThreads(cluster, self, random, count),
             probe=self._probe_address,
+            request_liveness=self._request_liveness,
             keep_ages=self._keep_ages,
         )
         self.driver.life, self.driver.heads = self, HeadsRead(cluster.probes)
@@ -298,6 +300,20 @@ class CoordinatorLife(Process):
     async def _probe_address(self, address: str) -> Found:
         await asyncio.sleep(self.cluster.probe_travel() / 1e9)
         return self.cluster.found_at(self.name, address)
+
+    async def _request_liveness(self, address: str) -> Found:
+        cluster = self.cluster
+        name = address.removeprefix("ws://").partition(":")[0]
+        deadline = self.now + int(REQUEST_SECONDS * 1e9)
+        await asyncio.sleep(cluster.probe_travel() / 1e9)
+        while self.now < deadline:
+            # A process that joins while another worker recovers its log does not own its name yet.
+            lives = [life for life in (cluster.lives.get(name), *cluster.fleet.beside) if life and life.name == name]
+            is_blocked = name in cluster.fleet.unreachable or cluster.control_blocked(name, self.name)
+            if not is_blocked and any(life.alive and life.asleep is None for life in lives):
+                return "listens"
+            await asyncio.sleep(REQUEST_SECONDS / 20)
+        return ""
 
     def _fences(self) -> dict[str, Fence]:
         cluster = self.cluster

@@ -91,6 +91,8 @@ class Fleet:
         self.vanished: list[str] = []
         self.cut_off: list[str] = []
         """Machines whose frames are lost."""
+        self.unreachable: list[str] = []
+        """Machines whose port for peers answers nobody."""
         self.server = Server(cluster)
         self.next_stand_in: list[Callable[[StandInLife], None]] = []
         self.next_arrival: list[Callable[[ParticipantLife], None]] = []
@@ -134,6 +136,10 @@ class Fleet:
             self._cluster.probes.hit("stand_in.lost_with_host")
             each.end("its host has ended")
 
+    def loses_frames(self, machine: str) -> bool:
+        """Whether nothing passes between this machine and its peers."""
+        return machine in self.cut_off or machine in self.unreachable
+
     def waits(self, name: str) -> bool:
         """Whether the participant's own process runs beside its stand-in, so that its supervisor starts no other."""
         return any(life.name == name and life.host is None for life in self.beside)
@@ -157,6 +163,7 @@ class Fleet:
     def heal(self) -> None:
         """End all faults."""
         self.cut_off = []
+        self.unreachable = []
         self.server.heal()
         for life in self.beside:
             life.resume()

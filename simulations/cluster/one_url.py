@@ -21,6 +21,7 @@ from coordinator.vigil import Vigil
 from participant.runtime.connection.in_database import LeaderNews, WorkerControl
 from protocol.control.embedded import Whereabouts
 from protocol.errors import StoreError
+from protocol.ids import Instant
 from protocol.limits import LEAD_NS
 from protocol.system.disk_space import SERVER_AWAY
 from simulations.cluster.connections import URL
@@ -134,6 +135,7 @@ class WorkerCoordinator(CoordinatorLife):
             candidate=True,
             first_policy=PolicySettings(silence_timeout_ns=self.cluster.options.lease_ns),
             probe=self._probe_api,
+            was_contacted=lambda: self.machine.fitness.was_contacted(Instant(self.now)),
         )
         self.rows.election.url = f"http://{self.name}:1"
         return self.rows

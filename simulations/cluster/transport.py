@@ -55,7 +55,7 @@ class SimulatedTransport:
         if not self._life.alive or peer not in self._life.peers:
             return False
         self.sent = frame
-        if self._life.place not in self._cluster.fleet.cut_off:
+        if not self._cluster.fleet.loses_frames(self._life.place):
             self._cluster.network.send(self._life, peer, frame)
         return True
 
@@ -67,7 +67,7 @@ class SimulatedTransport:
 
     def frame_received(self, frame: bytes) -> None:
         """A frame is here."""
-        if self._sink is not None and self._life.place not in self._cluster.fleet.cut_off:
+        if self._sink is not None and not self._cluster.fleet.loses_frames(self._life.place):
             self._life.observer.frame = frame
             try:
                 if self._cluster.seals is None:

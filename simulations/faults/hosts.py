@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from coordinator.leader.events import RestoreRequested
 from protocol.errors import SnapshotError
 from simulations.faults.disaster import recover
+from simulations.faults.failovers import expect_failover
 from simulations.faults.operators.operator import REASON
 from simulations.faults.routine import OPERATIONS, operate
 from simulations.world.event_queue import MS
@@ -205,6 +206,16 @@ def _end_cut_off(cluster: SimulatedCluster, fault: Fault) -> None:
     cluster.unblock_control(fault.who, "")
 
 
+def _unreachable(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
+    """A worker reaches the leader and the database, but its own port answers nobody."""
+    cluster.fleet.unreachable.append(fault.who)
+    return True
+
+
+def _end_unreachable(cluster: SimulatedCluster, fault: Fault) -> None:
+    cluster.fleet.unreachable.remove(fault.who)
+
+
 def _down(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
     cluster.fleet.server.down.append(fault.who)
     return True
@@ -234,6 +245,8 @@ FLEET_KINDS: Final[dict[str, tuple[Any, Any]]] = {
     "move-in-claim": (_move_in_claim, None),
     "recover": (recover, None),
     "cut-off": (_cut_off, _end_cut_off),
+    "expect-failover": (expect_failover, None),
+    "unreachable": (_unreachable, _end_unreachable),
     "database-down": (_down, _end_down),
     "database-unheard": (_unheard, _end_unheard),
     **dict.fromkeys(OPERATIONS, (operate, None)),

@@ -23,7 +23,7 @@ from simulations.faults.operators.asking import ask
 from simulations.faults.operators.forking import take_fork
 from simulations.faults.operators.operator import REASON
 from simulations.faults.operators.requests import Wish
-from simulations.options import LEADER, PATIENT_NS, Fault
+from simulations.options import FOLLOWER, LEADER, PATIENT_NS, Fault
 from simulations.oracles.stored.rot import check_listing
 from simulations.world.event_queue import SECOND
 from simulations.world.names import first_of
@@ -59,6 +59,9 @@ class Injector:
             return
         if fault.who == LEADER:
             fault = replace(fault, who="p1" if cluster.log.leader is None else cluster.log.leader.place)
+        elif fault.who == FOLLOWER:
+            first_leads = cluster.log.leader is None or cluster.log.leader.place == "p1"
+            fault = replace(fault, who="p2" if first_leads else "p1")
         cluster.trace.note(cluster.world.now, "fault", fault.kind, fault)
         begin, end = KINDS[fault.kind]
         if begin(cluster, fault, self):

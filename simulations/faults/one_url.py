@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from protocol.limits import LEAD_NS
+from simulations.faults.failovers import draw_failover
 from simulations.faults.fleet import draw_fleet
 from simulations.options import LEADER, Fault, Run
 from simulations.oracles.election import LONELY_NS
@@ -12,6 +13,8 @@ from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform, stream
 from simulations.world.topologies import names_of
 
+FAILOVER_EVERY: Final = 16
+"""The last of so many consecutive seeds measures a failover with the default silence timeout."""
 _BUSY_ONE_OF: Final = 10
 """The other worlds only pass a baton around, at a fifth of the cost."""
 _LONELY_ONE_OF: Final = 100
@@ -30,6 +33,8 @@ def draw_one_url(seed: int) -> Run:
     options.one_url = options.brisk = True
     options.markers = "in-use"
     options.lease_ns, options.takeover_ns = LEAD_NS, MS
+    if (seed + 1) % FAILOVER_EVERY == 0:
+        return draw_failover(options, seed // FAILOVER_EVERY)
     options.tick_ns, options.interval_ns = max(options.tick_ns, 1500 * MS), max(options.interval_ns, 1500 * MS)
     faults = [each for each in run.faults if each.kind not in _NOT_HERE and random.chance(1, 2)]
     if options.nodes > 2 or not random.chance(1, _BUSY_ONE_OF):

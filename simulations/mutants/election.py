@@ -71,4 +71,4 @@ def stays_with_leader(patcher: Patcher) -> None:
 
 def never_stands_back(patcher: Patcher) -> None:
     """A leader that no other worker reaches keeps the lease."""
-    patcher.method(Election, "count_others", lambda _: lambda self, now, *, seats, heard: None)
+    patcher.method(Election, "count_others", lambda _: lambda self, now, **evidence: None)

@@ -17,6 +17,7 @@ from simulations.mutants import busy as at_busy
 from simulations.mutants import calls as at_calls
 from simulations.mutants import cancels as at_cancels
 from simulations.mutants import dead_letters as at_letters
+from simulations.mutants import detection as at_detection
 from simulations.mutants import disasters as at_disasters
 from simulations.mutants import drivers as at_drivers
 from simulations.mutants import edges as at_edges
@@ -1564,6 +1565,35 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a database that was away costs the leader's worker its agents",
         patch=at_stand_ins.outage_unseen,
         **_ONE_URL,
+    ),
+    "impatient-with-workers": Mutant(
+        what="a worker that pauses for seconds is replaced",
+        patch=at_detection.impatient_with_workers,
+        blind=False,
+        workload="routine",
+    ),
+    "impatient-with-leader": Mutant(
+        what="a leader that pauses for seconds is replaced",
+        patch=at_detection.impatient_with_leader,
+        blind=False,
+        workload="routine",
+    ),
+    "leader-port-ignored": Mutant(
+        what="a dead leader gets the whole silence timeout", patch=at_detection.leader_port_ignored, **_ONE_URL
+    ),
+    "worker-port-ignored": Mutant(
+        what="a worker that died with the leader gets the whole silence timeout",
+        patch=at_detection.worker_port_ignored,
+        **_ONE_URL,
+    ),
+    "unreachable-admitted": Mutant(
+        what="a worker that nobody reaches may join", patch=at_detection.unreachable_admitted, **_ONE_URL
+    ),
+    "unreachable-kept": Mutant(
+        what="a worker that becomes unreachable keeps its shards", patch=at_detection.unreachable_kept, **_ONE_URL
+    ),
+    "failed-commits-ignored": Mutant(
+        what="a worker that cannot commit keeps its shards", patch=at_detection.failed_commits_ignored, **_ONE_URL
     ),
     "never-stands-back": Mutant(
         what="a leader that no other worker reaches keeps the lease", patch=at_election.never_stands_back, **_ONE_URL

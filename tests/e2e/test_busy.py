@@ -24,6 +24,7 @@ def cluster(tmp_path):
     cluster = CliCluster(tmp_path / "c", 1, "--https")
     try:
         cluster.start("c1")
+        block_until(lambda: cluster.cleancut("policy", "set", "--silence-timeout", "3s").returncode == 0)
         cluster.run("busy", [sys.executable, "-m", "tests.e2e.busy_process", str(cluster.folder)], until="member")
         yield cluster
     finally:

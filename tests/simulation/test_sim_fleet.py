@@ -33,7 +33,10 @@ def test_nothing_is_lost_or_undone_in_any_kind_of_world():
     assert {f"database.{each}" for each in troubles} <= reached.keys()
     assert {
         "stand_in.lost_with_host",
-        *(f"fault.{kind}" for kind in FLEET_KINDS.keys() - {*OPERATIONS, "vanish-beginning"}),
+        *(
+            f"fault.{kind}"
+            for kind in FLEET_KINDS.keys() - {*OPERATIONS, "expect-failover", "unreachable", "vanish-beginning"}
+        ),
     } <= reached.keys()
 
 

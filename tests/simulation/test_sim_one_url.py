@@ -2,6 +2,7 @@
 
 import pytest
 
+from simulations.faults.one_url import FAILOVER_EVERY
 from simulations.run import run
 from simulations.sweeps.seeds import drawn
 
@@ -27,3 +28,8 @@ def test_the_seeds_reach_each_fate_of_a_write():
     fates = ("statement_lost", "answer_lost", "statement_late", "write_refused", "taken_again")
     wanted = {"log.snapshot_installed", *(f"rows.{each}" for each in fates)}
     assert wanted <= {probe for seed in range(12, 150) for probe in probes_of(seed)}
+
+
+@pytest.mark.parametrize("scenario", range(1, 7))
+def test_a_dead_silent_or_unfit_worker_is_replaced_in_time(scenario):
+    assert "failover.in_time" in probes_of(scenario * FAILOVER_EVERY - 1)

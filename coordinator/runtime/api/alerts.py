@@ -83,6 +83,10 @@ class ClusterAlerts:
             known[participant] = known.get(participant, Alerts()).plus(undone)
         for participant, about_rule in rule_alerts(service.ledger):
             known[participant] = known.get(participant, Alerts()).plus([about_rule])
+        outsiders = getattr(service, "outsiders", None)  # only a worker's coordinator has them
+        if outsiders is not None:
+            for worker, not_joined in outsiders.alerts.items():
+                known[worker] = known.get(worker, Alerts()).plus([not_joined])
         return {
             "takeover": takeover(service),
             "waiting": hub.waiting.document(records),

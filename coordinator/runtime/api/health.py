@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.restart_words import in_words
 from coordinator.runtime.api.alerts import alert_checks
+from protocol.control.alerts import NOT_JOINED
 from protocol.control.embedded import COORDINATOR_ID
 from protocol.system.disk_space import WAY_OUT
 
@@ -144,6 +145,8 @@ def _participants(status: dict[str, Any]) -> dict[str, Any]:
         detail = f"all are gone; lost: {_names(lost)}"
     elif down:
         detail += f"; down: {_names(down)}"
+    if not_joined := (status.get("alerts") or {}).get("totals", {}).get(NOT_JOINED):
+        detail += f"; {not_joined} more running, but not joined"
     hint = "start them again; `cleancut participants` and their logs say why they are gone"
     if up is None and not down:
         hint = "only a leader knows it"

@@ -102,6 +102,22 @@ class RowGroup:
         return None if self.election.is_free else self.election.head
 
     @property
+    def joined(self) -> set[str]:
+        """Ids of the workers that have a session."""
+        return {
+            record.id for record in self._ledger.state.participants.values() if record.live and not record.stands_in
+        }
+
+    @property
+    def unready(self) -> tuple[str, ...]:
+        """Why this worker should get no traffic, as far as the database shows."""
+        if self.trouble:
+            return ("the database cannot be used",)
+        if self.election.is_outside:
+            return ("this worker has no session: it and the leader must be able to reach each other",)
+        return ()
+
+    @property
     def whereabouts(self) -> Whereabouts:
         """For this coordinator's worker."""
         head, own = self.election.head, self.election.url
@@ -230,8 +246,7 @@ class RowGroup:
     def _note_sessions(self) -> None:
         election = self.election
         if election.url:
-            records = self._ledger.state.participants.values()
-            workers = {record.id for record in records if record.live and not record.stands_in}
+            workers = self.joined
             own = election.holder.rpartition(".")[0]
             leader = election.head.holder.rpartition(".")[0]
             election.own_worker(self._now(), has_session=own in workers, others_have=bool(workers - {own, leader}))

@@ -27,6 +27,7 @@ from coordinator.policy import FIRST_POLICY, MILLISECOND_NS
 from coordinator.runtime.api.app import build_app
 from coordinator.runtime.changes import Changes
 from coordinator.runtime.database.group import RowGroup
+from coordinator.runtime.database.outsiders import POLL_SECONDS, READ_SEATS, Outsiders
 from coordinator.runtime.database.recovery import recover_if_older
 from coordinator.runtime.database.rows import LedgerRows
 from coordinator.runtime.disasters.copies import LedgerCopies
@@ -39,10 +40,10 @@ from coordinator.runtime.http.listener import IDLE_SECONDS_MAX, Listener, raise_
 from coordinator.runtime.ledger_events import LedgerEvents
 from coordinator.vigil import Vigil
 from protocol.control.hosts import WORKERS_HEADER
-from protocol.errors import RecoveryError, Refused, SnapshotError, Unreachable
+from protocol.errors import RecoveryError, Refused, SnapshotError, StoreError, Unreachable
 from protocol.host_certificates import server_context
 from protocol.ids import CoordinatorId
-from protocol.limits import LEAD_NS
+from protocol.limits import LEAD_NS, LEADERS_SEATS_MAX
 from protocol.postgres.cluster import TABLES
 from protocol.postgres.pool import Pool
 from protocol.postgres.receipts import Receipts
@@ -138,6 +139,7 @@ class DatabaseService:
             leadership=self._leadership,
             candidate=candidate,
             first_policy=policy,
+            was_contacted=self._was_contacted,
         )
         leader = Leader(
             self.ledger,
@@ -161,6 +163,7 @@ class DatabaseService:
             fences={STORE_FENCE: StoreFence(self.store, cluster.name)},
         )
         self.driver.defers_restores = command
+        self.outsiders = Outsiders()
         self._vigil = Vigil()
         self.driver.hub.said_busy = lambda worker: self._vigil.busy(worker, self.clock.now())
         self._copies = LedgerCopies(self.ledger, self.driver, self.store, self.keys)
@@ -229,10 +232,24 @@ class DatabaseService:
         self._rounds = asyncio.create_task(self._take_part(), name="election")
 
     async def _take_part(self) -> None:
+        watch = asyncio.create_task(self._watch_outsiders(), name="outsiders")
         try:
             await self.group.run()
         except Exception as error:  # noqa: BLE001 - a driver's edge: a replica that cannot follow must end
             self.fail(error)
+        finally:
+            watch.cancel()
+
+    async def _watch_outsiders(self) -> None:
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            seats = []
+            # Each commit of the leader returns the seats' URLs, so a healthy fleet needs no further statement.
+            listed = len(self.group.rows.seats)
+            if self.leads and (listed > len(self.group.joined) or listed == LEADERS_SEATS_MAX):
+                with suppress(StoreError):
+                    seats = await asyncio.wrap_future(self._thread.submit(self._pool.run, READ_SEATS))
+            self.outsiders.update(seats, self.group.joined)
 
     def fail(self, error: BaseException) -> None:
         """Stop taking part, so that another coordinator leads."""
@@ -262,6 +279,9 @@ class DatabaseService:
         self._thread.shutdown(wait=False)
 
     # --- the group ---
+
+    def _was_contacted(self) -> bool:
+        return self.driver.leader.fitness.was_contacted(self.clock.now())
 
     def _leadership(self, leads: bool, term: int) -> None:  # noqa: FBT001 (the shape of the group's callback)
         election = self.group.election
@@ -340,8 +360,7 @@ class DatabaseService:
 
     def unready(self) -> list[str]:
         """Why this coordinator cannot do its part; empty: it can."""
-        away = ["the database cannot be used"] if self.group.trouble else []
-        return away + ([] if self.leader_id else ["no leader"])
+        return [*self.group.unready, *([] if self.leader_id else ["no leader"])]
 
     def probe_store(self) -> None:
         """Write and delete a small object. Blocks, and raises `StoreError`."""

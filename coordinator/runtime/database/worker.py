@@ -106,7 +106,7 @@ class WorkerCoordinator:
         return self._whereabouts()
 
     def _whereabouts(self) -> Whereabouts:
-        return self.service.group.whereabouts._replace(failure=self.service.failure)
+        return self.service.group.whereabouts._replace(failure=self.service.failure, unready=self.service.group.unready)
 
     async def _watch(self, tell: Callable[[Whereabouts], None]) -> None:
         told = None

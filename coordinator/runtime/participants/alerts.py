@@ -24,6 +24,7 @@ from protocol.control.alerts import (
     LOST_INPUT,
     MISSING_AGENT,
     MISSING_CODE,
+    NOT_JOINED,
     OUTPUT_IN_DOUBT,
     RETRYING,
     RULE_BROKEN,
@@ -73,6 +74,12 @@ _WORDS: Final = {
         "channels do not work",
         "messages between {participant} and {peer} wait; mend the network or the broker, "
         "or give each an address that the other can reach, with `listen=` and `advertise=`",
+    ),
+    NOT_JOINED: Words(
+        "worker has not joined",
+        "workers have not joined",
+        "the log of {participant} says why. Workers must reach each other on both ports: check the firewall, "
+        "`listen=`, `advertise=` and `http=`. On a platform without a private network, run only one worker",
     ),
     RULE_BROKEN: Words(
         "broken rule",
@@ -202,7 +209,7 @@ def alert(participant: str, found: Alert) -> dict[str, Any]:
         rule=shlex.quote(found.detail.partition(" ")[0]),
     )
     return {
-        # disk-full, database-away, blocked-loop, unreachable-peer, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, incomplete-history, async-standby or retrying
+        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, incomplete-history, async-standby or retrying
         "kind": found.kind,
         "participant": participant,  # that reports it
         "agent": found.agent or None,  # that it concerns; null: none

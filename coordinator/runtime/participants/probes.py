@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from contextlib import closing
 from typing import Final, Literal, TypeAlias
 from urllib.parse import urlsplit
 
@@ -16,6 +17,8 @@ PROBE_SECONDS: Final = 2.0
 """Time limit of a probe. It allows for one lost packet."""
 HANG_UP_SECONDS: Final = 0.05
 """A proxy in front of a closed port accepts the connection, and closes it within this time."""
+REQUEST_SECONDS: Final = 5.0
+"""Time limit of a request. A worker that joins waits twice as long for the leader's answer."""
 PROBES_MAX: Final = 64
 """Connections at the same time. All participants of a cluster may come, or lose their connection, at one moment."""
 
@@ -50,6 +53,22 @@ async def probe(address: str) -> Found:
     except (OSError, ValueError, TimeoutError):
         return ""  # no such host, no way there, no answer
     return "refuses" if refused and refused == len(places) else ""
+
+
+async def request_liveness(address: str) -> Found:
+    """Send ``GET /livez``. An accepted connection alone proves little: a proxy or a firewall may accept all of them."""
+    try:
+        parts = urlsplit(address)
+        if not parts.hostname or not parts.port:
+            return ""
+        async with asyncio.timeout(REQUEST_SECONDS):
+            reader, writer = await asyncio.open_connection(parts.hostname, parts.port)
+            with closing(writer):
+                writer.write(f"GET /livez HTTP/1.1\r\nHost: {parts.netloc}\r\nConnection: close\r\n\r\n".encode())
+                status = await reader.readline()
+    except (OSError, ValueError):
+        return ""
+    return "listens" if status.startswith(b"HTTP/1.1 200") else ""
 
 
 async def _stays_open(connection: socket.socket) -> bool:

@@ -53,6 +53,11 @@ class WorkerControl(ControlClient):
         super().__init__(coordinators=news.urls, token=token, tls=news.tls, dialer=dialer)
         self._news, self.urls, self.authority = news, news.urls, news.authority
 
+    @property
+    def unready(self) -> tuple[str, ...]:
+        """See `Whereabouts.unready`."""
+        return self._news.last.unready
+
     def beside(self, token: str) -> WorkerControl:
         """Another connection, for a stand-in."""
         return WorkerControl(self._news, token)

@@ -19,7 +19,7 @@ import asyncio
 import json
 import socket
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import urlsplit
 
 import msgspec
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 
     from participant.machine.events import EnterTopology
     from participant.runtime.build import Resources
+    from participant.runtime.connection.in_database import WorkerControl
     from participant.runtime.outside.input_gate import InputGate
     from participant.runtime.outside.replies import Replies
     from participant.runtime.outside.streams import Streams
@@ -86,6 +87,7 @@ class HostApi(Part):
         self._core = core
         self._store = resources.store
         self._control = resources.control
+        self._log = resources.shared_log
         self._wire = resources.wire
         self._lease = lease
         self._gate = gate
@@ -121,6 +123,11 @@ class HostApi(Part):
             return ["it is leaving"]
         if not core.lifetime.member.is_set():
             return ["it is no member of the cluster yet"]
+        if getattr(self._control, "of_workers", False):
+            if self._log is not None and self._log.space.lacking:
+                return ["it cannot commit to the database"]
+            if reasons := cast("WorkerControl", self._control).unready:
+                return list(reasons)
         return await self._unfit() if self._running else ["its agents wait for a rollback to end"]
 
     @property

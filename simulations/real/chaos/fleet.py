@@ -244,9 +244,15 @@ class Fleet:
             if not child.running:
                 raise ClusterFailed(f"{child.name} ended by itself with {child.returncode}: {child.last_lines(3)}")
 
+    def _variables(self) -> dict[str, str]:
+        """What is added to the environment of each host."""
+        return {}
+
     async def _start(self, host: str, module: str, *words: str) -> children.Child:
         command = [*self._network.on(host), sys.executable, "-m", module, *words]
-        child = await children.start(host, command, log=self._folder / "logs" / f"{host}.log")
+        child = await children.start(
+            host, command, log=self._folder / "logs" / f"{host}.log", variables=self._variables()
+        )
         self._stack.push_async_callback(kill, child)
         return child
 

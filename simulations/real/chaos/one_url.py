@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 
 import aiohttp
 
+from coordinator.runtime.database.worker import SILENCE_VARIABLE
 from participant import Client
 from protocol.errors import StoreError
 from protocol.postgres.cluster import Cluster, read_cluster
@@ -39,6 +40,11 @@ class OneUrl(Fleet):
 
     kinds = get_args(OneUrlKind)
     may_go_back = False
+    silence: str | None = "2s"
+    """The silence timeout, short enough for a pause to cause a failover; None: the default."""
+
+    def _variables(self) -> dict[str, str]:
+        return {SILENCE_VARIABLE: self.silence or ""}
 
     async def _set_up(self, store: str, durability: str) -> Callers:
         del store, durability

@@ -1,7 +1,7 @@
 """The rules of the lease row, without a database."""
 
 from coordinator.election import Election, Found, Head
-from protocol.limits import LEAD_NS, LEDGER_ROWS_APART, SEAT_NS
+from protocol.limits import LEAD_NS, LEDGER_ROWS_APART, SEAT_NS, SILENCE_NS
 
 
 def follower(head, now=0):
@@ -112,3 +112,52 @@ def test_a_worker_that_has_long_been_without_a_session_lets_the_others_go_first(
     assert takes(9 * LEAD_NS, 9 * LEAD_NS, has_session=True)
     assert not takes(9 * LEAD_NS, 10 * LEAD_NS, has_session=False)
     assert takes(9 * LEAD_NS, 11 * LEAD_NS, has_session=False)
+
+
+def look(election, now, head=None):
+    election.looked(Found(head or election.head, None, ()), now, now)
+    return election
+
+
+def test_a_silent_leader_gets_the_whole_timeout_unless_its_port_is_closed():
+    head = Head(term=1, holder="a", beat=1, url="https://a:1")
+    other = follower(head)
+    other.silence_ns = SILENCE_NS
+    other.port_closed(head)
+    assert not look(other, LEAD_NS - 1).is_free
+    assert look(other, LEAD_NS).is_free
+
+    look(other, LEAD_NS, head._replace(beat=2))  # it is alive after all
+    assert look(other, LEAD_NS + SILENCE_NS - 1).wants_probe
+    assert not other.is_free
+    assert look(other, LEAD_NS + SILENCE_NS).is_free
+
+
+def test_a_leader_outlasts_a_slow_commit_but_knows_that_it_may_have_a_rival():
+    first = leader()
+    first.silence_ns = SILENCE_NS
+    append(first)
+    assert 5 * LEAD_NS < first.leads_until < SILENCE_NS
+    assert first.is_unrivalled(LEAD_NS // 2)
+    assert not first.is_unrivalled(LEAD_NS)
+
+
+def test_workers_that_all_cannot_reach_each_other_do_not_pass_the_lease_around():
+    election = follower(leader().head)
+    election.own_worker(0, has_session=False)
+    look(election, 4 * SEAT_NS, Head(term=1, beat=9))
+    election.confirmed(election.take(5 * SEAT_NS, above=0), 5 * SEAT_NS)
+    for now in (5 * SEAT_NS, 9 * SEAT_NS):
+        election.count_others(now, seats=2, heard=False)
+    assert election.leads_until is not None
+
+    for now in (10 * SEAT_NS, 14 * SEAT_NS):
+        election.count_others(now, seats=1, heard=False, reaches_one=True)
+    assert election.leads_until is None
+
+
+def test_a_worker_that_has_just_started_lets_members_take_the_lease_first():
+    election = follower(Head(term=1, beat=9))
+    election.own_worker(0, has_session=False, others_have=True)
+    assert not election.may_take
+    assert look(election, LEAD_NS).may_take

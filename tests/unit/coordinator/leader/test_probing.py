@@ -219,3 +219,9 @@ def test_sessions_that_have_ended_leave_nothing_behind():
         world.run(until=lambda at=incarnation: world.running(at))
     sessions = {world.participants[name].session for name in ("a", "b")}
     assert set(world.leader.machine._members._prober._targets) == sessions
+
+
+def test_disconnected_process_whose_port_is_open_gets_its_whole_lease():
+    world = listening("a", "b")
+    world.participants["b"].disconnect("cable")
+    assert seconds_until_lost(world, "b") > LEASE_S - 0.5
