@@ -9,6 +9,7 @@ from pathlib import Path
 
 from simulations.real.chaos.network import ROUTER, Network
 from tests import databases
+from tests.waiting import block_until
 from tests.worker_program import Add, Pass
 from tests.workers import SHORT_SILENCE, Workers
 
@@ -39,6 +40,7 @@ def main(folder):
             hosts = dict(zip(workers.all, network.addresses, strict=True))
             network.cut([hosts.pop(workers.leader(workers.all))], list(hosts.values()))
             assert [next(iter(hosts)).call(agent, Add()) for agent in agents] == [2, 2, 2]
+            block_until(lambda: workers.api("/v1/status")["alerts"]["totals"]["not-joined"] == 1)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """When a participant gives up a silent connection to a coordinator.
 
 The coordinator may be frozen or cut off, or the network may only lose some packets. Hanging up at once would be wrong in the last case:
-a new connection needs many more packets, and the leader gives a participant whose connection has closed only a second to come back.
+a new connection needs many more packets, and the leader gives a disconnected participant only a second unless its port answers.
 So the old connection stays while all coordinators are dialed, until one answers that it leads.
 """
 

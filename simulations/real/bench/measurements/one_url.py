@@ -21,6 +21,7 @@ from itertools import product
 from typing import TYPE_CHECKING, Final
 
 from coordinator.runtime.database.rows import read_ledger
+from coordinator.runtime.database.worker import SILENCE_VARIABLE
 from participant import Client
 from protocol.postgres.cluster import DEFAULT_NAME
 from protocol.postgres.pool import Pool
@@ -63,7 +64,8 @@ async def run(settings: Settings) -> list[Row]:
 
 @asynccontextmanager
 async def _fleet(server: str, settings: Settings) -> AsyncIterator[_Fleet]:
-    async with systems() as each:
+    # A short silence timeout, so that the rows for SIGSTOP measure the takeover and not the wait.
+    async with systems({SILENCE_VARIABLE: "2s"}) as each:
         with closing(Pool(url := await each.postgres(server))) as pool:
             async with Client(database=url) as client:
                 yield _Fleet(each, url, pool, client, settings)
