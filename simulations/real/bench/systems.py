@@ -94,9 +94,10 @@ class Systems:
         """A new folder."""
         return Path(tempfile.mkdtemp(dir=self._root))
 
-    async def start(self, command: Sequence[object]) -> Program:
+    async def start(self, command: Sequence[object], variables: dict[str, str] | None = None) -> Program:
         """Start a program in a new folder, and wait until it is ready."""
-        program = await self._stack.enter_async_context(running(command, self.folder(), self._variables))
+        environment = {**self._variables, **(variables or {})}
+        program = await self._stack.enter_async_context(running(command, self.folder(), environment))
         await program.line()
         return program
 

@@ -64,8 +64,7 @@ async def run(settings: Settings) -> list[Row]:
 
 @asynccontextmanager
 async def _fleet(server: str, settings: Settings) -> AsyncIterator[_Fleet]:
-    # A short silence timeout, so that the rows for SIGSTOP measure the takeover and not the wait.
-    async with systems({SILENCE_VARIABLE: "2s"}) as each:
+    async with systems() as each:
         with closing(Pool(url := await each.postgres(server))) as pool:
             async with Client(database=url) as client:
                 yield _Fleet(each, url, pool, client, settings)
@@ -132,7 +131,9 @@ class _Fleet:
 
     async def _grow(self, size: int) -> None:
         while len(self._workers) < size:
-            worker = await self._each.start(python_program("counter", "counter", "", "turn", self._url))
+            # A short silence timeout, so that the rows for SIGSTOP measure the takeover and not the wait.
+            command = python_program("counter", "counter", "", "turn", self._url)
+            worker = await self._each.start(command, {SILENCE_VARIABLE: "2s"})
             self._workers[f"counter-{worker.process.pid}"] = worker
         async with asyncio.timeout(_SPREAD_SECONDS):
             while not await asyncio.to_thread(self._is_spread):  # noqa: ASYNC110 - other processes do it
