@@ -120,7 +120,7 @@ class Customers:
             self._open_orders.add(order)
             try:
                 release = await self._client.call(cart, order, answer=str, token=order.name, timeout=STALLED_SECONDS)
-            except SnapshotError as error:
+            except (SnapshotError, TimeoutError) as error:
                 self.unanswered.append(f"{cart} did not answer {order.name}: {type(error).__name__}: {error}")
                 return
             finally:

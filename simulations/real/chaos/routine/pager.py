@@ -23,6 +23,7 @@ _NEED_AN_OPERATOR: Final = frozenset(
         alerts.FAILED_START,
         alerts.GAP,
         alerts.LOST_INPUT,
+        alerts.RETRYING,  # no handler of the shop raises, so this is the start of a dead letter
         alerts.STOPPED,
         alerts.UNDONE_CALLS,
     }

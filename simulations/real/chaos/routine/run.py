@@ -90,7 +90,7 @@ class RoutineRun:
                 rollbacks = (await self._pager.get("incarnations"))["rollbacks"]
                 outcome.rollbacks = len(rollbacks)
                 interventions += [f"the cluster was rolled back: {rollback['cause']}" for rollback in rollbacks]
-            except SnapshotError as error:
+            except (SnapshotError, TimeoutError) as error:
                 interventions.append(f"{type(error).__name__}: {error}")
             interventions += self._pages()
         outcome.interventions = len(interventions)

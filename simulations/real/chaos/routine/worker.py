@@ -74,6 +74,7 @@ class ShopAgent(Agent, kind="shop"):
 
     def __init__(self, name: str, bank: Path) -> None:
         super().__init__(name)
+        self._customer = name
         self._bank = bank
 
     @handler
@@ -120,7 +121,7 @@ class Cart(ShopAgent, kind="cart"):
         return self._finish(ctx, order)
 
     def _finish(self, ctx: Context, order: Order) -> str:
-        ctx.send(f"till/{self.name}", Refund(order.name))
+        ctx.send(f"till/{self._customer}", Refund(order.name))
         return "old"
 
 
@@ -131,12 +132,12 @@ class NewCart(Cart, kind="cart"):
 
     def _finish(self, ctx: Context, order: Order) -> str:
         self.points += 1
-        ctx.send(f"auditor/{self.name}", Audit(order.name))
+        ctx.send(f"auditor/{self._customer}", Audit(order.name))
         if order.promotion:
-            ctx.send(f"till/{self.name}", PartialRefund(order.name, PARTIAL_REFUND))
-            ctx.send(f"till/{self.name}", Voucher(order.name))
+            ctx.send(f"till/{self._customer}", PartialRefund(order.name, PARTIAL_REFUND))
+            ctx.send(f"till/{self._customer}", Voucher(order.name))
         else:
-            ctx.send(f"till/{self.name}", PartialRefund(order.name))
+            ctx.send(f"till/{self._customer}", PartialRefund(order.name))
         return "new"
 
     def _all_records(self) -> dict[str, int]:
