@@ -40,7 +40,7 @@ def pages_in(status: dict[str, Any]) -> dict[str, str]:
         pages[waiting["agent"]] = f"{waiting['agent']} has a step that needs a decision"
     for alert in (status["alerts"] or {}).get("listed", ()):
         if alert["kind"] in _NEED_AN_OPERATOR:
-            subject = f"{alert['kind']} {alert['agent']}".strip()
+            subject = f"{alert['kind']} {alert['agent'] or ''}".strip()
             pages[subject] = f"{subject}: {alert['detail']}"
     return pages
 
@@ -55,8 +55,8 @@ class Pager:
         """Everything that `pages_in` has found, even if it went away later."""
 
     async def watch(self) -> None:
-        """Poll the status until cancelled."""
-        while True:
+        """Poll the status until something needs an operator."""
+        while not self.pages:
             status = await self._try_get("status")
             if status is not None:
                 self.pages.update(pages_in(status))

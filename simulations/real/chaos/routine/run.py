@@ -1,6 +1,6 @@
 """Carries out rounds of routine operations under load, and counts the interventions that they would have needed.
 
-Nothing is ever repaired, so the run stops after the first operation that needs an operator.
+Nothing is ever repaired, so the run stops as soon as something needs an operator.
 """
 
 from __future__ import annotations
@@ -75,24 +75,24 @@ class RoutineRun:
         self._say = say
         self._random = stream(outcome.seed, "routine details")
         self._release = "old"
+        self._failures: list[str] = []
 
     async def run(self, seconds: float) -> None:
         """Operate for this long, then check the result. No process outlives the call."""
         outcome = self._outcome
         async with AsyncExitStack() as stack:
             await self._set_up(stack)
-            interventions = []
+            work = asyncio.create_task(self._work(seconds))
+            watch = asyncio.create_task(self._pager.watch())
             try:
-                await self._operate(seconds)
-                if not self._pages():
-                    await self._check_work()
-                outcome.epochs_committed = (await self._pager.complete_status())["epochs"]["committed"]
-                rollbacks = (await self._pager.get("incarnations"))["rollbacks"]
-                outcome.rollbacks = len(rollbacks)
-                interventions += [f"the cluster was rolled back: {rollback['cause']}" for rollback in rollbacks]
-            except (SnapshotError, TimeoutError) as error:
-                interventions.append(f"{type(error).__name__}: {error}")
-            interventions += self._pages()
+                finished, _ = await asyncio.wait((work, watch), return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                work.cancel()
+                watch.cancel()
+                await asyncio.wait((work, watch))
+            for task in finished:
+                task.result()
+        interventions = [*self._failures, *self._pager.pages.values(), *self._customers.unanswered]
         outcome.interventions = len(interventions)
         outcome.problems += interventions
         outcome.inputs = outcome.replies = self._customers.expected.orders
@@ -115,7 +115,23 @@ class RoutineRun:
         stack.push_async_callback(client.close)
         self._customers = Customers(client, self._outcome.seed)
         stack.push_async_callback(self._customers.cancel)
-        stack.callback(asyncio.create_task(self._pager.watch()).cancel)
+
+    async def _work(self, seconds: float) -> None:
+        try:
+            await self._operate(seconds)
+            if not self._customers.unanswered:
+                await self._check_work()
+                await self._check_cluster()
+        except (SnapshotError, TimeoutError) as error:
+            self._failures.append(f"{type(error).__name__}: {error}")
+
+    async def _check_cluster(self) -> None:
+        self._workers.check_running()
+        self._outcome.epochs_committed = (await self._pager.complete_status())["epochs"]["committed"]
+        rollbacks = (await self._pager.get("incarnations"))["rollbacks"]
+        self._outcome.rollbacks = len(rollbacks)
+        if rollbacks:
+            raise ClusterFailed(f"the cluster was rolled back: {rollbacks}")
 
     async def _operate(self, seconds: float) -> None:
         outcome = self._outcome
@@ -129,12 +145,11 @@ class RoutineRun:
             self._say(f"{time.monotonic() - started:7.2f}  {operation}, on the {self._release} release")
             await self._carry_out(operation)
             await self._sleep(_BETWEEN_OPERATIONS_MS)
-            self._workers.check_running()
-            await self._pager.complete_status()
+            await self._check_cluster()
             outcome.faults[operation] = outcome.faults.get(operation, 0) + 1
             outcome.longest_waits.setdefault(operation, []).append(round(self._customers.take_longest_wait(), 1))
             outcome.seconds = round(time.monotonic() - started, 1)
-            if outcome.seconds >= seconds or self._pages():
+            if outcome.seconds >= seconds or self._customers.unanswered:
                 return
 
     async def _check_work(self) -> None:
@@ -150,13 +165,9 @@ class RoutineRun:
         payments = self._payments()
         self._outcome.problems += differences("payments", expected.payments, payments)
         self._outcome.charges_lost = len(expected.payments - payments)
-        self._workers.check_running()
 
     def _payments(self) -> Counter[str]:
         return Counter(self._bank.read_text(encoding="utf-8").splitlines())
-
-    def _pages(self) -> list[str]:
-        return [*self._pager.pages.values(), *self._customers.unanswered]
 
     async def _sleep(self, range_ms: tuple[int, int]) -> None:
         await asyncio.sleep(self._random.between(*range_ms) / 1000)
