@@ -1,17 +1,18 @@
 """The shop's agents, in an old and a new release.
 
-A cart handles an order in several steps, and then asks a till for a refund. No step is repeatable or has a resolver, so
-an interrupted one needs an operator. `Options.additions` says what the new release adds.
+A cart handles an order in several steps, and then asks a till for a refund. No payment is repeatable or has a resolver,
+so an interrupted one needs an operator. `Options.additions` says what the new release adds.
 """
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from participant import Agent, Context, handler, keyed, message, value
+from participant import Agent, Context, current, handler, keyed, message, value
+from participant.agents.steps.rules import WithSteps
 from simulations.oracles.routine import FULL_REFUND, PARTIAL_REFUND
 
 if TYPE_CHECKING:
@@ -20,6 +21,12 @@ if TYPE_CHECKING:
     from simulations.oracles.routine import RoutineOracle
 
 _REFUND_SECONDS: Final = 0.2
+SHAPES: Final = ("sequence", "parallel", "call", "tool", "sub-agent")
+"""How a turn combines its payments. ``call`` has calls in between, and the last two nest them in an outer step."""
+_OUTER_STEPS: Final[dict[str, dict[str, Any]]] = {
+    "tool": {"resolve": WithSteps(lambda _: False)},  # must finish, with all its payments
+    "sub-agent": {"repeatable": True},  # may be suspended between two payments
+}
 
 
 class Order(msgspec.Struct, frozen=True):
@@ -28,7 +35,7 @@ class Order(msgspec.Struct, frozen=True):
     name: str
     step_seconds: tuple[float, ...]
     shape: str
-    """How the steps are combined: ``sequence``, ``parallel``, ``nested``, or ``call`` (with calls in between)."""
+    """One of `SHAPES`."""
 
 
 class CheckStock(msgspec.Struct, frozen=True):
@@ -85,7 +92,7 @@ class Cart(ShopAgent, kind="cart"):
         """Make the order's payments, and send its follow-up messages."""
 
         async def pay(index: int) -> None:
-            await ctx.step(self._pay, f"{order.name}/{index}", 1, order.step_seconds[index])
+            await current().step(self._pay, f"{order.name}/{index}", 1, order.step_seconds[index])
 
         async def pay_in_sequence() -> None:
             for index in range(len(order.step_seconds)):
@@ -95,8 +102,8 @@ class Cart(ShopAgent, kind="cart"):
 
         if order.shape == "parallel":
             await asyncio.gather(*map(pay, range(len(order.step_seconds))))
-        elif order.shape == "nested":
-            await ctx.step(pay_in_sequence)
+        elif order.shape in _OUTER_STEPS:
+            await ctx.step(pay_in_sequence, **_OUTER_STEPS[order.shape])
         else:
             await pay_in_sequence()
         self._finish(ctx, order.name)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
+from participant.runtime.life import LEAVE_SECONDS
 from protocol.errors import SnapshotError
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
@@ -159,7 +160,9 @@ class Orchestrator:
     def _terminate(self, life: ParticipantLife) -> None:
         async def leave() -> None:
             try:
-                await life.participant.leave(drain=bool(self._random.chance(1, 2)))
+                # What SIGTERM and the end of `async with` call. Neither reaches it in a simulated process.
+                after_signal = bool(self._random.chance(1, 2))
+                await life.participant._leave_if_there(LEAVE_SECONDS, after_signal=after_signal)  # noqa: SLF001 - see above
             except (TimeoutError, SnapshotError) as error:
                 raise Violation("P16", f"worker {life.name} did not shut down gracefully: {error}") from error
 

@@ -11,7 +11,7 @@ from protocol.errors import SnapshotError
 from simulations.options import Fault
 from simulations.oracles.routine import RoutineOracle
 from simulations.workloads.awaited import PlainForms, WorkloadWithoutTotal
-from simulations.workloads.routine.agents import Order, classes_with
+from simulations.workloads.routine.agents import SHAPES, Order, classes_with
 from simulations.workloads.routine.orchestrator import POLL_NS, Orchestrator
 from simulations.world.event_queue import SECOND
 from simulations.world.prng import log_uniform, stream
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from simulations.cluster.participant import ParticipantLife
 
 _CARTS: Final = 8
-_SHAPES: Final = ("sequence", "sequence", "parallel", "nested", "call")
 _STEP_MS: Final = (100, 3000)
 _STALLED_NS: Final = 40 * SECOND
 """Time without any finished work after which agents count as stalled. The longest turn takes 9 s."""
@@ -109,7 +108,7 @@ class Routine(WorkloadWithoutTotal):
     def _submit_order(self, life: ParticipantLife) -> None:
         random = self._random
         seconds = tuple(log_uniform(random, *_STEP_MS) / 1000 for _ in range(random.between(2, 3)))
-        order = Order(f"o{len(self._oracle.step_counts)}", seconds, random.pick(_SHAPES))
+        order = Order(f"o{len(self._oracle.step_counts)}", seconds, random.pick(SHAPES))
         cart = f"cart/{random.below(_CARTS)}"
         self._oracle.step_counts[order.name] = len(seconds)
 
