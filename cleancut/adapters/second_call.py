@@ -15,21 +15,10 @@ from typing import Final
 from cleancut.adapters.tool_code import Reading
 from cleancut.adapters.turns import awaited, setting
 from participant import InDoubt, current
+from participant.agents.steps.interrupted import HARMLESS, MAY_ACT, has_run_an_agent, is_resumable
 from participant.agents.steps.rules import INNER
 
-HARMLESS: Final = "the tool only runs agents from here"
-MAY_ACT: Final = "the tool may act from here"
-"""The names of the two steps. They are stored."""
 _STRETCH: Final[ContextVar[Stretch | None]] = ContextVar("cleancut harmless stretch of a tool", default=None)
-
-
-def goes_on(steps: list[str]) -> bool:
-    """Whether a tool that has begun these steps is called again."""
-    return HARMLESS in steps and MAY_ACT not in steps and _has_run_an_agent(steps)
-
-
-def _has_run_an_agent(steps: list[str]) -> bool:
-    return any(name.startswith(("model", "node ")) for name in steps)
 
 
 class Stretch:
@@ -47,9 +36,9 @@ class Stretch:
         if self._has_rule:
             return False
         if self._is_running:
-            return self.is_open and goes_on(steps)  # a drain asks, which must not change what the tool records
-        self._has_opened = self.is_open = goes_on(steps)
-        if self.is_open or not _has_run_an_agent(steps):
+            return self.is_open and is_resumable(steps)  # a drain asks, which must not change what the tool records
+        self._has_opened = self.is_open = is_resumable(steps)
+        if self.is_open or not has_run_an_agent(steps):
             return self.is_open
         where = f" ({self._reading.act})" if self._reading.act else ""
         return InDoubt(

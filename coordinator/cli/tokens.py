@@ -38,7 +38,7 @@ def whole_tokens(session: Session, route: str, typed: Sequence[str], **query: ob
             hint = f"`cleancut {route} list` shows them; give at least the first {_BEGINNING_MIN} digits"
             raise Failure(Exit.USAGE, f"{each[:80]!a} is no {key}", hint)
     fitting: dict[str, set[str]] = {each: set() for each in tokens if len(each) < _WHOLE}
-    for page in _pages(session, route, query) if fitting else ():
+    for page in pages_of(session, route, query) if fitting else ():
         if silent := [field(each, "participant") for each in items(page, "unanswered")]:
             problem = f"{listed(silent)} did not answer, so it is not known whether the beginning fits only one {what}"
             raise Failure(Exit.FAILED, problem, f"give the whole {key}", code="unanswered")
@@ -56,11 +56,12 @@ def whole_tokens(session: Session, route: str, typed: Sequence[str], **query: ob
 
 def row_of(session: Session, route: str, token: str, **query: object) -> Any:  # noqa: ANN401 - JSON
     """The row with this whole token in the list of `route`; None: it has none."""
-    rows = (row for page in _pages(session, route, query) for row in items(page, route.replace("-", "_")))
+    rows = (row for page in pages_of(session, route, query) for row in items(page, route.replace("-", "_")))
     return next((row for row in rows if row[_LISTS[route][1]] == token), None)
 
 
-def _pages(session: Session, route: str, query: dict[str, object]) -> Iterator[Any]:
+def pages_of(session: Session, route: str, query: dict[str, object]) -> Iterator[Any]:
+    """All pages of the list at `route`."""
     before = None
     while True:
         if route == "dead-letters" and session.stopped_local is not None:

@@ -351,13 +351,13 @@ class Client(GoingBack):
                 if not partial and (left is None or left > 0) and self._turns_may_come(page["questions"]):
                     await self._link.pause()
                     continue
-                rows += (each for each in page["questions"] if each["waits"])
+                rows += (row for row in page["questions"] if row["waits"] or row.get("resumes"))
                 if not page["before"]:
                     return tuple(map(_question, reversed(rows)))
                 query["before"] = page["before"]
 
     def _turns_may_come(self, rows: list[dict[str, Any]]) -> bool:
-        """Only a turn that waits knows the token of its input, and the type of its answer."""
+        """Only a turn that waits knows the deadline of its question, and the type of its answer."""
         now, known = time.monotonic(), self._unclaimed
         if len(known) > 10 * CONSULT_ROWS_MAX:
             known.clear()

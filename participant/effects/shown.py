@@ -70,7 +70,8 @@ def shown_effect(entry: Entry, stands: str, turn: Parked | None = None, schema: 
         "ordinal": entry.ordinal,  # from 0, among steps of this name in one turn
         "message": entry.message_id.hex(),  # id of the message that the turn handles
         "state": entry.state.value,  # claimed, done, failed or released
-        "standing": stands,  # under-way, in-doubt, diverged, or claimed by another participant; "": it has ended
+        # under-way, retrying, in-doubt, diverged, or claimed by another participant; "": it needs no decision
+        "standing": stands,
         "arguments": entry.shown,  # as text
         # for people: what is called if somebody says that it did not happen
         "call": (turn and turn.call) or shown_call(entry.name, entry.shown),
@@ -108,7 +109,13 @@ def shown_asleep(
 
 
 def shown_question(
-    entry: Entry, *, waits: bool, expires_in: float | None, input_token: str = "", schema: object = None
+    entry: Entry,
+    *,
+    waits: bool,
+    expires_in: float | None,
+    input_token: str = "",
+    schema: object = None,
+    resumes: bool = False,
 ) -> dict[str, Any]:
     """One question.
 
@@ -118,6 +125,7 @@ def shown_question(
         expires_in: Seconds; None: it does not, or that is not known here.
         input_token: Of the turn that waits.
         schema: Of the answer that this turn wants.
+        resumes: Its turn was interrupted, and has not reached the question again.
     """
     found: dict[str, Any] = {
         "cursor": str(cursor(entry)),  # its place in the list
@@ -133,6 +141,7 @@ def shown_question(
         "claimed_at_ms": entry.claimed_at // NS_PER_MS,  # when it was asked
         "ended_at_ms": entry.ended_at // NS_PER_MS if entry.ended_at else None,  # when it was answered
         "waits": waits,  # whether a turn waits for the answer
+        "resumes": resumes,  # whether its turn is being replayed after a restart, and has not reached it yet
         "expires_in_ms": None if expires_in is None else round(expires_in * 1000),  # null if it does not expire
     }
     if entry.state is State.DONE:

@@ -51,6 +51,7 @@ from participant.runtime.steps.settlement import (
     Settlement,
     answer,
     input_token_of,
+    interrupted_questions,
     questions_of,
     settle,
 )
@@ -677,6 +678,7 @@ class Participant(Life, GoingBack):
         now = self._driver.clock.now()
         sleeping = self._driver.sleeping
         turns = ((each.agent, each.turn) for each in sleeping.find(agent=only)) if only else sleeping.all()
+        interrupted = tuple(interrupted_questions(self._driver.steps, only))
         awake = tuple(
             Question.of(host.id, question, now, input_token_of(host, question))
             for host in tuple(self._program.roster.hosts)  # another thread may be asking
@@ -685,7 +687,7 @@ class Participant(Life, GoingBack):
             if not question.unsure
         )
         asleep = (each for name, turn in turns for each in questions_of(name, turn, now))
-        return tuple({each.token: each for each in (*asleep, *awake)}.values())
+        return tuple({each.token: each for each in (*interrupted, *asleep, *awake)}.values())
 
     @on_own_loop
     @again_after_a_second_start

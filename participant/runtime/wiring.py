@@ -544,6 +544,7 @@ class Wiring(ABC):
             participant=self.id,
             folder=None if resources.folder is None else resources.folder.path,
             resume=scheduler.resume,
+            running=lambda: scheduler.running,
             sleeping=self.sleeping,
             failures=self.failures,
             list_agents=partial(list_agents, core, scheduler, self.sleepers),

@@ -27,9 +27,11 @@ DIVERGED: Final = "diverged"
 """A step that was done. Its turn runs again, and now wants something else at the same place."""
 CLAIMED: Final = "claimed"
 """A step that another participant has begun. The one that answers cannot tell more."""
+RETRYING: Final = "retrying"
+"""An interrupted step that its turn will repeat or resolve without a person."""
 OPEN: Final = "open"
 """A question that nobody has answered."""
-_SAYS_MORE: Final = {UNDER_WAY: 4, DIVERGED: 3, IN_DOUBT: 2, OPEN: 2, CLAIMED: 1}
+_SAYS_MORE: Final = {UNDER_WAY: 5, DIVERGED: 4, IN_DOUBT: 3, OPEN: 3, RETRYING: 2, CLAIMED: 1}
 
 
 class ListEffects(msgspec.Struct, frozen=True, kw_only=True, tag="list-effects"):
@@ -332,6 +334,6 @@ def _rank(row: dict[str, Any]) -> tuple[int, bool, int]:
     ended = row.get("ended_at_ms")
     return (
         _SAYS_MORE.get(str(row.get("standing")), 0),
-        bool(row.get("waits")),
+        bool(row.get("waits") or row.get("resumes")),
         ended if isinstance(ended, int) else 0,
     )

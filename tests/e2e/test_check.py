@@ -186,6 +186,13 @@ def test_a_cluster_is_tried_with_its_newest_epoch_and_a_log_that_waits_is_said(s
     shop.check({"": (0, "this code fits")}, "latest", "--dir", shop.folder)
 
 
+def test_a_stopped_cluster_whose_participants_have_left_is_tried_completely(shop):
+    with closing(cluster_of(shop)) as cluster:
+        shop.start("ends")
+        cluster.end("c1")
+    shop.check(some("", "last-step"), "--dir", shop.folder)
+
+
 def check_with_ledger(shop: Shop, setting: str, url: str) -> None:
     with closing(cluster_of(shop)):
         shop.start("ends", f"{setting}={url}")

@@ -49,6 +49,31 @@ async def cleancut(world: Shop, *arguments: str) -> Ended:
     return Ended(child.returncode, out.decode(), err.decode())
 
 
+async def test_steps_are_previewed_and_settled_by_filter(tmp_path: Path) -> None:
+    async with shop(tmp_path) as world:
+        buyers = {name: Buyer(name) for name in ("eu-1", "eu-2", "eu-diverged", "us")}
+        host = await world.join("p1", *buyers.values())
+        for name in buyers:
+            await host.ingest(f"buyer/{name}", Order(name, "diverge" if name == "eu-diverged" else "lost"))
+        await world.in_doubt(4)
+        settle = ("effects", "settle", "--agent", "buyer/eu-*", "--step", "charge")
+
+        preview = (await cleancut(world, *settle, "--did-not-happen", "--check", "--yes", "--json")).document
+        assert sorted(row["agent"] for row in preview["effects"]) == ["buyer/eu-1", "buyer/eu-2"]
+        assert preview["skipped"] == 1
+        assert (await cleancut(world, *settle, "--did-not-happen")).code == 6, "a script must say --yes"
+        assert (await cleancut(world, "effects", "settle", "--did-not-happen", "--yes")).code == 2
+        wrong_type = await cleancut(world, *settle, "--result", "7", "--yes", "--json")
+        assert (wrong_type.code, len(wrong_type.document["failed"])) == (1, 2)
+        await world.in_doubt(4)
+
+        ended = await cleancut(world, *settle, "--did-not-happen", "--yes")
+        assert (ended.code, ended.out.splitlines()[-1]) == (0, "settled 2 steps")
+        assert (await cleancut(world, "effects", "settle", "--all", "--take-recorded", "--yes")).code == 0
+        await until(lambda: [buyer.receipts for buyer in buyers.values()] == [[2], [2], [1], []])
+        assert [row["agent"] for row in await world.in_doubt()] == ["buyer/us"]
+
+
 @pytest.mark.thorough
 async def test_an_operator_finds_what_waits_decides_it_and_is_told_when_somebody_was_faster(tmp_path: Path) -> None:
     async with shop(tmp_path) as world:

@@ -165,7 +165,7 @@ async def nothing(*_):
 PLANTED = {
     "the end of a run is not recorded": (second_call, "run_has_ended", nothing, True, "paid twice"),
     "an act is overlooked": ("cleancut.adapters.tools.read", lambda _: Reading(runs_an_agent=True), True, "paid twice"),
-    "no tool goes on": (second_call, "goes_on", lambda _: False, True, "asked for nothing"),
+    "no tool goes on": (second_call, "is_resumable", lambda _: False, True, "asked for nothing"),
     "a message overtakes a failed one": (Conversation, "_hold_on", nothing, False, "is forgotten"),
     "a refused message is left out": (Transcript, "led_to_something", False, False, "is forgotten"),
     "a refusal counts as an outage": (edge, "rejection_for", lambda *_: None, False, "made again"),

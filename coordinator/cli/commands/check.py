@@ -24,6 +24,8 @@ from protocol.system import folder as names
 
 if TYPE_CHECKING:
     from coordinator.cli.settings import Session
+    from protocol.epochs.manifest import Manifest
+    from protocol.ports import ObjectStore
 
 _TRIAL: Final = "participant.testing.check.run"
 """Loaded by name, because the two packages do not import each other."""
@@ -99,7 +101,10 @@ def check(
             report, since = trial.of_epoch(opened, epoch, local), ""
             if running := [row.participant for row in manifest.members if not row.left]:
                 since = f"what has happened since {moment(manifest.started_at // 1_000_000)} is not in {source}"
-                if number is None and (folder or database) and (why := _logs_behind(session, running)):
+                why = _logs_behind(session, running) if number is None and (folder or database) else ""
+                if why and folder and not database and _all_have_left(session, opened, manifest):
+                    since = ""
+                elif why:
                     report.add("untried", "", f"what was logged after {source}: {why}; `latest` tries the epoch alone")
     found = {level: [each for each in report.findings if each.level == level] for level in _LEVELS}
     if session.as_json:
@@ -132,6 +137,26 @@ def _logs_behind(session: Session, running: list[str]) -> str:
     gone = {"lost"} if session.stopped_local is None else {field(each, "state") for each in listed} - {"left"}
     lost = [field(each, "id") for each in listed if field(each, "state") in gone]
     return next((f"{name} is lost" for name in lost if name in running), "")
+
+
+def _all_have_left(session: Session, store: ObjectStore, manifest: Manifest) -> bool:
+    """Whether the ledger of stopped coordinators shows that every participant shut down gracefully with this epoch."""
+    from coordinator.ledger.records import LEFT
+    from coordinator.runtime.disasters.recovery import newest_ledger
+    from protocol.epochs.ledger_copy import read_copy
+
+    if session.one_folder is not None:
+        return False
+    try:
+        ledger = newest_ledger(manifest.cluster, [], read_copy(store, session.keys))
+    except (SnapshotError, ValueError):
+        return False
+    if ledger is None or ledger.state.committed != manifest.epoch:
+        return False
+    records = list(ledger.participants.listed())
+    left = {record.id for record in records if record.state == LEFT}
+    members = {row.participant for row in manifest.members if not row.left}
+    return members <= left and not any(record.live for record in records)
 
 
 def _load(place: str) -> object:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from coordinator.cli.commands.effects_bulk import SETTLE_SECONDS, Filter, settle_matching
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.kinds import AGENT
 from coordinator.cli.local import local_option, reader
@@ -23,8 +24,7 @@ if TYPE_CHECKING:
     from coordinator.cli.settings import Session
     from protocol.ids import AgentId
 
-WORD_SECONDS = 25.0
-"""Two rounds: one to find the participant that knows the step, one to tell it."""
+WORD_SECONDS = SETTLE_SECONDS
 CELL = 60
 
 
@@ -89,22 +89,44 @@ def list_effects(
 
 
 @effects.command()
-@click.argument("token")
+@click.argument("token", required=False)
 @click.option(
     "--result", metavar="JSON", help="It happened, and this is what it returned; null where it returns nothing."
 )
-@click.option("--did-not-happen", is_flag=True, help="It certainly did not happen: it is done now.")
+@click.option("--did-not-happen", is_flag=True, help="The call did not take effect; run it again.")
 @click.option("--take-recorded", is_flag=True, help="It has diverged: take the result that is recorded.")
-@click.option("--yes", "-y", is_flag=True, help="Do not ask. Without a terminal, and with --json, nobody is asked.")
+@click.option("--all", "every", is_flag=True, help="Every step that waits for this kind of decision.")
+@click.option("--agent", metavar="PATTERN", help="Filter: the agent, such as shop/ann or 'shop/*'.")
+@click.option("--step", metavar="PATTERN", help="Filter: the step's name.")
+@click.option("--task", metavar="PATTERN", help="Filter: the token of the step's task.")
+@click.option("--why", metavar="TEXT", help="Filter: the reason contains this text.")
+@click.option("--left-over", is_flag=True, help="Filter: finished steps that changed code no longer reaches.")
+@click.option("--check", is_flag=True, help="Change nothing, and list the steps that would be settled.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask. Scripts need it with a filter or --all.")
 @looks_at_cluster
 def settle(
-    session: Session, *, yes: bool, token: str, result: str | None, did_not_happen: bool, take_recorded: bool
+    session: Session,
+    *,
+    token: str | None,
+    result: str | None,
+    did_not_happen: bool,
+    take_recorded: bool,
+    every: bool,
+    check: bool,
+    yes: bool,
+    **filters: Any,  # noqa: ANN401 - the fields of `Filter`
 ) -> None:
-    """Say what became of a step that is in doubt or has diverged. Its agent then continues.
+    """Say what became of steps that are in doubt or have diverged. Their agents then continue.
 
     First find out at the other side what happened: it was sent the token. The first decision counts.
-    A unique beginning of TOKEN is enough.
+    Give a TOKEN, or a unique beginning of one, or filters. With filters, --result and --did-not-happen apply to steps
+    in doubt, and --take-recorded to diverged ones. --did-not-happen applies to left-over steps only with --left-over.
     """
+    wanted = Filter(**filters)
+    if "" in filters.values():
+        raise Failure(Exit.USAGE, "a filter is empty", "use --all to settle every step")
+    if (token is not None) == (every or wanted != Filter()):
+        raise Failure(Exit.USAGE, "give either a TOKEN, or filters or --all", "see `cleancut effects list --in-doubt`")
     if (result is not None) + did_not_happen + take_recorded != 1:
         raise Failure(
             Exit.USAGE,
@@ -114,7 +136,11 @@ def settle(
     body: dict[str, Any] = {"did_not_happen": True} if did_not_happen else {"take_recorded": True}
     if result is not None:
         body = {"result": parse_json("--result", result)}
-    (token,) = whole_tokens(session, "effects", [token], in_doubt=1)
+    if token is not None:
+        (token,) = whole_tokens(session, "effects", [token], in_doubt=1)
+    if token is None or check:
+        settle_matching(session, wanted._replace(token=token), body, check=check, yes=yes)
+        return
     if not (yes or session.as_json) and sys.stdin.isatty() and sys.stderr.isatty():
         _confirm(row_of(session, "effects", token, in_doubt=1), result, did_not_happen=did_not_happen)
     document = session.client.call(

@@ -145,6 +145,7 @@ class OperatorRequests:
             return await self.passed_on(request)
         agent = agent or (request[GRANT_KEY].agent if GRANT_KEY in request else "")
         asked, silent = await self.ask_all(ListQuestions(agent=agent, before=before, limit=limit), agent)
+        silent += self._still_starting(asked, agent)
         page = merged(pages_of(asked, "questions"), limit)
         rows = [row for row in page.rows if may_reach(request, str(row.get("agent")))]
         return json_answer(listing("questions", Page(rows, page.more), page.rows, asked, silent))
@@ -227,6 +228,16 @@ class OperatorRequests:
         gone = all(record.id != claimer or not record.live for record in self._service.ledger.participants.all())
         return {**row, "standing": "in-doubt"} if gone else row
 
+    def _still_starting(self, asked: list[Asked], agent: str) -> list[Asked]:
+        """Hosts that answered before they had loaded their agents, so that questions may be missing."""
+        starting = {answer.participant for answer in asked if answer.document and answer.document.get("starting")}
+        return [
+            Asked(record.id, None, "its agents are not running yet")
+            for record in self._service.ledger.participants.all()
+            if record.live and record.id in starting
+            if (record.holds(agent) if agent else record.agents or record.shards)
+        ]
+
     def _concerned(self, agent: str) -> tuple[list[ParticipantRecord], list[Asked]]:
         """Participants to ask, and those that cannot be asked, with the reason."""
         ledger = self._service.ledger
@@ -291,7 +302,7 @@ class OperatorRequests:
             row = each[1]
             return (
                 row.get("standing") == UNDER_WAY,
-                bool(row.get("waits")),
+                bool(row.get("waits") or row.get("resumes")),
                 row.get("claimed_by") == each[0].participant,
             )
 

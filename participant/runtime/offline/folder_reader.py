@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, cast
 
 from participant.agents.host import decode_envelope
 from participant.agents.steps.courses import errors_of_doubts
+from participant.agents.steps.interrupted import resumable_tools, retries_by_itself
+from participant.agents.trail import rests
 from participant.effects.entries import Kind, State, plain_name
 from participant.effects.ledger import EffectLedger, decode_changes
 from participant.effects.shown import cursor, shown_effect, shown_question, standing
@@ -31,7 +33,7 @@ from participant.runtime.ledgers.archiver import ARCHIVE_FILE
 from participant.runtime.ledgers.local_ledger import NAME_FILE
 from participant.runtime.ledgers.view import LedgerView
 from participant.runtime.offline.stored_rows import RowRecords, StoredRows
-from protocol.control.operator_requests import Page, cursor_of, page_of
+from protocol.control.operator_requests import IN_DOUBT, RETRYING, Page, cursor_of, page_of
 from protocol.errors import ObjectCorrupt, StoreError
 from protocol.history.records import FORGOTTEN, Turn, decode_turn
 from protocol.system.files import FolderFiles
@@ -123,11 +125,14 @@ def effects_page(
         with whole_effects(each) as view:
             entries = list(view.recent.values()) if in_doubt else view.newest_steps(oldest, agent, limit)
             errors = errors_of_doubts(view.recent.values())
+            resumable = resumable_tools(entry.name for entry in view.recent.values())
         for entry in entries:
             if entry.kind is not Kind.STEP or (agent and entry.agent != agent):
                 continue
-            stands = standing(entry, entry.participant, (), {})
-            if (in_doubt and not stands) or (oldest is not None and cursor(entry) >= oldest):
+            stands = "" if rests(entry) else standing(entry, entry.participant, (), {})
+            if retries_by_itself(entry, resumable):
+                stands = RETRYING
+            if (in_doubt and stands != IN_DOUBT) or (oldest is not None and cursor(entry) >= oldest):
                 continue
             row = shown_effect(entry, stands)
             if stands and (error := errors.get(entry.claim_id)):

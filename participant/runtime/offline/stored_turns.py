@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from participant.agents.cancelling import why_left_out
 from participant.agents.history import RECORD_BYTES_MAX, shortened, without_values
+from participant.agents.steps.interrupted import resumable_tools, retries_by_itself
 from participant.agents.steps.rules import finished_of
 from participant.agents.trail import decode_traits, mishaps_in
 from participant.effects.entries import Kind, State
@@ -247,7 +248,8 @@ class _Work:
 
     def _steps(self, turn: bytes) -> list[Step]:
         entries = self._entries.get(turn, [])
-        steps = {(each.kind.value, each.name, each.ordinal, each.key): _step(each) for each in entries}
+        resumable = resumable_tools(entry.name for entry in entries)
+        steps = {(each.kind.value, each.name, each.ordinal, each.key): _step(each, resumable) for each in entries}
         for position, entry in self._journals.get(turn, {}).items():
             if entry.kind == CALL and entry.state == "open" and entry.key in self._answers:
                 steps[position] = step_of(noted(entry, answer=decode_answer(self._answers[entry.key])), {})
@@ -263,7 +265,7 @@ class _Work:
         return [*steps.values(), *(Step("question", "", x.ordinal, "open", 0, 0, "", x.question, "") for x in asked)]
 
 
-def _step(entry: Entry) -> Step:
+def _step(entry: Entry, resumable: set[str]) -> Step:
     if entry.ended:
         return step_of(finished_of(entry), {})
     harmless = entry.kind is Kind.QUESTION or (entry.traits and decode_traits(entry.traits).repeatable)
@@ -278,4 +280,6 @@ def _step(entry: Entry) -> Step:
         entry.payload,
         entry.reason,
     )
-    return step if harmless else replace(step, course=Course(IN_DOUBT, exact=False, claim=entry.claim_id))
+    if harmless or retries_by_itself(entry, resumable):
+        return step
+    return replace(step, course=Course(IN_DOUBT, exact=False, claim=entry.claim_id))

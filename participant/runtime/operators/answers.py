@@ -14,12 +14,14 @@ from typing import TYPE_CHECKING, Any, Final, assert_never
 
 import msgspec
 
+from participant.agents.steps.interrupted import resumable_tools, retries_by_itself
 from participant.agents.steps.rules import DidNotHappen, encode_given
 from participant.effects.entries import LEFT_OVER, Kind, State
 from participant.effects.shown import cursor, shown_asleep, shown_effect, shown_question, standing
 from participant.runtime.base.threads import in_thread
 from participant.runtime.operators.agent_now import agent_now
 from participant.runtime.operators.failure_answers import answer_failures
+from participant.runtime.steps.interrupted_questions import pending_inputs
 from participant.runtime.steps.settlement import Happened, TakeRecorded, input_token_of, settle
 from participant.state.encoding.json_schema import json_schema, misfit
 from protocol.control.messages import Consulted, WaitingAgent
@@ -29,6 +31,7 @@ from protocol.control.operator_requests import (
     DIVERGED,
     HAPPENED,
     IN_DOUBT,
+    RETRYING,
     TAKE_RECORDED,
     AnswerQuestion,
     Cursor,
@@ -82,6 +85,7 @@ class OperatorAnswers:
         participant: Id of this participant.
         folder: Its own folder for local files; None: it has none.
         resume: Lets an agent's parked turn begin again.
+        running: Tells whether the agents are loaded and running.
         sleeping: Has the turns that were put away.
         failures: Has the dead letters and stopped agents.
         list_agents: Makes a page of the agents on demand.
@@ -96,6 +100,7 @@ class OperatorAnswers:
         participant: str,
         folder: Path | None,
         resume: Callable[[AgentId], None],
+        running: Callable[[], bool],
         sleeping: SleepingTurns,
         failures: Failures,
         list_agents: Callable[[ListAgents], Awaitable[dict[str, Any]]],
@@ -106,6 +111,7 @@ class OperatorAnswers:
         self._participant = participant
         self._folder = folder
         self._resume = resume
+        self._running = running
         self._sleeping = sleeping
         self._failures = failures
         self._list_agents = list_agents
@@ -198,6 +204,8 @@ class OperatorAnswers:
             else:
                 entries = (await steps.search(lambda view: view.newest_steps(before, what.agent, what.limit)))[::-1]
 
+        resumable = resumable_tools(self._steps_begun(entries))
+
         def rows() -> Iterator[dict[str, Any]]:
             # Entries come in order, oldest first. So the newest page is made from the end, even of a million.
             for entry in heapq.merge(reversed(entries), others, key=cursor, reverse=True):
@@ -207,6 +215,8 @@ class OperatorAnswers:
                     continue
                 stands = standing(entry, self._participant, steps.running, parked)
                 stands = "" if entry.token not in parked and steps.needs_no_end(entry) else stands
+                if stands in {IN_DOUBT, CLAIMED} and entry.token not in parked and retries_by_itself(entry, resumable):
+                    stands = RETRYING
                 if what.in_doubt and stands not in {IN_DOUBT, DIVERGED, CLAIMED}:
                     continue
                 if before is None or cursor(entry) < before:
@@ -216,10 +226,23 @@ class OperatorAnswers:
         page = page_of(rows(), what.limit)
         return {"effects": page.rows, "more": page.more}
 
+    def _steps_begun(self, entries: list[Entry]) -> Iterator[str]:
+        """The names of these steps, and of the other steps in the turns of those that have no end."""
+        yield from (entry.name for entry in entries)
+        hosts: dict[str, AgentHost] = {host.id: host for host in self._hosts}
+        for agent, turn in {(entry.agent, entry.message_id) for entry in entries if not entry.ended}:
+            if agent not in hosts:
+                continue
+            host = hosts[agent]
+            yield from (step.name for step in host.journals.get(turn, {}).values())
+            if host.undone is not None:
+                yield from (entry.name for entry in host.undone.of_turn(turn))
+
     async def _questions(self, what: ListQuestions) -> dict[str, Any]:
         steps = self._steps
         if steps is None:
             return {"questions": [], "more": False}
+        starting = not self._running()
         asked = {token: question for host in self._hosts for token, question in host.questions.items()}
         if what.token:
             entries = [entry for entry in await self._one(steps, what.token) if entry.kind is Kind.QUESTION]
@@ -240,7 +263,12 @@ class OperatorAnswers:
         now = self._clock.now()
         inputs = {token: input_token_of(host, each) for host in self._hosts for token, each in host.questions.items()}
 
+        resuming = pending_inputs(self._hosts, [entry for entry in entries if entry.token not in asked])
+
         def row(entry: Entry) -> dict[str, Any]:
+            if entry.token in resuming:
+                token = resuming[entry.token]
+                return shown_question(entry, waits=False, expires_in=None, input_token=token, resumes=True)
             question = asked.get(entry.token)
             deadline = None if question is None else question.deadline
             left = None if deadline is None else max(0, deadline - now) / 1e9
@@ -265,7 +293,7 @@ class OperatorAnswers:
             if (question := turn.question(token)) is not None and what.token in {"", token} and token not in ended:
                 rows[token] = Cursor(at, token), shown_asleep(agent, turn, question, self._participant, now)
         page = page_of((each for _, each in sorted(rows.values(), key=lambda each: each[0], reverse=True)), what.limit)
-        return {"questions": page.rows, "more": page.more}
+        return {"questions": page.rows, "more": page.more, "starting": starting}
 
     async def _history(self, what: ReadHistory) -> dict[str, Any]:
         try:

@@ -96,6 +96,17 @@ class TrailLedger(Protocol):
         ...
 
 
+class _CodeVersions(dict[str, int]):
+    """The running code version, by the owner of a step's function. Every step looks it up, so a hit costs no call."""
+
+    def __init__(self, host: AgentHost) -> None:
+        self._host = host
+
+    def __missing__(self, owner: str) -> int:
+        self[owner] = code_version(self._host.agent.__cleancut_program__(), module_of(owner))
+        return self[owner]
+
+
 class Run:
     """See `participant.agents.context.TurnRun`. It is made when the handler first starts a task, sets a timer or calls."""
 
@@ -133,8 +144,7 @@ class Run:
         """Old steps that seem to be renamed, each with the new step if a person is still to decide about the two."""
         self._lent: dict[Position, tuple[Begun, Position]] = {}
         """Old steps whose place in the trail a new step has taken: that step, and its own place."""
-        self.program: tuple[object, ...] = ()
-        """Of a handler's run: the cached result of `Agent.__cleancut_program__`."""
+        self._versions: _CodeVersions = self.top._versions if context.within else _CodeVersions(host)  # noqa: SLF001 - a run, too
         self._heard: dict[int, None] = {}
         """Each value that `Traits.heard` has had in this run."""
         self._swallowed = 0
@@ -275,12 +285,7 @@ class Run:
 
     def is_current(self, traits: Traits) -> bool:
         """Whether the running code version first made a call. A record without a version counts as changed (P14)."""
-        return traits.code == self._code_version(traits)
-
-    def _code_version(self, step: Call | Traits) -> int:
-        top = self.top
-        top.program = top.program or self._host.agent.__cleancut_program__()
-        return code_version(top.program, module_of(step.named or step.owner))
+        return traits.code == self._versions[traits.named or traits.owner]
 
     # --- cancelling ---------------------------------------------------------------------------------------------------
 
@@ -590,7 +595,7 @@ class Run:
             objects=call.objects,
             named=call.named,
             slot=call.slot,
-            code=self._code_version(call) if earlier is None else earlier.traits.code,
+            code=self._versions[call.named or call.owner] if earlier is None else earlier.traits.code,
             recovers=isinstance(call, StepCall) and (call.idempotent or call.resolve is not None),
         )
         trail.calls.append(Made(call.position, call.intent, call.traits))

@@ -109,8 +109,8 @@ class Places:
         if host.undone is not None and (host.undone.unread or not host.undone.empty):
             self._absent[host.id] = host.undone
 
-    async def learn(self, history: Descent, undone: Expected) -> None:
-        """Read which steps were undone. The ledger must know of the rollback before.
+    async def learn(self, history: Descent, undone: Expected) -> list[Entry]:
+        """Read which steps were undone, and return all that was read. The ledger must know of the rollback before.
 
         Args:
             history: History of the current incarnation.
@@ -140,6 +140,7 @@ class Places:
                 each.learn(found[agent], history, partial=partial)
                 if not each.empty:
                     self._absent[agent] = each
+        return entries
 
     async def _perhaps_undone(self, history: Descent, undone: Expected) -> tuple[list[Entry], bool]:
         # The ledger may know that a turn has ended although the log does not have that turn.

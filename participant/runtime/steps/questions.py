@@ -15,6 +15,7 @@ from participant.agents.steps.rules import PLAIN, encode_given
 from participant.effects.entries import WITHDRAWN, Kind, State, intent_digest, reworded_token
 from participant.effects.ledger import Claimed
 from participant.runtime.replay.run import run_of
+from participant.runtime.steps.interrupted_questions import InterruptedQuestions
 from participant.runtime.steps.resting import RestingEntries
 from protocol.epochs.course import ANSWERED, Course
 from protocol.epochs.journal import ANSWERED_BY
@@ -92,6 +93,7 @@ class Questions:
         self.asked = self.replayed = 0
         self._checking: set[asyncio.Task[None]] = set()
         self.resting = RestingEntries(ledger, runner)
+        self.interrupted = InterruptedQuestions(hosts)
         self.sleeping = Sleeping()
         """The driver sets it."""
 
@@ -138,6 +140,9 @@ class Questions:
         """Wait a while until it is known which of the restored questions are still open."""
         if self._checking:
             await asyncio.wait(self._checking, timeout=_CHECK_SECONDS)
+        # A sleeping turn is not replayed, and its record lists its questions.
+        awake = {token for token, agent in self.interrupted.agents().items() if self.sleeping.of(agent) is None}
+        await self.interrupted.wait_asked(awake)
 
     async def answer(self, token: str, value: object, by: str = "") -> Entry | None:
         """Answer a question. `by` says who does, for the history.
@@ -150,6 +155,7 @@ class Questions:
             Unsavable: The value does not have the type that the question wants.
         """
         await self.sleeping.ask_again(token)
+        await self.interrupted.wait_asked({token})
         question = next((host.questions[token] for host in self._hosts if token in host.questions), None)
         data = encode_given(None if question is None else question.answer, value, "answer")
         known = await self._ledger.ask(lambda: self._ledger.backend.entry(token))
@@ -228,6 +234,7 @@ class Questions:
                     lambda: self._ledger.backend.end(token, self._ledger.fence(), b"", State.EXPIRED, reason=WITHDRAWN)
                 )
                 known = ended.entry
+            self.interrupted.discard(token)
             if known.ended:
                 self.replayed += 1
                 return known
@@ -286,7 +293,10 @@ class Questions:
 
     def ended(self, entry: Entry) -> None:
         """Wake the turns that wait for a question, if its entry has an end."""
-        for future in self.awaited.get(entry.token, ()) if entry.ended else ():
+        if not entry.ended:
+            return
+        self.interrupted.discard(entry.token)
+        for future in self.awaited.get(entry.token, ()):
             if not future.done():
                 future.set_result(entry)
 
@@ -313,6 +323,7 @@ class Questions:
     def withdraw(self, host: AgentHost, token: str) -> None:
         """Withdraw a question, unless it has an end."""
         host.questions.pop(token, None)
+        self.interrupted.discard(token)
         self._runner.spawn(self._end_as_withdrawn(token))
 
     async def withdraw_left_out(self, history: Descent) -> None:
@@ -327,6 +338,7 @@ class Questions:
 
     async def _end_as_withdrawn(self, token: str) -> None:
         ledger = self._ledger
+        self.interrupted.discard(token)
         with suppress(Refused):  # it was not asked yet
             ended = await ledger.ask(
                 lambda: ledger.backend.end(token, ledger.fence(), b"", State.EXPIRED, reason=WITHDRAWN)

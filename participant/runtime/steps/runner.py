@@ -301,6 +301,7 @@ class StepRunner(Part):
             if self.logged is not None:
                 history = Descent(ancestry, fence.participant, fence.session, base, self.logged, line)
             self._places.learning = self._begun(self._learn(history, self._places.rolled_back(shards)))
+            self.questions.checks(self._places.learning)
         self.questions.check(self._hosts)
 
     def resumed(
@@ -569,7 +570,8 @@ class StepRunner(Part):
         await self._caller.wait_claimed()
         if history.ancestry.left_out:
             await self.questions.withdraw_left_out(history)
-        await self._places.learn(history, undone)
+        entries = await self._places.learn(history, undone)
+        self.questions.interrupted.learn(entries, self.questions.sleeping.is_here)
         for host in undone.hosts:
             self.questions.withdraw_orphans(host)
 

@@ -79,6 +79,23 @@ def questions_of(agent: str, turn: SleepingTurn, now: int) -> Iterator[Question]
         yield Question.of(agent, question, now, turn.messages[0].token)
 
 
+def interrupted_questions(steps: StepRunner | None, agent: str) -> Iterator[Question]:
+    """The open questions that replayed turns have not reached yet; with `agent`, only that one's."""
+    if steps is None:
+        return
+    for entry, input_token in steps.questions.interrupted.pending():
+        asker = entry.had_by[-1].agent
+        if agent in {"", asker}:
+            yield Question(
+                agent=asker,
+                token=entry.token,
+                question=PLAIN.decode(entry.payload),
+                asked_for=0.0,
+                expires_in=None,
+                input_token=input_token,
+            )
+
+
 def input_token_of(host: AgentHost, question: WaitingQuestion) -> str:
     """See `Question.input_token`."""
     return next((message.token for message, _ in host.unhandled() if message.turn_id == question.message_id), "")

@@ -1,0 +1,50 @@
+"""Tells which interrupted steps their turn will retry without a person, from their records alone. Pure.
+
+Lists of steps in doubt leave these out, because a step that is settled as done is never called again.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from participant.agents.trail import decode_traits
+from participant.effects.entries import Kind, State, plain_name, step_around
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from participant.effects.entries import Entry
+
+HARMLESS: Final = "the tool only runs agents from here"
+MAY_ACT: Final = "the tool may act from here"
+"""The stored names of two empty steps. Between them, an adapter's tool does nothing outside of its inner steps."""
+
+
+def has_run_an_agent(inner_steps: list[str]) -> bool:
+    """Whether a tool that has begun these steps has started a nested run."""
+    return any(name.startswith(("model", "node ")) for name in inner_steps)
+
+
+def is_resumable(inner_steps: list[str]) -> bool:
+    """Whether an interrupted tool that has begun these steps is called again."""
+    return HARMLESS in inner_steps and MAY_ACT not in inner_steps and has_run_an_agent(inner_steps)
+
+
+def resumable_tools(step_names: Iterable[str]) -> set[str]:
+    """The tokens of the tools that are called again, given the full names of all steps that their turns have begun."""
+    inside: dict[str, list[str]] = {}
+    for name in step_names:
+        inside.setdefault(step_around(name), []).append(plain_name(name))
+    return {token for token, names in inside.items() if is_resumable(names)}
+
+
+def retries_by_itself(entry: Entry, resumable: set[str]) -> bool:
+    """Whether a step has no end, and its open turn will repeat or resolve it. `resumable`: see `resumable_tools`."""
+    if entry.kind is not Kind.STEP or entry.state is not State.CLAIMED or entry.closed_after >= 0:
+        return False
+    # A claim with a reason may have happened under another token, which no resolver can find out.
+    if entry.reason or not entry.traits:
+        return False
+    traits = decode_traits(entry.traits)
+    # Records of data format 4 and older lack `recovers`.
+    return traits.recovers or traits.harmless or traits.repeatable or entry.token in resumable
