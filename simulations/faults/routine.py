@@ -10,6 +10,7 @@ kind                           what happens
 ``scale-up``                   A worker joins.
 ``scale-down``                 Up to `nth` workers stop at the same time. At least one stays.
 ``canary``                     A worker with the new release joins, works for `for_ns`, and is killed once it is idle.
+``unreachable-joiner``         A worker whose port answers nobody tries to join, and is killed after `for_ns`.
 =============================  =========================================================================================
 """
 
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.world.prng import Prng
 
-OPERATIONS: Final = ("roll-forward", "roll-back", "scale-up", "scale-down", "canary")
+OPERATIONS: Final = ("roll-forward", "roll-back", "scale-up", "scale-down", "canary", "unreachable-joiner")
 _PLANS: Final = (
     ("roll-forward",),
     ("roll-forward", "roll-back"),
@@ -53,7 +54,7 @@ def operate(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
 
 
 def draw_routine(seed: int) -> Run:
-    """A run with one or two operations, and up to two pauses or database outages."""
+    """A run with up to three operations, and up to two pauses or database outages."""
     random = stream(seed, "routine worlds")
     options = _draw_options(seed, random)
     faults = []
@@ -71,6 +72,8 @@ def draw_routine(seed: int) -> Run:
             interruption.kind = "pause"
             interruption.who = random.pick((LEADER, f"p{random.between(1, options.nodes + 1)}"))
         faults.append(interruption)
+    if random.chance(1, 10):
+        faults.append(Fault(kind="unreachable-joiner", at_ns=SECOND, for_ns=random.between(*_INTERRUPTION_NS)))
     options.faults_ns = max(fault.at_ns + fault.for_ns for fault in faults) + MS
     return Run(options=options, faults=sorted(faults, key=lambda fault: fault.at_ns))
 

@@ -28,6 +28,7 @@ class RoutineOracle:
         self.step_counts: dict[str, int] = {}
         """The number of payments of each order that was submitted."""
         self.acknowledged: set[str] = set()
+        self.last_payment_at = 0
         self._payments: dict[str, list[int]] = {}
         """The amount of each call of each payment."""
         self._finished: dict[str, bool] = {}
@@ -38,6 +39,7 @@ class RoutineOracle:
     def payment_started(self, payment: str, cents: int) -> None:
         """Record a call of a step's function. It is checked later, because raising here would only fail the step."""
         self._payments.setdefault(payment, []).append(cents)
+        self.last_payment_at = self._cluster.world.now
         self._cluster.trace.note(self._cluster.world.now, "bank", "Payment", f"{payment} {cents}")
 
     def check_no_rollback(self) -> None:

@@ -63,6 +63,8 @@ class Orchestrator:
                 operation = self._scale_down(fault.nth)
             case "canary":
                 operation = self._crash_canary(fault.for_ns)
+            case "unreachable-joiner":
+                operation = self._join_unreachable(fault.for_ns)
             case _:
                 raise ValueError(f"{fault.kind!r} is not a routine operation")
         self._operations.append(operation)
@@ -127,6 +129,20 @@ class Orchestrator:
         self._remove(name)
         life.end("vanished")
         cluster.probes.hit("routine.canary_crashed")
+
+    def _join_unreachable(self, lifetime_ns: int) -> Iterator[None]:
+        fleet = self._cluster.fleet
+        name = self._start(self._free_names[0], new=False)
+        life = self._processes[name]
+        self._remove(name)
+        fleet.unreachable.append(name)
+        for _ in self._sleep(lifetime_ns):
+            if self._cluster.healing:  # which has made it reachable
+                break
+            if life.ghost.shards:
+                raise Violation("P16", f"worker {name} was given shards, although nobody can reach it")
+            yield
+        life.end("vanished")
 
     # --- workers ------------------------------------------------------------------------------------------------------
 

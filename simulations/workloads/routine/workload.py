@@ -32,8 +32,10 @@ if TYPE_CHECKING:
 
 _CARTS: Final = 8
 _STEP_MS: Final = (100, 3000)
+_LONG_ORDER_SECONDS: Final = (3.0,) * 14
+"""The steps of a turn that outlasts a worker's grace period."""
 _STALLED_NS: Final = 40 * SECOND
-"""Time without any finished work after which agents count as stalled. The longest turn takes 9 s."""
+"""Time without any payment or finished work after which agents count as stalled."""
 
 
 class _Forms(PlainForms):
@@ -60,6 +62,7 @@ class Routine(WorkloadWithoutTotal):
         self._cluster = cluster
         self._oracle = RoutineOracle(cluster)
         self._random = stream(self.options.seed, "routine customers")
+        self._long_orders = 2 if stream(self.options.seed, "routine long orders").chance(1, 12) else 0
         if self._random.chance(1, 3):
             self.idle_after = log_uniform(self._random, 300, 3000) / 1000
         cluster.world.after(POLL_NS, self._random, self._submit_orders)
@@ -108,7 +111,12 @@ class Routine(WorkloadWithoutTotal):
     def _submit_order(self, life: ParticipantLife) -> None:
         random = self._random
         seconds = tuple(log_uniform(random, *_STEP_MS) / 1000 for _ in range(random.between(2, 3)))
-        order = Order(f"o{len(self._oracle.step_counts)}", seconds, random.pick(SHAPES))
+        shape = random.pick(SHAPES)
+        if self._long_orders:
+            self._long_orders -= 1
+            seconds = _LONG_ORDER_SECONDS
+            shape = random.pick(("sequence", "sub-agent"))
+        order = Order(f"o{len(self._oracle.step_counts)}", seconds, shape)
         cart = f"cart/{random.below(_CARTS)}"
         self._oracle.step_counts[order.name] = len(seconds)
 
@@ -154,7 +162,7 @@ class Routine(WorkloadWithoutTotal):
         waiting: list[str] | None = None
         progress_at = cluster.world.now
         while waiting or cluster.oracles.judged == epochs_before:
-            if cluster.world.now > progress_at + _STALLED_NS:
+            if cluster.world.now > max(progress_at, self._oracle.last_payment_at) + _STALLED_NS:
                 epochs = cluster.oracles.judged - epochs_before
                 raise LivenessViolation("P16", f"work is stalled after {epochs} more epochs: {waiting}")
             self._advance()
