@@ -86,6 +86,17 @@ class Place(msgspec.Struct, array_like=True, frozen=True):
     session: int
 
 
+_GAP_CLAIM: Final = b"blocked by gaps:"
+
+
+def gap_claim_id(claim_id: bytes, gaps: tuple[str, ...]) -> bytes:
+    """The id for a claim whose function was not called, only because of these gaps.
+
+    Whoever calls the function takes the claim under a new id first, which removes this mark.
+    """
+    return _GAP_CLAIM + " ".join((claim_id.hex(), *sorted(set(gaps)))).encode()
+
+
 class Entry(msgspec.Struct, array_like=True, gc=False):
     """One effect. Append-only: old readers skip the rest."""
 
@@ -137,6 +148,13 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     """See `participant.agents.trail.Traits`; empty: they were not recorded."""
     origin: str = ""
     """`Envelope.origin` of its turn's message; empty: it comes from no input, or data format 3 has written this."""
+
+    @property
+    def blocking_gaps(self) -> list[str]:
+        """The gaps that alone keep this step in doubt (see `gap_claim_id`). Empty for any other entry."""
+        if self.state is not State.CLAIMED or not self.claim_id.startswith(_GAP_CLAIM):
+            return []
+        return self.claim_id.removeprefix(_GAP_CLAIM).decode().split()[1:]
 
     @property
     def had_by(self) -> tuple[Place, ...]:

@@ -153,6 +153,8 @@ class Known(msgspec.Struct, frozen=True):
     entry: Entry
     doubt: str = ""
     """Why a step may have been done, if the ledger made the entry because it may have lost an earlier one."""
+    gaps: tuple[str, ...] = ()
+    """The names of the gaps that cause `doubt`."""
 
 
 class EffectLedger:

@@ -84,6 +84,7 @@ def shown_effect(entry: Entry, stands: str, turn: Parked | None = None, schema: 
         "waits": turn is not None,  # whether a turn waits for a decision
         # it was done, and its turn wants another step in its place: did_not_happen has that one done
         "left_over": turn is not None and turn.cause == "diverged" and turn.intent.startswith(LEFT_OVER),
+        "gaps": entry.blocking_gaps,  # names of the gaps that alone keep it in doubt; empty for any other step
         "why": why,  # reason of the doubt, or of the failure
         # JSON Schema of the result that a waiting turn wants; null if that is not known
         "result_schema": schema,

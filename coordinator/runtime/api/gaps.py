@@ -29,7 +29,8 @@ class GapRequests:
             gap: Its name, as the alert gives it. Required.
 
         Returns:
-            ``gap``: that name, and ``duplicate``: whether it was closed already.
+            ``gap``: that name, ``duplicate``: whether it was closed already, ``closed``: the names of closed gaps, and
+            ``open``: those that the coordinators or a participant still treat as open.
 
         Refusals:
             no-gap: No alert names this gap.
@@ -51,7 +52,8 @@ class GapRequests:
         demand(await driver.ask(lambda asked: CommandRequested(request=asked, command=command), REQUEST_SECONDS_MAX))
         if driver.remember is not None:
             await driver.remember()
-        return json_answer({"gap": name, "duplicate": duplicate})
+        closed = list(service.ledger.state.gaps.closed)
+        return json_answer({"gap": name, "duplicate": duplicate, "closed": closed, "open": self._open()})
 
     def _open(self) -> list[str]:
         ledger, hub = self._service.ledger, self._service.driver.hub

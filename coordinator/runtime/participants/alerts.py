@@ -126,7 +126,8 @@ _WORDS: Final = {
     GAP: Words(
         "gap in what a participant knows of steps",
         "gaps in what participants know of steps",
-        "check with the outside world what was done in that time, then `cleancut effects close-gap {gap}`",
+        "check with the outside world what was done in that time, then `cleancut effects close-gap {gap}`; "
+        "add --release to run the steps that only the gap has blocked",
     ),
     ASYNC_STANDBY: Words(
         "participant's commits wait for no standby",

@@ -162,6 +162,8 @@ class Do(msgspec.Struct, frozen=True):
     """Why the call is not made although the token was free. The claim lets a resolver or a person say what has happened."""
     for_a_person: bool = False
     """No resolver can say it, since it may have happened under another token."""
+    gaps: tuple[str, ...] = ()
+    """The names of the gaps that cause `doubt`."""
 
 
 class Resolve(msgspec.Struct, frozen=True):
@@ -252,7 +254,7 @@ def _claimed_before(call: Call, facts: Facts) -> Verdict | None:
         return Park(_unclear(facts.agent, call, entry))
     asks_first = call.resolve is not None and not call.idempotent
     if call.intent in {entry.intent, entry.accepted} or (call.diverged == "replay" and (asks_first or call.repeatable)):
-        return Resolve(entry, facts.claimed.doubt or "was begun, and its end is not recorded")
+        return Resolve(entry, facts.claimed.doubt or _why_in_doubt(entry))
     if facts.failed_before and call.harmless and not call.key:
         # The attempt after a failure may have seen something else, such as another error of the first service.
         return Move(call.name, call.key, _as_if_done(entry))
@@ -344,12 +346,13 @@ def _cannot_be_known(call: Call, facts: Facts) -> Verdict | None:
     if facts.unclear:
         return Do(facts.token, facts.unclear, for_a_person=True)
     if facts.unheard and not call.idempotent and facts.entry(facts.token) is None:
-        return Do(facts.token, f"may have been done before: its agent was at {shown(facts.unheard)}")
+        gaps = tuple(facts.unheard) if facts.gap is None else (*facts.unheard, facts.gap.name)
+        return Do(facts.token, f"may have been done before: its agent was at {shown(facts.unheard)}", gaps=gaps)
     if (gap := facts.gap) is not None and not call.idempotent and (gap.holds or call.resolve is not None):
         # A step that had not happened may have been tried again in the lost time.
         entry = facts.entry(facts.token)
         if entry is None or (entry.state is State.RELEASED and entry.ended_at < gap.at):
-            return Do(facts.token, f"may have been done before: {gap.why} ({gap.name})")
+            return Do(facts.token, f"may have been done before: {gap.why} ({gap.name})", gaps=(gap.name,))
     return None
 
 
@@ -424,6 +427,14 @@ def before_commit(agent: str, commit: StepCall, left_over: list[Entry]) -> Parki
 def name_of(call: Call) -> str:
     """A step's name, for people."""
     return "question" if isinstance(call, AskCall) else call.name
+
+
+def _why_in_doubt(claim: Entry) -> str:
+    if claim.blocking_gaps:
+        return (
+            f"may have been done before: its record may be missing because of the gap {', '.join(claim.blocking_gaps)}"
+        )
+    return "was begun, and its end is not recorded"
 
 
 def _diverged(agent: str, call: Call, token: str, recorded: str) -> StepDiverged:

@@ -210,8 +210,9 @@ class PostgresEffects(RuledEffects):
                 return answer
             self._held.pop(token, None)
             if outcome[0] == "gap":
-                lost = f"the database has lost commits ({outcome[-1].decode()})"
-                return Known(answer.entry, doubt=f"may have been done before: {lost}")
+                gap = outcome[-1].decode()
+                lost = f"the database has lost commits ({gap})"
+                return Known(answer.entry, doubt=f"may have been done before: {lost}", gaps=(gap,))
             row = None if outcome[1] is None else self._rows().row_of(*outcome[1:])
             change, answer = _apply(rule, row, fence)
             if change.version == change.expected:

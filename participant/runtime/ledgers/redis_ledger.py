@@ -259,7 +259,8 @@ class RedisEffects(RuledEffects):
             self._open[token] = entry, fence
             if entry.claim_id == _NOBODY:
                 lost = f"{self._client.shown} may have lost writes ({self._history.gaps or 'settled since'})"
-                return Known(entry, doubt=f"may have been done before: {lost}")
+                gaps = tuple(name for name in self._history.gaps.split(", ") if name)
+                return Known(entry, doubt=f"may have been done before: {lost}", gaps=gaps)
         return type(answer)(entry)
 
     async def _swap(

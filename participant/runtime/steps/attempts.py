@@ -35,7 +35,7 @@ from participant.agents.steps.rules import (
 from participant.agents.steps.table import Facts, Resolve, decide
 from participant.agents.streaming import StepSource
 from participant.agents.usage import noted
-from participant.effects.entries import State, plain_name
+from participant.effects.entries import State, gap_claim_id, plain_name
 from participant.effects.ledger import Claimed, Known
 from participant.hooks import StepInfo
 from participant.runtime.replay.mishaps import cut_off, has_raised, last_error
@@ -159,6 +159,8 @@ class StepCaller:
             if not do.doubt:
                 return await self._attempts(step, context, entry.claim_id, asked_at)
             answer = Known(answer.entry, do.doubt)
+        if answer.doubt and not (call.idempotent or call.resolve or do.for_a_person):
+            answer = await self._mark_as_blocked(answer, (*do.gaps, *answer.gaps))
         if answer.entry.ended:
             self.counts["steps_replayed"] += 1
             return answer
@@ -176,6 +178,16 @@ class StepCaller:
         error = last_error(run_of(context), call, claim.claim_id)
         found = await self._reconcile(step, context, claim.claim_id, f"raised {error}" if error else verdict.doubt)
         return await self._attempts(step, context, found, _LONG_AGO) if isinstance(found, bytes) else found
+
+    async def _mark_as_blocked(self, claim: Known, gaps: tuple[str, ...]) -> Known:
+        """Record that only these gaps kept a new claim from being used, so that closing them can release it."""
+        ledger = self._ledger
+        entry = claim.entry
+        marked = gap_claim_id(entry.claim_id, gaps)
+        taken = await ledger.ask(
+            lambda: ledger.backend.take(entry.token, ledger.fence(), marked, before=entry.claim_id)
+        )
+        return Known(taken.entry, claim.doubt) if isinstance(taken, Claimed) else claim
 
     async def _read_released(self, step: RunningStep, context: Context, course: Course) -> None:
         """A new claim replaces a released one, which alone may know of earlier calls, and of who has released it."""

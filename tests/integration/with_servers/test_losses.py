@@ -35,6 +35,8 @@ class Till(Agent, kind="till"):
 
     async def charge(self, order: str, *, token: str) -> str:
         self._book.append((order, token))
+        if order == "hangs":
+            await asyncio.Event().wait()
         return token
 
     async def find(self, token: str) -> str | DidNotHappen:
@@ -86,11 +88,11 @@ class Rig:
     async def alerts(self, kind):
         return [each for each in (await self.made.get("/v1/status"))["alerts"]["listed"] if each["kind"] == kind]
 
-    async def close_gap(self):
+    async def close_gap(self, *options):
         (alert,) = await until(partial(self.alerts, "gap"))
         assert alert["gap"] in json.dumps(await self.command("doctor", code=1))
         assert (await self.command("effects", "close-gap", "another", code=3))["error"]["code"] == "no-gap"
-        await self.command("effects", "close-gap", alert["gap"])
+        await self.command("effects", "close-gap", alert["gap"], *options)
 
         async def is_closed():
             return not await self.alerts("gap")
@@ -186,6 +188,42 @@ async def test_a_gap_is_an_alert_before_any_step_waits_and_a_command_closes_it(t
         await world.crash("p1")
         lose()
         await rig.start()
-        await rig.close_gap()
+        await until(partial(rig.alerts, "gap"))
+        blocked = asyncio.ensure_future(rig.pay("blocked", findable=False))
+        await world.in_doubt()
+        await rig.close_gap("--release")
+        await blocked
         await rig.pay("third", findable=False)
-        assert rig.charged == ["first", "second", "third"]
+        assert rig.charged == ["first", "second", "blocked", "third"]
+
+
+async def test_a_blocked_step_is_released_after_a_restart_but_not_once_it_has_begun(tmp_path, log_url, capsys):
+    async with shop(tmp_path, **POLICY) as world:
+        rig = Rig(world, capsys, log=log_url)
+        await rig.start()
+        await rig.epoch()
+        await rig.lose_coordinator()
+        gap = (await rig.recover())["gap"]
+        release = partial(rig.command, "effects", "close-gap", gap, "--release")
+        await rig.host.ingest("till/main", Pay("hangs", findable=False))
+        (step,) = await world.in_doubt()
+        assert step["gaps"] == [gap]
+        await world.crash("p1")
+        sql(log_url, "UPDATE cleancut_ledgers SET gap = 'postgresql/other'")
+        await rig.start()
+
+        async def both_are_open():
+            return len(await rig.alerts("gap")) == 2
+
+        await until(both_are_open)
+        await world.in_doubt()
+        assert (await release(code=6))["error"]["code"] == "gap-open"
+        assert (await rig.command("effects", "close-gap", "postgresql/other", "--release"))["released"] == []
+        assert (await release())["released"] == [step["token"]]
+        await until(lambda: rig.charged)
+
+        await world.crash("p1")
+        await rig.start()
+        await world.in_doubt()
+        assert (await release())["released"] == []
+        assert rig.charged == ["hangs"]
