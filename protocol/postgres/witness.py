@@ -185,7 +185,9 @@ class Witness:
         member = self._member
         # A new process with a member's id knows nothing of that member's commits.
         if self._seen is not None and member is not None and member.id in now.mark.awaited:
-            return continuity.roll_call_answered(now, member.id, found_commits=member.receipts.are_in(self._pool))
+            return continuity.roll_call_answered(
+                now, member.id, found_commits=member.receipts.are_in(self._pool, now.beat)
+            )
         return continuity.roll_call_waited(now)
 
 

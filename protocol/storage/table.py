@@ -22,7 +22,7 @@ from protocol.ids import ClusterName
 from protocol.limits import MIB, TABLE_OBJECT_BYTES_MAX
 from protocol.ports import PutResult
 from protocol.postgres.pool import Pool
-from protocol.postgres.receipts import receipts_for
+from protocol.postgres.receipts import receipts_for, report_object
 from protocol.postgres.statements import STANDBY, UNSAFE, loses_commits, making
 from protocol.postgres_url import without_secrets
 from protocol.storage.distant import DistantReads
@@ -112,10 +112,9 @@ class TableStore:
         """Create an object. After a lost answer the result is `ALREADY_THERE`."""
         with self._writing("put", key, len(data)):
             rows = self._pool.run(_PUT, cluster=self.cluster, key=key, data=data)
+            report_object(self._given_url, self._pool, self.cluster, key)
         if not rows:
             raise ObjectConflict("put", key, f"{self.url} holds other bytes under this key already")
-        for receipts in receipts_for(self._given_url):
-            receipts.object_stored(self.cluster, key)
         return PutResult.CREATED if rows[0][0] else PutResult.ALREADY_THERE
 
     def replace(self, key: str, data: bytes) -> None:

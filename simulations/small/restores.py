@@ -114,7 +114,7 @@ class _Process:
         self._dump = ""
         self.busy = self.began = self.alarmed = False
         self.met: frozenset[int] = frozenset()
-        """The commits that its last statement has found."""
+        """The ledger's commits that its last statement has found."""
         self.seen: frozenset[int] = frozenset()
 
     def run(self, statement: str, /, **values: object) -> Rows:
@@ -127,10 +127,11 @@ class _Process:
         if database.head is not before:
             database.commits |= {number}
             database.members = self._members
+            database.objects.clear()  # retention, as early as it can be
             world.authors[number] = self.id
             if self.where == _LIVE:
                 world.committed(database, recovers=statement is recovery.RECOVER)
-        self.met = database.commits
+        self.met = database.commits - world.beside_ledger
         return found
 
     def work(self) -> None:
@@ -188,6 +189,8 @@ class World:
         self._suspect = self._promoted = self._excused = False
         self._standby: _Database | None = None
         """The live database before its last commit, if that was to a log or the store."""
+        self.beside_ledger: set[int] = set()
+        """The commits to logs and the store, which no statement on the ledger reads."""
         self.authors: dict[int, str] = {}
         """The process that made each commit."""
 
@@ -278,8 +281,9 @@ class World:
             worker.receipts.log_committed(worker.id, worker.log_commits)
         else:
             live.objects.add(str(number))
-            worker.receipts.object_stored(_CLUSTER.name, str(number))
+            worker.receipts.object_stored(_CLUSTER.name, str(number), live.head["beat"])
         live.commits |= {number}
+        self.beside_ledger.add(number)
         self._confirmed |= {number}
         self.authors[number] = worker.id
 
@@ -323,7 +327,7 @@ class World:
             if (gap := ledger.state.gaps.open) is None or gap.name in self._gaps:
                 raise Violation("a recovery opens no new gap")
             self._gaps.add(gap.name)
-            self._recovered = database.commits
+            self._recovered = database.commits - self.beside_ledger
             self._alarm()
             self._confirmed = frozenset()
             self._suspect = False
@@ -412,6 +416,7 @@ BUGS: Final[dict[str, tuple[object, str, Any]]] = {
     "neon-branch-ignored": _blind_to("branch"),
     "log-commits-not-checked": (receipts.Receipts, "log_committed", lambda _: lambda *_: None),
     "objects-not-checked": (receipts.Receipts, "object_stored", lambda _: lambda *_: None),
+    "collected-objects-missed": (receipts.Receipts, "are_in", lambda check: lambda own, pool, _: check(own, pool, 0)),
     "only-one-member-asked": (rows, "read_members", lambda read: lambda *given: read(*given)[:1]),
     "no-roll-call": (rows, "read_members", lambda _: lambda *_: ()),
     "roll-call-never-ends": (continuity, "roll_call_waited", lambda _: lambda now: now.mark),

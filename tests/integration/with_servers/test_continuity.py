@@ -288,6 +288,9 @@ def test_a_roll_call_finds_lost_commits_that_no_beat_has_followed(stack, monkeyp
         logs[lost] = stack.enter_context(closing(Database(member.url, "cleancut/one")))
         logs[lost].take_over(Life(1, 1))
         stores[lost] = open_store(member.url, member.cluster.name)
+        stores[lost].put("probes/collected", b"data")
+        member.write()
+        member.pool.run("DELETE FROM cleancut_objects WHERE key = 'probes/collected'")  # by another worker
         stores[lost].put("probes/kept", b"data")
         stores[lost].put("probes/deleted", b"data")
         stores[lost].delete("probes/deleted")
