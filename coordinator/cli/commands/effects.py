@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from coordinator.cli.commands.effects_bulk import SETTLE_SECONDS, Filter, settle_matching
+from coordinator.cli.commands.effects_gap import close_gap
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.kinds import AGENT
 from coordinator.cli.local import local_option, reader
@@ -174,21 +175,7 @@ def _confirm(row: Any, result: str | None, *, did_not_happen: bool) -> None:  # 
         raise Failure(Exit.REFUSED, "nothing was done", code="not-confirmed")
 
 
-@effects.command(name="close-gap")
-@click.argument("name")
-@looks_at_cluster
-def close_gap(session: Session, *, name: str) -> None:
-    """Say that the steps of a lost time are checked. NAME stands in the alert `gap`.
-
-    While a gap is open, each step that the effect ledger does not know is resolved or in doubt. Afterwards it is done, so first see to it
-    that nobody sends an order of that time again. Steps that are in doubt already stay so, until each is settled.
-    """
-    document = session.client.call("POST", "gaps", "close", body={"gap": name})
-    if session.as_json:
-        print_json(document)
-    else:
-        say(f"gap {name} is closed{' already' if field(document, 'duplicate') else ''}")
-        note("steps that it has put in doubt stay so: `cleancut effects list --in-doubt`")
+effects.add_command(close_gap)
 
 
 def state_of(row: Any) -> str:  # noqa: ANN401 - JSON

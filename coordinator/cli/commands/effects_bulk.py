@@ -80,7 +80,7 @@ def settle_matching(session: Session, wanted: Filter, body: dict[str, Any], *, c
     if rows and not check:
         if not yes:
             _confirm(session, len(rows))
-        settled, failed = _settle(session, rows, body)
+        settled, failed = settle_rows(session, rows, body)
 
     if session.as_json:
         print_json({"effects": rows, "skipped": skipped, "settled": settled, "failed": failed, "unanswered": silent})
@@ -114,7 +114,7 @@ def _confirm(session: Session, count: int) -> None:
         raise Failure(Exit.REFUSED, "nothing was settled", "confirm with --yes", code="not-confirmed")
 
 
-def _settle(session: Session, rows: list[dict[str, Any]], body: dict[str, Any]) -> tuple[list[str], dict[str, str]]:
+def settle_rows(session: Session, rows: list[dict[str, Any]], body: dict[str, Any]) -> tuple[list[str], dict[str, str]]:
     """Returns the settled tokens, and the error for each token that failed."""
     settled: list[str] = []
     failed: dict[str, str] = {}
