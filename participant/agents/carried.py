@@ -17,7 +17,6 @@ import msgspec
 from participant.agents.agent import Agent
 from participant.agents.migrations import SavedField
 from participant.agents.unmade import NO_STATE
-from protocol.epochs.manifest import Files
 from protocol.ids import AgentId
 
 _DIGEST: Final = rb"b3:[0-9a-f]{64}"
@@ -28,8 +27,6 @@ class CarriedState(msgspec.Struct, frozen=True):
 
     version: int
     fields: dict[str, SavedField]
-    files: Files | None = None
-    """The agent's workspaces in the epoch that it was loaded from."""
 
     def digests(self) -> dict[str, list[str]]:
         """The digests in each field that has any. Without the class, each of them may name a workspace tree."""

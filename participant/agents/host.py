@@ -299,10 +299,8 @@ class AgentHost:
         """Noted before its first message, if it may take steps."""
         self.files: AgentFiles | None = None
         """None: it has no workspace."""
-        if hasattr(agent, "__cleancut_files__"):
-            from participant.agents import files
-
-            self.files = files.AgentFiles(self)
+        if hasattr(agent, "__cleancut_files__") or self.lacks_code:
+            self.track_files()
         self.undo: Keeper | None = None
         """None: its kind has no ``undo=``."""
         if agent.__cleancut_undo__:
@@ -609,9 +607,9 @@ class AgentHost:
         assert self.turn is None, "restored between turns"
         self.mailbox = deque((decode_envelope(data), data) for data in mailbox)
         version = self.agent.state_version if state_version is None else state_version
-        self.carried = None
-        if self.may_carry and version > self.agent.state_version:
-            self.carry(CarriedState(version, dict(fields), files))
+        self.stop_carrying()
+        if self.must_carry(version):
+            self.carry(CarriedState(version, dict(fields)))
         elif migrate or version in {NO_STATE, self.agent.state_version} or self.migrating:
             self.take_state(fields, version, allowed)
         else:
@@ -645,11 +643,30 @@ class AgentHost:
         as_saved = version == self.agent.state_version and fields.keys() == self.state.field_names()
         self.state_is_logged = as_saved and not self.migrating
 
+    def must_carry(self, version: int) -> bool:
+        """Whether state of this version is carried instead of loaded."""
+        return self.may_carry and version > self.agent.state_version
+
     def carry(self, state: CarriedState) -> None:
         """Keep state that the class cannot read. The agent runs no turn in this process."""
         self.carried = state
         self.state.unknown = ()
         self.unmigrated = None
+        self.track_files()
+
+    def stop_carrying(self) -> None:
+        """Drop any carried state, because another state replaces it."""
+        if self.carried is not None:
+            self.carried = None
+            if not self.lacks_code and not hasattr(self.agent, "__cleancut_files__"):
+                self.files = None
+
+    def track_files(self) -> None:
+        """Have epochs save the agent's workspaces. Without its class, any agent may have some."""
+        if self.files is None:
+            from participant.agents import files
+
+            self.files = files.AgentFiles(self)
 
     @property
     def lacks_code(self) -> bool:

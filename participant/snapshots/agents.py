@@ -263,9 +263,9 @@ def _format_of(name: str, written: WrittenAgent) -> tuple[Any, str, str]:
 
 def _files_of(agent: FrozenAgent) -> Files | None:
     if agent.files is None:
-        return None if agent.carried is None else agent.carried.files
-    if agent.carried is not None and agent.files.record == Files():
-        return None  # a replay looked for workspaces, and the agent has none
+        return None
+    if not agent.files.owner.cells and agent.files.record == Files():
+        return None  # a carried agent that turns out to have no workspace
     return agent.files.record
 
 

@@ -136,7 +136,7 @@ class ReplayedState:
         self._old, host.state_is_logged = None, False
         self._loaded = state.version == self._version
         if state.version <= self._version:
-            host.carried = None
+            host.stop_carrying()
         host.unmigrated = None if self._loaded else state
         if self._loaded:
             # The agent's own `restore` gets only the state after the last turn.
@@ -166,28 +166,13 @@ class ReplayedState:
             return Tried(host.id, old.version, "raises", str(error))
         return Tried(host.id, old.version, "untried")
 
-    def _carry(self) -> bool:
-        """Have the host carry the replayed state if it is newer than the class. Returns whether the host carries it."""
-        host = self._host
-        state = host.unmigrated
-        if host.may_carry and state is not None and state.version > self._version:
-            if self._old is not None:
-                state = self._old.state()
-            host.carry(CarriedState(state.version, state.fields, host.carried and host.carried.files))
-        if host.carried is None:
-            return False
-        if host.files is None and (host.mailbox or host.carried.digests()):
-            # Logged or open turns may have saved workspace files beside the log. The next epoch must collect them.
-            from participant.agents.files import AgentFiles
-
-            host.files = AgentFiles(host)
-            host.files.load(host.carried.files)
-        return True
-
     def finish(self) -> Tried | None:
         """Give the agent what the turns have come to. Returns what came of its migration; None: it needs none."""
         host = self._host
-        if self._carry():
+        if host.unmigrated is not None and host.must_carry(host.unmigrated.version):
+            state = host.unmigrated if self._old is None else self._old.state()
+            host.carry(CarriedState(state.version, state.fields))
+        if host.carried is not None:
             return None
         if isinstance(host.agent, MissingKind) and host.stored is None and not host.beginning:
             raise RecoveryError(f"agent {host.id}: neither an epoch nor the log has its state, so its class is needed")

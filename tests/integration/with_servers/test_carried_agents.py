@@ -83,7 +83,7 @@ async def take_epoch(shop):
     await until(committed)
 
 
-@pytest.mark.thorough(but=["turn-Guest", "turn-Diary"])
+@pytest.mark.thorough(but=["turn-Guest", "epoch-Diary"])
 @pytest.mark.parametrize("old_class", [Guest, Diary])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
 async def test_files_questions_and_undo_survive_two_failovers(tmp_path, log_url, monkeypatch, durability, old_class):
