@@ -153,6 +153,8 @@ class Departure:
             incarnation, end = machine.incarnation, loop.time() + _PASS_ON_SECONDS
             # The next host must find in the effect ledger which turns the log has lost.
             await self._until(lambda: self._steps is None or not self._steps.busy)
+            # An epoch collects the workspace files beside this log only for agents that are awake.
+            await self._until(lambda: not any(host.stored and host.files for host in self._core.roster.hosts), end)
             await self._file_agents(end)
             need_ledger = await self._need_ledger(end)
             if machine.incarnation == incarnation and not self._core.lifetime.ended.is_set():

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from participant import Agent, Context, Stop, handler, keyed, migration, value, workspace
+from participant.runtime.sleep import waker
 from participant.sinks.memory import MemorySink
 from tests.drawn_files import append
 from tests.folders import read
@@ -75,6 +76,18 @@ class StuckSink(MemorySink):
         await asyncio.Event().wait()
 
 
+@pytest.fixture
+def slow_waking(monkeypatch):
+    """Reading a sleeping agent takes longer than a stand-in needs to leave."""
+    in_thread = waker.in_thread
+
+    async def delayed(*arguments):
+        await asyncio.sleep(0.3)
+        return await in_thread(*arguments)
+
+    monkeypatch.setattr(waker, "in_thread", delayed)
+
+
 async def take_epoch(shop):
     async def committed():
         status, *_ = await shop.made.call("POST", "/v1/epochs", {"wait": True})
@@ -84,6 +97,7 @@ async def take_epoch(shop):
 
 
 @pytest.mark.thorough(but=["turn-Guest", "epoch-Diary"])
+@pytest.mark.usefixtures("slow_waking")
 @pytest.mark.parametrize("old_class", [Guest, Diary])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
 async def test_files_questions_and_undo_survive_two_failovers(tmp_path, log_url, monkeypatch, durability, old_class):
