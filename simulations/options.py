@@ -83,7 +83,7 @@ FEATURES: Final = (
 CHANGES: Final = ("version", "function", "step", "kind", "broken", "taken-back")
 """What new code may bring there: a raised ``state_version``, another name for a step's function or for a step, a new kind,
 a migration that raises, or a raised ``state_version`` whose deploy is taken back after a moment."""
-ADDITIONS: Final = ("kind", "handler", "message-field", "state-field")
+ADDITIONS: Final = ("kind", "handler", "message-field", "state-field", "state-version")
 """What the new release may add in the workload `routine`."""
 
 

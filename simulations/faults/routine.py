@@ -81,10 +81,13 @@ def draw_routine(seed: int) -> Run:
 def _draw_options(seed: int, random: Prng) -> Options:
     nodes = random.pick((2, 2, 2, 3))
     burst = random.pick((1, 1, 3))
+    additions = [name for name in ADDITIONS if name != "state-version" and random.chance(1, 2)]
+    if stream(seed, "routine state versions").chance(1, 3):
+        additions.append("state-version")
     return Options(
         seed=seed,
         workload="routine",
-        additions=[name for name in ADDITIONS if random.chance(1, 2)],
+        additions=additions,
         nodes=nodes,
         spares=_WORKER_NAMES - nodes,
         coordinators=_WORKER_NAMES,

@@ -16,6 +16,7 @@ from simulations.mutants import api as at_api
 from simulations.mutants import busy as at_busy
 from simulations.mutants import calls as at_calls
 from simulations.mutants import cancels as at_cancels
+from simulations.mutants import carried, one_turn
 from simulations.mutants import dead_letters as at_letters
 from simulations.mutants import detection as at_detection
 from simulations.mutants import disasters as at_disasters
@@ -30,7 +31,6 @@ from simulations.mutants import left_out as at_left_out
 from simulations.mutants import long_turns as at_long_turns
 from simulations.mutants import markers as at_markers
 from simulations.mutants import offline as at_offline
-from simulations.mutants import one_turn
 from simulations.mutants import outside as at_outside
 from simulations.mutants import placement as at_elsewhere
 from simulations.mutants import policies as at_policies
@@ -1144,15 +1144,34 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "unfit-is-damaged": Mutant(
         what="a log that the code does not fit is given up", patch=at_turns.unfit_is_damaged, workload="mixed"
     ),
-    "code-not-awaited": Mutant(
-        what="a rollback gives up a whole log, because no host has code that fits it",
-        patch=at_turns.code_not_awaited,
-        workload="mixed",
-    ),
     "migrations-untried": Mutant(
         what="a host gets shards although its migration raises for all their agents",
         patch=at_elsewhere.migrations_untried,
         workload="mixed",
+    ),
+    "failover-needs-code": Mutant(
+        what="a stand-in refuses agents whose class its host lacks",
+        patch=carried.failover_needs_code,
+        workload="routine",
+        blind=False,
+    ),
+    "carried-turns-lost": Mutant(
+        what="logged turns are not applied to state that is carried as bytes",
+        patch=carried.carried_turns_lost,
+        workload="routine",
+        blind=False,
+    ),
+    "carried-state-unsaved": Mutant(
+        what="an epoch saves a carried agent without its state",
+        patch=carried.carried_state_unsaved,
+        workload="routine",
+        blind=False,
+    ),
+    "newer-state-refused": Mutant(
+        what="an old worker refuses shards because some of their agents have a newer state",
+        patch=carried.newer_state_refused,
+        workload="routine",
+        blind=False,
     ),
     "read-taken-as-input": Mutant(
         what="a host that is being restored takes a read as input",

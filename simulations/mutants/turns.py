@@ -211,8 +211,6 @@ def twins_input_unread(patcher: Patcher) -> None:
 
 def hasty_rollback(patcher: Patcher) -> None:
     """All participants are rolled back although the lost one, which is in no epoch, may have its log."""
-    from coordinator.leader.rollbacks import Rollbacks
-
     patcher.method(Rollbacks, "_awaited", lambda _: lambda self, now: "")
 
 
@@ -269,8 +267,3 @@ def migrated_first(patcher: Patcher) -> None:
 def unfit_is_damaged(patcher: Patcher) -> None:
     """A log that the code does not fit is given up."""
     patcher.method(log, "_is_of_the_code", lambda _: lambda error: False)
-
-
-def code_not_awaited(patcher: Patcher) -> None:
-    """The leader waits for code that fits a log no longer than for any lost host."""
-    patcher.method(Rollbacks, "_code_needed", lambda _: lambda self: "")

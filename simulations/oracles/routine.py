@@ -98,5 +98,7 @@ class RoutineOracle:
                 due.append(f"{order}/voucher")
             if with_new_code and "kind" in additions:
                 due.append(f"{order}/audit")
+            if with_new_code and "state-version" in additions:
+                due.append(f"{order}/tally")
             missing += [name for name in due if name not in self._handled]
         return missing

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from participant import Agent, Context, current, handler, keyed, message, value
+from participant import Agent, Context, current, handler, keyed, message, migration, value
 from participant.agents.steps.rules import WithSteps
 from simulations.oracles.routine import FULL_REFUND, PARTIAL_REFUND
 
@@ -63,7 +63,7 @@ class Voucher(msgspec.Struct, frozen=True):
 
 
 class Audit(msgspec.Struct, frozen=True):
-    """A message for the new kind."""
+    """A message for the new kind, or for a tally."""
 
     order: str
 
@@ -119,6 +119,9 @@ class Cart(ShopAgent, kind="cart"):
             ctx.send(till, Voucher(order))
         if "kind" in self._additions:
             ctx.send(f"auditor/{order}", Audit(order))
+        if "state-version" in self._additions:
+            # Any worker can start a tally, so both versions occur. Two orders share one.
+            ctx.send(f"tally/{int(order[1:]) // 2}", Audit(order))
 
 
 class CartWithPoints(Cart, kind="cart"):
@@ -195,8 +198,26 @@ class Auditor(Recorder, kind="auditor"):
         self._record(f"{audit.order}/audit")
 
 
-def classes_with(additions: Sequence[str]) -> tuple[type[ShopAgent], ...]:
-    """The agent classes of the release that has these additions."""
+class Tally(Recorder, kind="tally"):
+    """The kind whose state version the new release raises."""
+
+    @handler
+    def on_audit(self, _ctx: Context, audit: Audit) -> None:
+        """Count the message."""
+        self._record(f"{audit.order}/tally")
+
+
+class MigratedTally(Tally, kind="tally", state_version=2):
+    """Old workers can only carry this state."""
+
+    @staticmethod
+    @migration(1)
+    def _unchanged(state: dict[str, Any]) -> dict[str, Any]:
+        return state
+
+
+def classes_with(additions: Sequence[str], *, tallies: bool = True) -> tuple[type[ShopAgent], ...]:
+    """The agent classes of the release that has these additions. `tallies`: the run uses that kind."""
     classes: list[type[ShopAgent]] = [Stock, CartWithPoints if "state-field" in additions else Cart]
     if "handler" in additions:
         classes.append(PartialVoucherTill if "message-field" in additions else VoucherTill)
@@ -204,4 +225,6 @@ def classes_with(additions: Sequence[str]) -> tuple[type[ShopAgent], ...]:
         classes.append(PartialTill if "message-field" in additions else Till)
     if "kind" in additions:
         classes.append(Auditor)
+    if tallies:
+        classes.append(MigratedTally if "state-version" in additions else Tally)
     return tuple(classes)

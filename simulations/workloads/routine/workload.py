@@ -77,7 +77,7 @@ class Routine(WorkloadWithoutTotal):
         return []
 
     def hosted_by(self, life: ParticipantLife) -> tuple[type[Agent], ...]:
-        return classes_with(self._additions_of(life))
+        return classes_with(self._additions_of(life), tallies="state-version" in self.options.additions)
 
     def take(self, agent: str) -> Agent:
         """An agent for the ghost log. The new release can load every state."""

@@ -1,9 +1,10 @@
 """Whom the leader asks to go on from a lost host's log, and how long a rollback waits for that."""
 
 import pytest
+from msgspec.structs import replace
 
 from protocol.control.messages import StandIn, StandInFailed
-from tests.coordinator_world import RECOVERING, cluster
+from tests.coordinator_world import RECOVERING, World, cluster
 
 
 @pytest.fixture
@@ -29,9 +30,9 @@ def orders(world):
     return {name: count for name, count in found.items() if count}
 
 
-def fail(world, name, *, final, lost=None):
+def fail(world, name, *, final, lost=None, unfit=False):
     host, lost = world.participants[name], lost or world.participants["a"].session
-    host.say(StandInFailed(session=host.session, participant="a", lost=lost, cause="no", final=final))
+    host.say(StandInFailed(session=host.session, participant="a", lost=lost, cause="no", final=final, unfit=unfit))
     world.run(0.2)
 
 
@@ -73,3 +74,19 @@ def test_the_order_outlasts_a_connection_and_its_host(world):
     world.kill_participant("b")
     world.run(until=lambda: "c" in orders(world))
     assert world.ledger.state.incarnation == 1
+
+
+def test_a_log_that_needs_code_is_not_given_up_and_its_input_is_fetched_after_a_restore():
+    world = World(policy=replace(RECOVERING, durability="turn"))
+    world.elect(world.coordinators[0])
+    for name in ("a", "b"):
+        world.add(name, shared_log=True, kinds=("worker",), durability="turn")
+    world.run(until=lambda: len(world.ledger.state.topology.members) == 2 and world.ready())
+    world.kill_participant("a")
+    world.run(until=lambda: orders(world))
+    fail(world, "b", final=True, unfit=True)
+    world.run(60)
+    assert (orders(world), world.ledger.state.incarnation) == ({"b": 1}, 1)
+    world.restore(None)
+    world.run(10)
+    assert (orders(world), world.ledger.state.incarnation) == ({"b": 2}, 2)
