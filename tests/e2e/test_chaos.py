@@ -10,6 +10,7 @@ import pytest
 
 from simulations.real.chaos import SECONDS
 from simulations.real.chaos.faults import NetworkKind, OneUrlKind, fleet_faults
+from simulations.real.chaos.routine.run import operations
 from tests.e2e.real_cluster import ROOT
 from tests.prerequisites import need_namespaces, program
 
@@ -81,3 +82,19 @@ def test_a_fleet_with_its_log_in_postgresql_loses_no_input_changes_no_reply_and_
     assert (document["faults"], document["version"]) == ({"vanish-and-database": 1}, 2)
     ledger = [json.loads(line) for line in (tmp_path / "d" / "bank.jsonl").read_text().splitlines()]
     assert len(ledger) == len({charge["order"] for charge in ledger}) == document["inputs"] > document["replies"] > 0
+
+
+@pytest.mark.thorough
+def test_a_switchover_and_a_deploy_under_load_need_no_operator(tmp_path):
+    program("initdb")
+    seed = next(seed for seed in range(999) if next(operations(seed)) == "switchover")
+    options = ["--routine", "--seconds=1", f"--seed={seed}", "--participants=2", f"--dir={tmp_path / 'run'}", "--json"]
+    command = [sys.executable, "-m", "simulations.chaos", *options]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS + 280, check=False, cwd=ROOT)
+    assert done.returncode == 0, (done.stdout, done.stderr)
+    outcome = json.loads(done.stdout)
+    assert outcome["interventions"] == 0
+    assert "selected new timeline ID: 2" in (tmp_path / "run" / "logs" / "postgres.log").read_text()
+    payments = (tmp_path / "run" / "bank.txt").read_text().splitlines()
+    assert len(payments) == len(set(payments)) == 4 * outcome["replies"]
+    assert any(payment.endswith("/refund 5") for payment in payments), "the new release has worked"

@@ -167,6 +167,9 @@ class Routine(WorkloadWithoutTotal):
                 raise LivenessViolation("P16", f"work is stalled after {epochs} more epochs: {waiting}")
             self._advance()
             unfinished = self._oracle.unfinished(with_new_code=with_new_code)
+            leader = cluster.log.leader
+            if leader is None or cluster.fleet.unfinished(leader.ledger.state):
+                unfinished.append("the failover of a lost worker")
             if unfinished != waiting:
                 waiting = unfinished
                 progress_at = cluster.world.now
