@@ -113,10 +113,16 @@ class OtherThreads:
         return answer
 
 
+def _runs_in(pool: ThreadPoolExecutor) -> bool:
+    # A pool lists a new thread only after starting it, and holds this lock in between.
+    with pool._shutdown_lock:  # noqa: SLF001 - see `_not_counted`
+        return threading.current_thread() in pool._threads  # noqa: SLF001 - see `_not_counted`
+
+
 @contextmanager
 def _not_counted(pool: object) -> Iterator[None]:
     """Let the pool of ``asyncio.to_thread`` have one more thread meanwhile. Nothing public does that."""
-    if not isinstance(pool, ThreadPoolExecutor) or threading.current_thread() not in pool._threads:  # noqa: SLF001 - see above
+    if not isinstance(pool, ThreadPoolExecutor) or not _runs_in(pool):
         yield
         return
     with _resizing, pool._shutdown_lock:  # noqa: SLF001 - see above
