@@ -122,7 +122,7 @@ class Signals:
 
     def _tell_slow(self) -> None:
         if self._first_at is not None:
-            log.warning("still leaving, which needs running turns to end and an epoch; a second signal ends at once")
+            log.warning("still leaving, which needs running steps to finish and an epoch; a second signal ends at once")
 
     async def _end_process(self) -> None:
         outcomes = await asyncio.gather(*(end() for end in self._ends.values()), return_exceptions=True)
