@@ -20,6 +20,7 @@ from simulations.mutants import carried, one_turn
 from simulations.mutants import dead_letters as at_letters
 from simulations.mutants import detection as at_detection
 from simulations.mutants import disasters as at_disasters
+from simulations.mutants import drain as at_drain
 from simulations.mutants import drivers as at_drivers
 from simulations.mutants import edges as at_edges
 from simulations.mutants import election as at_election
@@ -900,6 +901,27 @@ MUTANTS: Final[dict[str, Mutant]] = {
             "lease_ns": 1500 * MS,
             "takeover_ns": 0,
         },
+    ),
+    "drain-keeps-claiming": Mutant(
+        what="handlers start steps during a drain", patch=at_drain.keeps_claiming, blind=False, workload="routine"
+    ),
+    "drain-never-suspends-wrappers": Mutant(
+        what="a long repeatable step is never suspended",
+        patch=at_drain.never_suspends_wrappers,
+        blind=False,
+        workload="routine",
+    ),
+    "drain-blocks-nested-steps": Mutant(
+        what="a step that must finish cannot start nested steps",
+        patch=at_drain.blocks_nested_steps,
+        blind=False,
+        workload="routine",
+    ),
+    "drain-no-grace": Mutant(
+        what="a shutdown does not wait for running steps", patch=at_drain.no_grace, blind=False, workload="routine"
+    ),
+    "drain-releases-busy-shards": Mutant(
+        what="shards move in the middle of a step", patch=at_drain.releases_busy_shards, blind=False, workload="routine"
     ),
     "works-on": Mutant(
         what="agents go on after their participant has asked to leave", patch=at_handovers.works_on, deploys=True
