@@ -15,6 +15,7 @@ from typing import Final
 from cleancut.adapters.tool_code import Reading
 from cleancut.adapters.turns import awaited, setting
 from participant import InDoubt, current
+from participant.agents.inner import InnerContext
 from participant.agents.steps.interrupted import HARMLESS, MAY_ACT, has_run_an_agent, is_resumable
 from participant.agents.steps.rules import INNER
 
@@ -49,7 +50,10 @@ class Stretch:
     @contextmanager
     def entered(self) -> Iterator[None]:
         """Goes around the tool's function, inside its step."""
-        self._context = INNER.get()
+        context = self._context = INNER.get()
+        if not self._has_rule and isinstance(context, InnerContext) and context.before is not None:
+            # After a drain the tool may continue with another effect ledger, where no claim leads to `again`.
+            self._has_opened |= is_resumable(list(context.before.names.get(context.within, ())))
         self._is_running = True
         try:
             with setting(_STRETCH, self):

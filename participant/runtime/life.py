@@ -260,8 +260,10 @@ class Life:
                 self._signalled = True
                 driver = self._running()
                 driver.heartbeats.say_ending()
+                # A pause of the leader or a database failover can hide the coordinators for many seconds.
+                patient = bool(self.config.database or self.config.log)
                 await driver.departure.hand_over(
-                    seconds=seconds, drain=after_signal, last=True, lead_in=not after_signal
+                    seconds=seconds, drain=after_signal, last=not patient, lead_in=not after_signal
                 )
 
     async def _terminate(self) -> None:

@@ -49,6 +49,11 @@ async def nothing() -> int:
     return 0
 
 
+async def tick(name: str) -> None:
+    print("tick", name, flush=True)
+    await asyncio.sleep(0.2)
+
+
 def pass_on(ctx: Context, job: Job) -> None:
     if job.then:
         ctx.send(job.then, Job(job.id))
@@ -66,6 +71,9 @@ class Worker(Agent, kind="worker"):
 
     @handler
     async def on_do(self, ctx: Context, do: Do) -> None:
+        if do.what == "loop":
+            for number in itertools.count():
+                await ctx.step(tick, str(number))
         if do.what == "block":
             print("blocks", flush=True)
             time.sleep(60)  # noqa: ASYNC251

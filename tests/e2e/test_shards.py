@@ -11,7 +11,7 @@ from participant import Participant
 from simulations.real.demo import children
 from simulations.real.demo.ports import free_ports
 from tests.e2e.real_cluster import cleancut, cleancut_command
-from tests.e2e.services import PATIENCE, ended, services
+from tests.e2e.services import PATIENCE, ended, said, services
 from tests.integration.in_process.test_on_demand import NAMES, Customer, Note
 from tests.waiting import until
 
@@ -65,6 +65,23 @@ async def test_each_posted_job_is_done_once_whichever_host_has_its_agent(tmp_pat
         assert found == expected
         assert outputs() == Counter(jobs)
         assert await running.incarnation() == (1 if durability == "turn" else 2)
+
+
+@pytest.mark.thorough(but=["turn"])
+@pytest.mark.parametrize("durability", ["epoch", "turn"])
+async def test_sigterm_moves_an_endless_tool_loop_to_a_host_with_another_effect_ledger(tmp_path, durability):
+    async with services(tmp_path, durability) as running:
+        first = await running.start("a", "hosts")
+        await running.post("ann", "Do", "loop", what="loop")
+        ticks = [await said(first)]
+        second = await running.start("b", "hosts")
+        first.signal(signal.SIGTERM)
+        while (line := await said(first)) != "cleaned up":
+            ticks.append(line)
+        assert await ended(first) == 0, first.last_lines()
+        ticks.append(await said(second))
+        assert ticks == [f"tick {number}" for number in range(len(ticks))]
+        assert await running.incarnation() == 1
 
 
 @pytest.mark.thorough

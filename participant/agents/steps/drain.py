@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from participant.effects.entries import Kind, State
+from participant.effects.entries import Kind
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -69,7 +69,7 @@ def may_start(enclosing: Sequence[bool], now: float, until: Deadlines, *, awaite
     return now < until.nested
 
 
-def is_portable(entry: Entry, *, in_journal: bool, harmless: bool) -> bool:
+def is_portable(entry: Entry, *, in_journal: bool, resumable: bool) -> bool:
     """Whether the running turn that made an entry can continue without it.
 
     A turn's journal moves with its agent, and a participant's own effect ledger does not. If the journal has all that
@@ -78,13 +78,13 @@ def is_portable(entry: Entry, *, in_journal: bool, harmless: bool) -> bool:
     Args:
         entry: The ledger's entry.
         in_journal: The turn's journal has its result.
-        harmless: It is a step that may be repeated under any token.
+        resumable: It is a step whose function the next owner may call again without knowing of this claim.
     """
     # Later turns look up a key, and no journal has an operator's decision or a place from before a rollback.
     if entry.key or entry.accepted or entry.places:
         return False
-    if entry.kind is Kind.TRAIL or entry.state is State.RELEASED:
+    if entry.kind is Kind.TRAIL:
         return True  # the journal gets the whole replay history when the turn is suspended
     if entry.ended:
         return in_journal
-    return entry.kind is Kind.STEP and harmless
+    return entry.kind is Kind.STEP and resumable

@@ -256,7 +256,8 @@ class StepRunner(Part):
                 continue
             in_journal = entry.ended and finished_of(entry).position in journal
             harmless = bool(entry.traits) and decode_traits(entry.traits).harmless
-            if is_portable(entry, in_journal=in_journal, harmless=harmless):
+            # No step of these agents is at risk, so each that is still taking nested steps is resumable.
+            if is_portable(entry, in_journal=in_journal, resumable=harmless or entry.token in self._caller.inner):
                 portable[entry.agent].append(entry.token)
         return portable
 

@@ -11,7 +11,7 @@ from participant import Agent, Backoff, Context, InDoubt, NotDone, Participant, 
 from participant.agents.steps import drain
 from participant.agents.steps.rules import WithSteps
 from participant.effects.backend import MemoryEffects
-from participant.runtime.hosting import release
+from participant.runtime.hosting import departure, release
 from participant.runtime.steps import thread_slots
 from protocol.shards import SHARDS, Shards
 from tests.integration.in_process.test_handover import World
@@ -262,7 +262,7 @@ async def world(request, tmp_path):
         yield made
 
 
-@pytest.mark.parametrize("job", ["handler", "node"])
+@pytest.mark.parametrize("job", ["handler", "node", "resumable tool"])
 async def test_a_suspended_turn_moves_to_a_host_with_another_effect_ledger_and_back(world, job):
     old = await world.start("a", hosts=[Clerk])
     await old.ingest(ANN, Job(job))
@@ -280,10 +280,34 @@ async def test_a_suspended_turn_moves_to_a_host_with_another_effect_ledger_and_b
     await again.ingest(ANN, Job(job))
     await finishes(again, 2)
     assert BANK.calls == {1: 2, 2: 2}
+    if job == "resumable tool":
+        return  # its old claim stays until the epochs from before the move have expired
+    assert not await again._driver.steps.in_doubt([ANN])
     await world.leave("a")
     last = await world.start("b", hosts=[Clerk])
     await last.ingest(ANN, Job("third payment"))
     await finishes(last, 3)
+
+
+@pytest.mark.parametrize("job", ["handler", "node"])
+async def test_a_crash_between_the_drain_and_the_last_epoch_repeats_nothing(job, tmp_path, monkeypatch):
+    def no_epoch_in_time(**_):
+        raise TimeoutError
+
+    async with team_in(tmp_path) as team:
+        await team.ingest(ANN, Job(job))
+        await until(lambda: BANK.calls)
+        with monkeypatch.context() as patch:
+            patch.setattr(departure, "SuspendRequested", no_epoch_in_time)
+            leaving = await start_leaving(team)
+            BANK.finish(1, 2)
+            with pytest.raises(TimeoutError):
+                await leaving
+        await until(lambda: not team._driver.steps.busy, "the turn's entries are closed")
+        await team.abort()
+    async with team_in(tmp_path) as team:
+        await finishes(team)
+    assert BANK.calls == {1: 1, 2: 1}
 
 
 async def test_an_interrupted_step_stays_in_doubt_at_a_host_with_another_effect_ledger(world):
