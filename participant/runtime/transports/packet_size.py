@@ -37,6 +37,8 @@ class PacketSize:
         self._named = self._lowered = WHOLE_BYTES_MAX
         self._lowered_until = self._probe_until = -math.inf
         self._probe = 0
+        self._unprobed = 0
+        """The largest frame that was repeated while another probe was under way."""
         self._proved = SMALL_BYTES
         self._newest: dict[str, tuple[int, ...]] = {}
         self._warned = False
@@ -61,7 +63,11 @@ class PacketSize:
             self._newest[peer] = items
             return ()
         if monotonic() < self._probe_until:
+            self._unprobed = max(self._unprobed, size)
             return ()
+        # Otherwise each new connection would probe the same small frame, and be closed for a larger one behind it.
+        size = min(max(size, self._unprobed), self.most)
+        self._unprobed = 0
         self._probe, self._probe_until = size, monotonic() + _PROBE_SECONDS + 2 * seconds_for(size)
         return bytes(size), _END
 
