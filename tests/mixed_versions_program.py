@@ -45,12 +45,24 @@ class Forward:
     to: str = ""
 
 
+@dataclass
+class OldTotals:
+    refunds: int = 0
+
+
+@dataclass
+class NewTotals(OldTotals):
+    vouchers: int = 0
+
+
 class OldTill(Agent, kind="till"):
+    totals = value(OldTotals, default=OldTotals())
     paid = value(list[int], default=[])
 
     @handler
     def on_refund(self, ctx: Context, refund: Refund) -> int:
         self.paid.append(900)
+        self.totals.refunds += 1
         return 900
 
     @handler(read_only=True)
@@ -63,6 +75,7 @@ class OldTill(Agent, kind="till"):
 
 
 class NewTill(OldTill, kind="till"):
+    totals = value(NewTotals, default=NewTotals())
     codes = value(list[str], default=[])
     uses = keyed(str, int)
 
@@ -77,6 +90,7 @@ class NewTill(OldTill, kind="till"):
 
     @handler
     def on_voucher(self, ctx: Context, voucher: Voucher) -> list[int]:
+        self.totals.vouchers += 1
         self.codes.append(voucher.code)
         self.uses[voucher.code] = self.uses.get(voucher.code, 0) + 1
         return [len(self.codes), self.uses[voucher.code]]

@@ -6,11 +6,12 @@ A saved field that the class lacks is preserved, so that a release which adds a 
 from __future__ import annotations
 
 import inspect
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from participant.agents.migrations import SavedField, as_declared, check_version, checked_state, migrate, plain_field
 from participant.state.cells import WholeCell
-from participant.state.encoding.schema import encode
+from participant.state.encoding.schema import UnknownFieldsError, encode
 from participant.state.encoding.serializers import pickle_bytes
 from participant.state.history import CutClock
 from participant.state.warn_once import warn_once
@@ -21,11 +22,12 @@ from protocol.ids import AgentId
 from protocol.restore.plan import rename_problem
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from participant.agents.agent import Agent
     from participant.agents.context import Context
     from participant.state.encoding.serializers import PickleAllowed
+    from participant.state.fields import AgentState
 
 
 def load_fields(
@@ -59,13 +61,24 @@ def load_fields(
                 f"{cell.shape} with {cell.serializer}; raise its state_version, with a migration"
             )
         try:
-            cell.load(saved.segments, saved.removed, allowed)
+            preserving_records(cell.state, partial(cell.load, saved.segments, saved.removed, allowed))
         except RecoveryError:
             raise
         except Exception as error:
             raise RecoveryError(
                 f"agent {agent.id}: field {name} does not fit its declared type: {describe(error)}"
             ) from error
+
+
+def preserving_records(state: AgentState, load: Callable[[], None]) -> None:
+    """Load or check a field. If its records have unknown fields, do so again in the form that preserves these."""
+    try:
+        load()
+    except UnknownFieldsError:
+        from participant.state.preserving import preserve_record_fields
+
+        preserve_record_fields(state)
+        load()
 
 
 def preserved_fields(

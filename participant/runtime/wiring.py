@@ -446,6 +446,7 @@ class Wiring(ABC):
         )
         self.failures: Failures = Failures(
             core,
+            versions=program.versions,
             scheduler=scheduler,
             on_demand=self.on_demand,
             sleepers=sleepers,

@@ -192,9 +192,9 @@ class ObjectCell(Cell):
         self.replayed = True
 
     def check_replayed(self) -> None:
-        replayed, self.replayed = self.replayed, False
-        if replayed:
+        if self.replayed:
             self.form.check(self.stored)
+            self.replayed = False
 
     def apply(self) -> None:
         self._let_go_if_kept()

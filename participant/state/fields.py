@@ -83,6 +83,7 @@ class AgentState:
         "kept",
         "logged",
         "open",
+        "record_extras",
         "touched",
         "unknown",
     )
@@ -104,6 +105,9 @@ class AgentState:
         self.cells: dict[str, Any] = {spec.name: spec.make_cell(self, serializer) for spec, serializer in specs}
         self.unknown: tuple[tuple[str, Any], ...] = ()
         """The name and `SavedField` of each saved field that the class lacks. They are written back unchanged."""
+        self.record_extras: dict[int, tuple[object, dict[str, Any]]] | None = None
+        """The records that the turn has decoded, by ``id``, with their unknown fields (`participant.state.preserving`).
+        None unless the agent has loaded such a record."""
 
     def adopt(self, clock: CutClock) -> None:
         """Make what ``__init__`` set the first committed state, on the participant's clock.
@@ -141,6 +145,8 @@ class AgentState:
         """Open a turn."""
         assert not self.open, "one turn at a time per agent"
         self.open = True
+        if self.record_extras:
+            self.record_extras.clear()
         if self.kept.references:
             self.kept.begin()
 

@@ -278,10 +278,10 @@ class KeyedState(Cell, MutableMapping[K, V]):
                 self.note(key, RELEASED)
 
     def check_replayed(self) -> None:
-        replayed, self.replayed = self.replayed, set()
-        for key in replayed & self.data.keys():
+        for key in self.replayed & self.data.keys():
             assert self.form is not None, "plain values are not noted"
             self.form.check(self.data[key])
+        self.replayed = set()
 
     def apply(self) -> None:
         data, new_forms = self.data, self.writes

@@ -31,6 +31,7 @@ from simulations.mutants import leases as at_leases
 from simulations.mutants import left_out as at_left_out
 from simulations.mutants import long_turns as at_long_turns
 from simulations.mutants import markers as at_markers
+from simulations.mutants import mixed_versions as at_versions
 from simulations.mutants import offline as at_offline
 from simulations.mutants import outside as at_outside
 from simulations.mutants import placement as at_elsewhere
@@ -1638,6 +1639,36 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "never-stands-back": Mutant(
         what="a leader that no other worker reaches keeps the lease", patch=at_election.never_stands_back, **_ONE_URL
+    ),
+    "new-field-ignored": Mutant(
+        what="an old worker ignores a new field of a message",
+        patch=at_versions.new_field_ignored,
+        workload="routine",
+        blind=False,
+    ),
+    "catalogs-not-sent": Mutant(
+        what="no worker learns which messages the others can read",
+        patch=at_versions.catalogs_not_sent,
+        workload="routine",
+        blind=False,
+    ),
+    "undone-release-forgotten": Mutant(
+        what="a held message is handled in part once the rollout is undone",
+        patch=at_versions.undone_release_forgotten,
+        workload="routine",
+        blind=False,
+    ),
+    "unknown-state-dropped": Mutant(
+        what="old code does not write a new state field back",
+        patch=at_versions.unknown_state_dropped,
+        workload="routine",
+        blind=False,
+    ),
+    "unknown-changes-skipped": Mutant(
+        what="old code does not replay the logged changes of a new state field",
+        patch=at_versions.unknown_changes_skipped,
+        workload="routine",
+        blind=False,
     ),
     "restored-outputs-leave": Mutant(
         what="outputs that come from an epoch do not wait for the rule", patch=at_rules.restored_outputs_leave, **_RULES

@@ -152,6 +152,8 @@ def _write(cell: Any, key: bytes, data: bytes | None) -> Callable[[], object]:
         return partial(cell.pop, own, None) if key else partial(cell.state.touched.append, _Unset(cell))
     if isinstance(cell, WholeCell):
         return partial(cell.give, data, own=True)
+    if isinstance(cell, LongCell) and cell.whole:
+        return partial(cell.set, cell.form.load(data))
     if isinstance(cell, LongCell) or getattr(cell, "form", None) is None:
         value = cell.spec.schema.decode(data)
         return partial(cell.__setitem__, own, value) if key else partial(cell.set, value)

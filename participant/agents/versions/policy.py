@@ -12,6 +12,8 @@ is newer, and has had none for longer (rollout undone)   is held until it `block
 is older and has none (a field was removed on purpose)   is handled as if there were no other version
 =======================================================  ==========================================================
 
+Such a dead letter is retried automatically by code that reads all of it (`should_retry`).
+
 Of two shapes of a message, the *newer* is the one that the cluster first saw later. Each message type is ordered
 separately, so a release that reverts one type and changes another still counts as undoing the first.
 """
@@ -19,7 +21,7 @@ separately, so a release that reverts one type and changes another still counts 
 from __future__ import annotations
 
 from functools import cached_property
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -43,6 +45,11 @@ if TYPE_CHECKING:
     from participant.agents.versions.shapes import Shape
     from protocol.control.catalogs import Catalog, CatalogStatus
     from protocol.envelope import Envelope
+    from protocol.epochs.dead_letters import Letter
+
+
+_UNDONE: Final = "the rollout was undone: "
+"""Begins the reason of a dead letter that newer code retries. It is stored, so it must not change."""
 
 
 class Mismatch(NamedTuple):
@@ -57,7 +64,7 @@ class Mismatch(NamedTuple):
         """The explanation for callers and operators."""
         if self.in_rollout:
             return f"{self.problem}; it is held for the version of the code that can read it"
-        return f"{self.problem}, and the version that could read it no longer runs; deploy that version again"
+        return f"{_UNDONE}{self.problem}; deploy the version that can read it"
 
 
 class Hold(NamedTuple):
@@ -150,6 +157,20 @@ class MessageVersions:
             for later in behind
         )
 
+    def should_retry(self, letter: Letter) -> bool:
+        """Whether a message was set aside after an undone rollout, and this code reads all of it.
+
+        A call is never retried automatically: its caller was told that it failed, and may have acted on that.
+        """
+        message = letter.message
+        if not letter.reason.startswith(_UNDONE) or message.is_call:
+            return False
+        handled = self._handled_type((message.target.partition("/")[0], message.type, message.version))
+        if handled is None or self.mismatch(message.target, message.type, message.version, message.body):
+            return False
+        # The undone release's catalog may have been dropped since, so the lack of a mismatch is not enough.
+        return _ignored_fields(handled, message.body) == []
+
     def _problem(self, key: MessageKey, body: bytes, other: Shape) -> str:
         """What this code misses of a message, compared to another shape; empty if nothing."""
         _, name, version = key
@@ -167,7 +188,7 @@ class MessageVersions:
             names = {field.names[0] for field, value in ignored if not is_default(field, value)}
             if names:
                 return f"{name} has fields that this worker does not know ({listed(sorted(names))})"
-        if ours is None or not _decodes(handled, body):
+        if ours is None or _ignored_fields(handled, body) is None:
             return f"{name} has a value that this worker cannot decode"
         return ""
 
@@ -204,16 +225,19 @@ class MessageVersions:
             return self.mismatch(agent, name, version, body) is None
         # A log is replayed before the catalogs arrive, so any unknown field may matter.
         registered = self._registry.find(name, version)
-        return registered is None or not registered.schema.has_unknown_fields(body)
+        return registered is None or not _ignored_fields(registered, body)
 
 
-def _decodes(handled: MessageType, body: bytes) -> bool:
+def _ignored_fields(handled: MessageType, body: bytes) -> list[str] | None:
+    """The fields that decoding a body ignores; None if it cannot be decoded."""
+    schema = handled.schema
     text = json_in(body)
+    ignored: list[str] = []
     try:
         if text is None:
-            handled.schema.decode(body)
+            ignored += (field.name for field in schema.unknown_fields(body, schema.decode(body)))
         else:
-            handled.schema.decode_json(text, ignored=[])
+            schema.decode_json(text, ignored)
     except (Exception, SystemExit):  # noqa: BLE001 - a message class's own validation may raise anything
-        return False
-    return True
+        return None
+    return ignored

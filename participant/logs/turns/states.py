@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.agents.carried import CarriedState, MissingKind, version_needed
 from participant.agents.fitness import Tried, unfit_kinds
-from participant.agents.loading import check_fields, load_fields, preserved_fields
+from participant.agents.loading import check_fields, load_fields, preserved_fields, preserving_records
 from participant.agents.logged_state import OldFields
 from participant.agents.migration_turn import OldState, decode_old_state
 from participant.agents.unmade import Unmade
@@ -191,7 +191,7 @@ class ReplayedState:
             raise self._misfit(field, error) from error
         for field, cell in host.state.cells.items():
             try:
-                cell.check_replayed()
+                preserving_records(host.state, cell.check_replayed)
             except Exception as error:  # noqa: BLE001 - a model's own validation may raise anything
                 # Newer code may have dropped a field inside of a value. Such a start has always gone on.
                 log.warning(

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from participant.agents.host import AgentHost
+    from participant.agents.versions.policy import MessageVersions
     from participant.machine.events import DeadLetter
     from participant.runtime.hosting.forgetting import Forgetting
     from participant.runtime.hosting.on_demand import OnDemand
@@ -68,6 +69,7 @@ class Failures(Part):
         forgetting: Forgetting,
         turn_log: TurnLog | None,
         events: EventStream,
+        versions: MessageVersions,
         say_who_waits: Callable[[], None],
     ) -> None:
         self._core = core
@@ -77,6 +79,7 @@ class Failures(Part):
         self._forgetting = forgetting
         self._turn_log = turn_log
         self._events = events
+        self._versions = versions
         self._say_who_waits = say_who_waits
         """Sends a heartbeat at once."""
         self._running = False
@@ -92,10 +95,14 @@ class Failures(Part):
         self.added(self._core.roster.hosts)
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`. Stopped agents go on if their code is not the one that failed."""
+        """See `Part`. Changed code resumes stopped agents, and retries what an undone rollout has set aside."""
         if not self._running:
             return  # it is too early to log that, and `begin` comes back here
         for host in hosts:
+            if host.letters and not host.lacks_code:
+                readable = [letter.message.id for letter in host.letters.all() if self._versions.should_retry(letter)]
+                if readable:
+                    self._apply(host, readable, retry=True, by="")
             if not host.dead or host.lacks_code:
                 continue
             cause = host.stop_cause
@@ -248,21 +255,24 @@ class Failures(Part):
             self._demand_not_moving(host.id)
             by_host.setdefault(host, []).append(letter.message.id)
         for host, identities in by_host.items():
-            was_stopped = host.dead
-            event = DeadLettersRetried if retry else DeadLettersDropped
-            self._events.tell(event(agent=host.id, ids=tuple(identity.hex() for identity in identities)))
-            log.info("agent %s: %d dead letters are %s", host.id, len(identities), "retried" if retry else "dropped")
-            for identity in identities:
-                self._log(DecidedRecord(host.id, identity, retry))
-                if host.history is not None and (about := host.letters.get(identity)) is not None:
-                    host.history.decided(host, about.message, RETRIED if retry else DROPPED, by)
-                if retry:
-                    self._retry(host, identity)
-                else:
-                    dead_letters.drop(host, identity)
-            if was_stopped and not host.dead:
-                self._goes_on(host, "it has room for dead letters again")
+            self._apply(host, identities, retry=retry, by=by)
         return Decided(count=len(found), durable=not found or await self._durable(seconds))
+
+    def _apply(self, host: AgentHost, identities: list[bytes], *, retry: bool, by: str) -> None:
+        was_stopped = host.dead
+        event = DeadLettersRetried if retry else DeadLettersDropped
+        self._events.tell(event(agent=host.id, ids=tuple(identity.hex() for identity in identities)))
+        log.info("agent %s: %d dead letters are %s", host.id, len(identities), "retried" if retry else "dropped")
+        for identity in identities:
+            self._log(DecidedRecord(host.id, identity, retry))
+            if host.history is not None and (about := host.letters.get(identity)) is not None:
+                host.history.decided(host, about.message, RETRIED if retry else DROPPED, by)
+            if retry:
+                self._retry(host, identity)
+            else:
+                dead_letters.drop(host, identity)
+        if was_stopped and not host.dead:
+            self._goes_on(host, "it has room for dead letters again")
 
     def _retry(self, host: AgentHost, identity: bytes) -> None:
         delivery = dead_letters.retry(host, identity)

@@ -75,6 +75,10 @@ class Kind(enum.Enum):
     MUTABLE = "mutable"
 
 
+class UnknownFieldsError(ValueError):
+    """A stored value can be decoded, but one of its records has a field that the record's class lacks."""
+
+
 class _ExtensionKey:
     """An extension that can be the key of a dict on its way to the encoder."""
 
@@ -192,13 +196,13 @@ class Schema:
         "_full_header",
         "_has_choices",
         "_has_models",
-        "_has_records",
         "_loose",
         "_make",
         "_native",
         "_sure",
         "declared",
         "decode",
+        "has_records",
         "info",
         "kind",
         "plain",
@@ -237,7 +241,7 @@ class Schema:
         self._loose = survey.loose
         self._has_models = survey.models
         self._from_json: Callable[[bytes], Any] | None = None
-        self._has_records = survey.records > 0
+        self.has_records = survey.records > 0
         self._encode = arrays.encoded if arrays.library_of(self.declared) else ENCODER.encode
         self._sure = sure_of(self.info)
         self._make = maker(self.info) if needs_maker(self.info) else None
@@ -271,8 +275,8 @@ class Schema:
             ValueError: It has such a field, or does not fit otherwise.
         """
         value = self.decode(data)
-        if lost := self._unread(data, value):
-            raise ValueError(f"{lost[0].sentence}: raise state_version, with a migration")
+        if lost := self.unknown_fields(data, value):
+            raise UnknownFieldsError(f"{lost[0].sentence}: raise state_version, with a migration")
         return value
 
     def read(self, data: bytes) -> Any:  # noqa: ANN401 - a value of the declared type
@@ -282,7 +286,7 @@ class Schema:
         """
         decode = self.decode  # called as an attribute, it would be looked for as a method first
         value = decode(data)
-        if data[0] != self._full_header and (lost := self._unread(data, value)):
+        if data[0] != self._full_header and (lost := self.unknown_fields(data, value)):
             names = list(dict.fromkeys(each.name[:60] for each in lost))
             warn_once(
                 f"a {self.shown} that was sent or recorded earlier has fields that its class does not have now, and their "
@@ -292,17 +296,11 @@ class Schema:
             )
         return value
 
-    def has_unknown_fields(self, data: bytes) -> bool:
-        """Whether an encoded value can be decoded, but only by ignoring some of its fields."""
-        try:
-            return data[0] != self._full_header and bool(self._unread(data, self.decode(data)))
-        except Exception:  # noqa: BLE001 - a class's own validation may raise anything
-            return False
-
-    def _unread(self, data: bytes, value: Any) -> Sequence[UnknownField]:  # noqa: ANN401 - of the declared type
+    def unknown_fields(self, data: bytes, value: Any) -> Sequence[UnknownField]:  # noqa: ANN401 - of the declared type
+        """The fields of `data` that were ignored when it was decoded as `value`."""
         try:
             # Mostly the same code wrote it, and would write it so again.
-            if not self._has_records or ENCODER.encode(self.to_compare(value)) == data:
+            if not self.has_records or ENCODER.encode(self.to_compare(value)) == data:
                 return ()
         except Exception:  # noqa: BLE001, S110 - only `encode` takes all times; the walk needs no encoding
             pass

@@ -47,11 +47,13 @@ _SHORT: Final = _Long()
 class LongCell(ObjectCell):
     """A mutable `value` that msgpack saves."""
 
-    __slots__ = ("_long", "_next")
+    __slots__ = ("_long", "_next", "whole")
 
     def __init__(self, spec: Value[Any], state: AgentState, form: Form) -> None:
         self._long = self._next = _SHORT
         """Of `stored`, and of `prepared`."""
+        self.whole = False
+        """See `keep_whole`."""
         super().__init__(spec, state, form)
 
     @property
@@ -141,6 +143,12 @@ class LongCell(ObjectCell):
         super().clear()
         self._arrange()
 
+    def keep_whole(self) -> None:
+        """From now on, decode and encode the value only through `form`, never in parts. Call it between turns."""
+        self.whole = True
+        self.stored = self._unsplit(self.stored)
+        self._long = _SHORT
+
     def _arrange(self) -> None:
         self._long = _SHORT
         if self.stored is not MISSING and not _is_small(self.stored):
@@ -149,6 +157,8 @@ class LongCell(ObjectCell):
 
     def _arranged(self, saved: _Long) -> _Long:
         """Find the long parts of a value, if it may have new ones."""
+        if self.whole:
+            return saved
         stored, parts, coarse_max = saved
         if _coarse(stored) >= coarse_max:
             data = joined(stored)

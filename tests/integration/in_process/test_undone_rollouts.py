@@ -6,7 +6,7 @@ from cleancut import CallFailed
 from cleancut.testing import Cluster
 from participant.agents.messages import MessageRegistry
 from protocol.limits import ROLLOUT_GRACE_NS
-from tests.mixed_versions_program import Forward, NewTill, OldTill, Refund, Voucher
+from tests.mixed_versions_program import Forward, NewTill, NewTotals, OldTill, Refund, Voucher
 
 AFTER_GRACE = ROLLOUT_GRACE_NS / 1e9 + 1
 
@@ -67,7 +67,7 @@ async def test_after_an_undone_rollout_a_timer_that_blocks_nothing_waits_for_the
 
 
 @pytest.mark.parametrize("work_comes_late", [False, True])
-async def test_after_an_undone_rollout_a_message_that_blocks_work_is_set_aside_whole(cluster, work_comes_late):
+async def test_after_an_undone_rollout_a_message_that_blocks_work_is_set_aside_for_the_next(cluster, work_comes_late):
     await cluster.call("till/canary", Forward("till/a"))
     await deploy(cluster, "p2", OldTill("canary"))
     if work_comes_late:
@@ -80,17 +80,20 @@ async def test_after_an_undone_rollout_a_message_that_blocks_work_is_set_aside_w
     (letter,) = cluster.dead_letters
     assert "(cents)" in letter.reason
     assert cluster["till/a"].paid == [900]
-    await deploy(cluster, "p1", NewTill("a"))
-    await cluster.retry_dead_letters()
-    await cluster.idle()
-    assert cluster["till/a"].paid == [900, 5]
+    await deploy(cluster, "p1", OldTill("a"))
+    assert len(cluster.dead_letters) == 1
+    for _ in range(2):
+        await deploy(cluster, "p1", NewTill("a"))
+        assert (cluster["till/a"].paid, cluster.dead_letters) == ([900, 5], ())
 
 
 async def test_after_an_undone_rollout_a_caller_is_told(cluster):
     await deploy(cluster, "p2", OldTill("canary"))
     await cluster.advance(AFTER_GRACE)
-    with pytest.raises(CallFailed, match=r"no handler for Voucher.*no longer runs"):
+    with pytest.raises(CallFailed, match=r"rollout was undone.*no handler for Voucher"):
         await cluster.call("till/a", Voucher("x"))
+    await deploy(cluster, "p1", NewTill("a"))
+    assert cluster["till/a"].codes == []
 
 
 @pytest.mark.parametrize("epoch_by", ["nobody", "new code", "old code"])
@@ -106,3 +109,4 @@ async def test_old_code_replays_and_preserves_the_logged_changes_of_new_fields(c
     await deploy(cluster, "p2", NewTill("canary"))
     assert await cluster.call("till/canary", Voucher("x")) == [3, 3]
     assert cluster["till/canary"].paid == [900]
+    assert cluster["till/canary"].totals == NewTotals(refunds=1, vouchers=3)

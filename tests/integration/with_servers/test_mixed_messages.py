@@ -52,7 +52,14 @@ def test_new_messages_from_every_source_wait_for_the_new_release_and_new_state_s
         new.kill()
         old = start(workers, "old")
         assert client.call(voucher, PartialRefund("default")) == 900
-        assert old.call(voucher, Paid()) == [900]
         assert old.stop() == 0
+        old = start(workers, "old")
+        assert old.call(voucher, Paid()) == [900]
+
+        # This worker has never seen the new release alive, so it has no grace period to wait for.
+        client.ingest(sent, PartialRefund("set aside", 8))
+        assert client.call(sent, PartialRefund("default")) == 900
         start(workers, "new")
+        assert old.stop() == 0
+        block_until(lambda: client.call(sent, PaidSince()) == [5, 900, 8])
         assert client.call(voucher, Voucher("x")) == [3, 3]

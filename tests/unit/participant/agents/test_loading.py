@@ -50,6 +50,7 @@ class Buyer(Agent, kind="buyer"):
 @dataclasses.dataclass
 class Cheap:
     item: str
+    price: int = 0
 
 
 @dataclasses.dataclass
@@ -68,7 +69,7 @@ def saved(agent: Agent):
 
 
 @pytest.mark.parametrize("name", sorted(ORDERS))
-def test_a_field_that_went_inside_of_a_value_counts_as_one_of_the_agent(name):
+def test_a_field_that_was_renamed_inside_of_a_value_counts_as_one_of_the_agent(name):
     fields = saved(Buyer())
     kept = {"orders": keyed(str, Order), "last": value(Order | None), "lines": value(list[Line])}
     changed = type("Changed", (Agent,), {**kept, name: ORDERS[name]})

@@ -1,6 +1,10 @@
 """Code that lacks a saved field keeps it for the code that has it."""
 
+import dataclasses
+from functools import partial
+
 import msgspec
+import pydantic
 import pytest
 
 from participant.agents.agent import Agent, handler
@@ -113,3 +117,70 @@ def test_what_an_undone_release_left_blocks_neither_a_new_field_nor_a_migration(
 def test_a_field_that_is_more_than_its_bytes_is_refused(field, reason):
     with pytest.raises(RecoveryError, match=reason):
         AgentWorld(OldCart("a")).host.load({"items": SavedField("value", "msgpack", [b"\x01"]), "other": field})
+
+
+def model(name, fields):
+    return pydantic.create_model(name, **{field: (declared, default) for field, declared, default in fields})
+
+
+def cart_of(line):
+    """A kind whose handler runs the agent's `action`."""
+
+    class Cart(Agent, kind="cart"):
+        lines = value(list[line], default=[])
+        by_day = value(dict[int, list[line]], default={})
+        by_name = keyed(str, line)
+        removed = value(line | None, default=None)
+
+        @handler
+        def on_add(self, ctx, add: Add):
+            self.action(self)
+
+    return Cart
+
+
+def run(world, action):
+    world.host.agent.action = action
+    turns = world.host.turns
+    outcome = world.handle(Add(""))
+    assert world.host.turns == turns + 1, outcome
+
+
+@pytest.mark.parametrize("count", [3, 300])
+@pytest.mark.parametrize("record", [dataclasses.make_dataclass, partial(msgspec.defstruct, rename="upper"), model])
+def test_an_unknown_field_of_a_record_follows_it_through_changes_and_moves(record, count):
+    old_line = record("Line", [("cents", int, 0)])
+    new_line = record("Line", [("cents", int, 0), ("note", str, "")])
+    lines = [new_line(cents=1, note=f"{number:100}") for number in range(count)]
+
+    def fill(cart):
+        cart.lines = lines
+        cart.by_day = {1: lines}
+        cart.by_name["tea"] = new_line(note="green")
+
+    def change(cart):
+        cart.removed = cart.lines.pop(0)
+        cart.lines.append(old_line(cents=1))
+        cart.by_day[1].reverse()
+        cart.by_name["tea"].cents += 1
+
+    world = AgentWorld(cart_of(new_line)("a"))
+    run(world, fill)
+    world = deploy(world, cart_of(old_line))
+    run(world, change)
+    run(world, lambda cart: (cart.lines, cart.removed, cart.by_name["tea"]))
+    run(world, change)
+    cart = deploy(world, cart_of(new_line)).host.agent
+    assert cart.lines == [*lines[2:], new_line(cents=1), new_line(cents=1)]
+    assert (cart.removed, cart.by_day, cart.by_name["tea"]) == (lines[1], {1: lines}, new_line(cents=2, note="green"))
+
+
+def test_a_frozen_record_loads_only_while_its_unknown_field_is_empty():
+    old_cart = cart_of(msgspec.defstruct("Line", [], frozen=True))
+    new_line = msgspec.defstruct("Line", [("note", str, "")], frozen=True)
+    world = AgentWorld(cart_of(new_line)("a"))
+    run(world, lambda cart: cart.lines.append(new_line()))
+    assert len(deploy(world, old_cart).host.agent.lines) == 1
+    run(world, lambda cart: cart.lines.append(new_line("green")))
+    with pytest.raises(RecoveryError, match=r"no field 'note'.*frozen"):
+        deploy(world, old_cart)

@@ -1,0 +1,177 @@
+"""Preserves unknown fields of the records inside an agent's state, such as a new field of a dataclass in a list. Pure.
+
+As in protobuf, unknown fields belong to the decoded object. They stay with it when a turn changes or moves it, and a
+record that the turn constructs has none. An agent switches to `PreservingForm` only when it loads such a field, because
+that form encodes a whole value for each change.
+"""
+
+# ruff: noqa: ANN401 - values of any declared type, and their committed forms
+
+from __future__ import annotations
+
+import dataclasses
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from participant.state.encoding.model_fields import TYPE, VALUE
+from participant.state.encoding.models import is_pydantic
+from participant.state.encoding.schema import UnknownFieldsError
+from participant.state.forms import BlocksForm, WholeForm
+from participant.state.long.blocks import Blocks, joined_blocks
+from participant.state.long.split import as_blocks
+from participant.state.long.values import LongCell
+from participant.state.warn_once import warn_once
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from participant.state.encoding.schema import Schema
+    from participant.state.encoding.serializers import PickleAllowed
+    from participant.state.encoding.unknown_fields import UnknownField
+    from participant.state.fields import AgentState
+
+
+def preserve_record_fields(state: AgentState) -> None:
+    """Switch all of an agent's fields that hold records, since a turn may move a record from one field to another."""
+    if state.record_extras is not None:
+        return
+    state.record_extras = {}
+    for cell in state.cells.values():
+        form: Any = getattr(cell, "form", None)
+        if type(form) in {WholeForm, BlocksForm} and cell.spec.schema.has_records:
+            cell.form = PreservingForm(form, cell.spec.schema, state)
+            if isinstance(cell, LongCell):
+                cell.keep_whole()
+
+
+class PreservingForm:
+    """A `Form` that wraps another, and writes the unknown fields of the records that it has decoded back."""
+
+    def __init__(self, form: Any, schema: Schema, state: AgentState) -> None:
+        self._form = form
+        self._schema = schema
+        self._state = state
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._form, name)
+
+    def load(self, stored: bytes | Blocks) -> Any:
+        data = self._joined(stored)
+        value = self._schema.decode(data)
+        if self._state.in_turn():
+            assert self._state.record_extras is not None
+            for record, extras in _extras_in(value, data, self._schema.unknown_fields(data, value)):
+                self._state.record_extras[id(record)] = (record, extras)
+        return value
+
+    def save(self, value: Any, agent: str, path: str) -> Any:
+        stored = self._form.save(value, agent, path)
+        remembered = self._state.record_extras
+        if not remembered:
+            return stored
+        plain = msgspec.msgpack.decode(self._joined(stored))
+        found = [(record, fields) for record, fields in _records_in(value, plain) if id(record) in remembered]
+        for record, fields in found:
+            for name, item in remembered[id(record)][1].items():
+                fields.setdefault(name, item)
+        return self._stored(msgspec.msgpack.encode(plain)) if found else stored
+
+    def again(self, value: Any, before: Any, agent: str, path: str) -> Any:
+        stored = self.save(value, agent, path)
+        return before if self._joined(stored) == self._joined(before) else stored
+
+    # Unknown fields are remembered for one turn, so the next two methods make each turn decode its own working copy.
+
+    def is_form_of(self, stored: Any, value: Any) -> bool:
+        return False
+
+    def detach(self, value: Any, stored: Any, before: Any) -> bool:
+        return False
+
+    def restore(self, data: bytes, allowed: PickleAllowed | None, agent: str, path: str) -> Any:
+        try:
+            return self._form.restore(data, allowed, agent, path)
+        except UnknownFieldsError:
+            self.check(data)
+            return self._stored(data)
+
+    def check(self, stored: bytes | Blocks) -> None:
+        """Raise `ValueError` if a value has unknown fields that ordinary turns would lose."""
+        data = self._joined(stored)
+        value = self._schema.decode(data)
+        unknown = self._schema.unknown_fields(data, value)
+        if not unknown:
+            return
+        found = list(_extras_in(value, data, unknown))
+        if any(field.left_out for field in unknown):
+            problem = "The class also has a new field, so this looks like a rename"
+        elif sum(len(extras) for _, extras in found) != len(unknown):
+            problem = "It cannot be preserved in this kind of container"
+        elif any(_is_frozen(record) and any(extras.values()) for record, extras in found):
+            problem = "Its record is frozen, so any update would lose the value"
+        else:
+            warn_once(
+                f"A saved {self._schema.shown} holds records with the unknown field {unknown[0].name}. It is preserved in "
+                "these records, but not in copies of them. To delete it, raise state_version and add a migration",
+                self._schema,
+            )
+            return
+        raise ValueError(
+            f"{unknown[0].sentence}. {problem}: run code that has it, or raise state_version, with a migration"
+        )
+
+    def _joined(self, stored: bytes | Blocks) -> bytes:
+        if isinstance(stored, Blocks):
+            return b"".join(joined_blocks(stored, is_map=self._form.is_map))
+        return stored
+
+    def _stored(self, data: bytes) -> bytes | Blocks:
+        return as_blocks(data) if isinstance(self._form, BlocksForm) else data
+
+
+def _extras_in(value: Any, data: bytes, unknown: Sequence[UnknownField]) -> Iterator[tuple[Any, dict[str, Any]]]:
+    """Each record of a decoded value that has unknown fields in `data`, with these fields."""
+    names = {field.name for field in unknown}
+    if not names:
+        return
+    for record, fields in _records_in(value, msgspec.msgpack.decode(data)):
+        known = _attributes(record)
+        extras = {name: item for name, item in fields.items() if name in names and name not in known}
+        if extras:
+            yield record, extras
+
+
+def _records_in(value: Any, plain: Any) -> Iterator[tuple[Any, dict[str, Any]]]:
+    """Pair each record of a value with the map that encodes it. Sets are skipped, because their order is not stable."""
+    if isinstance(plain, dict) and TYPE in plain:
+        plain = plain.get(VALUE, plain)
+    if isinstance(plain, list) and isinstance(value, list | tuple):
+        for item, encoded in zip(value, plain, strict=False):
+            yield from _records_in(item, encoded)
+    elif isinstance(plain, dict):
+        yield value, plain
+        attributes = _attributes(value)
+        if isinstance(value, dict) and not all(type(key) is str for key in value):
+            # Keys such as dates are encoded as something else, but keep their order.
+            attributes = dict(zip(plain, value.values(), strict=False))
+        for name, item in attributes.items():
+            yield from _records_in(item, plain.get(name))
+
+
+def _attributes(record: Any) -> dict[Any, Any]:
+    """The values of a record or a dict, by the names under which they are encoded."""
+    if isinstance(record, dict):
+        return record
+    if isinstance(record, msgspec.Struct):
+        return {field.encode_name: getattr(record, field.name) for field in msgspec.structs.fields(record)}
+    if dataclasses.is_dataclass(record):
+        return {field.name: getattr(record, field.name, None) for field in dataclasses.fields(record)}
+    return dict(record) if is_pydantic(type(record)) else {}
+
+
+def _is_frozen(record: Any) -> bool:
+    if is_pydantic(type(record)):
+        return bool(record.model_config.get("frozen"))
+    config = getattr(record, "__struct_config__", None) or getattr(record, "__dataclass_params__", None)
+    return getattr(config, "frozen", False)
