@@ -27,7 +27,6 @@ import msgspec
 
 from participant.agents.message_types import nearest
 from participant.agents.messages import json_body, json_in
-from participant.agents.timers import is_tick
 from participant.agents.versions.catalog import decode_catalog, encode_catalog, shape_of
 from participant.agents.versions.shapes import fields_read, is_default
 from participant.state.encoding.unknown_fields import listed
@@ -153,8 +152,7 @@ class MessageVersions:
     def blocks_work(self, message: Envelope, behind: Iterable[Envelope]) -> bool:
         """Whether a held message keeps a caller waiting, or one of these later messages that this code could handle."""
         return message.is_call or any(
-            later.is_call or is_tick(later) or not self.mismatch(later.target, later.type, later.version, later.body)
-            for later in behind
+            later.is_call or not self.mismatch(later.target, later.type, later.version, later.body) for later in behind
         )
 
     def should_retry(self, letter: Letter) -> bool:
