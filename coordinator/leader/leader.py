@@ -18,6 +18,7 @@ Parts: `coordinator.leader.members` (who is there), `coordinator.leader.epochs` 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, assert_never
 
 from msgspec.structs import replace
@@ -121,7 +122,7 @@ from protocol.limits import TOPOLOGY_SETTLE_NS
 from protocol.restore.forks import Fork
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from protocol.control.messages import ToCoordinator
 
