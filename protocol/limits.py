@@ -497,16 +497,18 @@ WORKSPACE_BYTES_MAX: Final = 2048 * MIB
 """Files of one workspace that are not ignored. An agent that comes to another host waits until all of them are there."""
 WORKSPACE_FILES_MAX: Final = 500_000
 """Its files, links and folders. Each save looks at all of them, and each takes memory while the agent is awake."""
-REPLACED_TREES_MAX: Final = 16
-"""Trees that an agent keeps because others were put in their place. Older epochs have older ones."""
+SHARED_BLOBS_MAX: Final = 500_000
+"""Blobs beside the log that a participant remembers, so that its agents store equal content once. About 50 MB."""
+SHARING_AGENTS_MAX: Final = 32
+"""The most recently active agents, in whose stored files an epoch looks for content before it writes it again."""
+GIT_INDEX_BYTES_MAX: Final = 128 * MIB
+"""Git's index is read whole. One with `WORKSPACE_FILES_MAX` files has about half of this."""
 LEFT_PROGRAMS_SECONDS: Final = 30.0
 """An agent waits so long for a program that a step has left in its workspace when it was cut off. It may be a server."""
 WORKSPACE_DEPTH_MAX: Final = 100
 """Folders within each other. Each level holds a descriptor while it is read."""
 IGNORE_FILE_BYTES_MAX: Final = MIB
 """One ``.gitignore``. Each new path is compared with all of its lines."""
-PUT_BACK_PASSES_MAX: Final = 5
-"""Putting a tree back begins again if a program writes to a file that is to be replaced. One that never stops is an error."""
 DIFF_FILES_MAX: Final = 200
 """Changed files that a preview or the page names. The others are counted."""
 DIFF_CHARS_MAX: Final = 100_000

@@ -38,6 +38,11 @@ def remove(path):
 
 def change(root, how, name, text):
     """To append or to flip the executable bit twice is not the same as once."""
+    if how == "shell":
+        for command in text.split(";"):
+            subprocess.run(["sh", "-c", command], cwd=root, capture_output=True, check=False)
+            point()
+        return
     path = Path(root, name)
     for folder in (Path(root, each) for each in reversed(Path(name).parents)):
         if folder.is_symlink() or not folder.is_dir():

@@ -77,7 +77,8 @@ async def outer(path: Path, word: str) -> None:
 
 
 async def second(path: Path, word: str) -> None:
-    """Runs beside another step, and writes when that has ended."""
+    """Runs beside another step, and writes both before and after that has ended."""
+    append(path.with_name("early"), word)
     while not world.calls[f"{word}a has ended"]:
         await asyncio.sleep(0.001)
     await write(path, word)
@@ -117,6 +118,7 @@ def coder(pattern: str):
                 case "inner":
                     await ctx.step(outer, path, word, repeatable=True)
                 case "both":
+                    world.calls[f"{word}a has ended"] = 0
                     await asyncio.gather(ctx.step(second, path, word, repeatable=True), first())
                 case "raises":
                     await asyncio.gather(ctx.step(fail, path, word, 99, repeatable=True), return_exceptions=True)
@@ -137,6 +139,8 @@ def expected(files: dict, task: Task) -> dict:
     files, committed = dict(files), dict(files)
     for at, (act, name) in enumerate(task.acts):
         word = f"{task.word}.{at}"
+        if act == "both":
+            files["early"] = files.get("early", b"") + f"{word} ".encode()
         if act == "commit":
             committed = dict(files)
         elif act == "remove":

@@ -1,11 +1,18 @@
 """A folder as a plain dict from paths to what is there, and blobs in memory."""
 
 import os
+import subprocess
 from pathlib import Path
 
 from protocol.trees.nodes import content, walk
 
 FOLDER = ("folder", b"")
+GIT_ENVIRONMENT = {
+    "GIT_AUTHOR_NAME": "a",
+    "GIT_COMMITTER_NAME": "a",
+    "EMAIL": "a@example.com",
+    "GIT_CONFIG_GLOBAL": os.devnull,
+}
 
 
 class Blobs(dict):
@@ -37,6 +44,19 @@ def read(root: Path) -> dict:
         elif path.is_file():
             found[path.name] = ("executable", path.read_bytes()) if path.stat().st_mode & 0o100 else path.read_bytes()
     return found
+
+
+def shell(command: str, folder: Path) -> str:
+    """Run a command in which git has a fixed identity, and none of the user's settings."""
+    environment = os.environ | GIT_ENVIRONMENT
+    done = subprocess.run(["sh", "-c", command], cwd=folder, env=environment, stdout=subprocess.PIPE, check=False)
+    return done.stdout.decode(errors="replace")
+
+
+def check_out(folder, tree, saved=lambda present: None, begun_from=()):
+    """Save a `Folder`, call `saved` with the result, and write a tree. Returns the paths that were left alone."""
+    saved(folder.save())
+    return folder.checkout(tree, begun_from)
 
 
 def stored(get, tree) -> dict:

@@ -73,7 +73,7 @@ class _Request(Work):
     """A step tries again after any error. But one that is no outage, such as a bug, must not be paid for again."""
 
     __cleancut_no_files__ = True
-    """No workspace is saved after it."""
+    """What changes in a workspace meanwhile is an outside edit."""
 
     def __init__(
         self, run: Callable[[], Any], name: str, codec: Codec | None, retry: Retry | None, asked: str, about: object

@@ -25,7 +25,7 @@ def _in_workspace(backend: Any) -> Path | None:
     host, root = getattr(TURN_CONTEXT.get(), "host", None), vars(backend).get("cwd")
     if host is None or host.files is None:
         return None
-    found: Path | None = root and host.files.desk.stands_for(root)
+    found: Path | None = root and host.files.manager.stands_for(root)
     if found is None:
         warn_once(
             f"the files of the {type(backend).__name__} of an agent {host.id.partition('/')[0]} are not in its workspace. "
@@ -39,7 +39,10 @@ def is_saved(backend: Any) -> bool:
     if type(backend).__name__ == "CompositeBackend":
         parts = backend.default, *backend.routes.values()
         return all(type(each).__name__ == "StateBackend" or is_saved(each) for each in parts)
-    confined = hasattr(backend, "__dict__") and _in_workspace(backend) is not None and backend.virtual_mode
+    folder = _in_workspace(backend) if hasattr(backend, "__dict__") else None
+    host: Any = getattr(TURN_CONTEXT.get(), "host", None)
+    # In a shared folder an interrupted edit is not reverted, so it must not be repeated.
+    confined = folder is not None and backend.virtual_mode and not host.files.manager.is_shared(folder)
     return bool(confined) or type(backend).__name__ == "StateBackend"
 
 

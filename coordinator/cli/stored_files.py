@@ -50,7 +50,8 @@ class Chosen:
         self.get = blobs_of(agent, self.reader)
         self._files = files_of(agent, self.reader)
         self.field = field if field and or_empty else self._field(field)
-        self.tree, self.when = Digest(self._files.trees.get(self.field, EMPTY)), f"epoch {self.epoch}"
+        self.tree = Digest((self._files.trees | self._files.edited).get(self.field, EMPTY))
+        self.when = f"epoch {self.epoch}"
         if tree is not None:
             start = DIGEST_PREFIX + tree.strip().lower().removeprefix(DIGEST_PREFIX)
             self._take(

@@ -553,7 +553,7 @@ class AgentHost:
         if envelope.commits:
             context.turn_id, context.committed = envelope.turn_id, envelope.commits
         if self.files is not None:
-            handler = self.files.desk.around(handler, context)
+            handler = self.files.manager.around(handler, context)
         self.turn = turn = Turn(self, handler, message, envelope, data, context, 0, None, now)
         return turn
 

@@ -234,15 +234,17 @@ class Wiring(ABC):
 
     def _keep_files(self, resources: Resources) -> None:
         """Add the part for workspaces. The class of a factory's agents is known only when the first one comes."""
-        from participant.runtime.workspaces.keeper import Keeper
+        from participant.runtime.workspaces.service import WorkspaceService
 
-        keeper = Keeper(
+        service = WorkspaceService(
             self.core, self.config, self.program, resources, epoch_writer=self.epoch_writer, sleepers=self.sleepers,
             retention=self.retention, simulated=self.observer is not None,
         )  # fmt: skip
-        self.epoch_writer.write_files, self.forgetting.files_forgotten = keeper.write, keeper.forgotten
+        self.epoch_writer.write_files, self.forgetting.files_forgotten = service.write, service.forgotten
         self.roster.on_files = None
-        self._parts.append(keeper)
+        self.roster.save_outside_edits = self.operator_answers.save_outside_edits = service.save_outside_edits
+        self.alerts.sources += (service.alerts,)
+        self._parts.append(service)
 
     def _make_effects(self, resources: Resources) -> None:
         """The parts through which turns reach the world outside: steps and outputs."""

@@ -1,6 +1,7 @@
 """Decides which blobs of workspaces an epoch writes, and puts them on new shelves (`protocol.epochs.shelves`). Pure.
 
 A shelf of the last epoch is named again, unless half of its bytes are not needed any more, or it is one of many small ones.
+An agent also names the shelves of other agents that have its content, by the same rule.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 
 from protocol.epochs.shelves import listed
+from protocol.errors import ObjectCorrupt, ObjectMissing
 from protocol.limits import KIB, MIB
 
 if TYPE_CHECKING:
@@ -39,6 +41,37 @@ def staying(old: Shelves, needed: Container[Digest]) -> list[Shelf]:
             by_size.setdefault(0 if size >= MIB else 1 + size.bit_length() // 4, []).append(shelf)
     kept = {shelf for level, alike in by_size.items() if not level or len(alike) < _MERGED_AT for shelf in alike}
     return [shelf for shelf in old.shelves if shelf in kept]
+
+
+SHARED_BYTES_MIN: Final = 256 * KIB
+"""Less content is written again, which is cheaper than to search for it."""
+
+
+class ShelfPool:
+    """Shelves that an epoch may name for any agent: they are in the last committed epoch, or were just written."""
+
+    def __init__(self, known: Shelves) -> None:
+        self._known = known
+        self.shelves = list(known.shelves)
+
+    def covering(self, missing: set[Digest], size_of: Callable[[Digest], int]) -> Iterator[tuple[Shelf, set[Digest]]]:
+        """The shelves that mostly consist of `missing` blobs, each with those blobs."""
+        left = sum(map(size_of, missing))
+        for shelf in reversed(self.shelves):
+            if left < SHARED_BYTES_MIN:
+                return
+            size = sum(ref.bytes for ref in shelf.chunks)
+            if not SHARED_BYTES_MIN <= size < 2 * left:
+                continue
+            try:
+                names = missing.intersection(self._known.index(shelf))
+            except (ObjectCorrupt, ObjectMissing):
+                continue
+            useful = sum(map(size_of, names))
+            if 2 * useful > size:
+                missing = missing - names
+                left -= useful
+                yield shelf, names
 
 
 def shelve(blobs: Iterable[tuple[Digest, bytes]], writer: ChunkWriter) -> Iterator[list[Chunk]]:

@@ -80,13 +80,14 @@ class Workspace:
 class WorkspaceField(Field[str]):
     """A field with a folder; made by `workspace`."""
 
-    __slots__ = ("bytes_max", "ignore", "pattern")
+    __slots__ = ("bytes_max", "ignore", "pattern", "shared")
 
     default = ""
 
-    def __init__(self, pattern: str, ignore: tuple[str, ...], bytes_max: int) -> None:
+    def __init__(self, pattern: str, ignore: tuple[str, ...], bytes_max: int, *, shared: bool = False) -> None:
         super().__init__(str)
         self.pattern, self.ignore, self.bytes_max = pattern, ignore, bytes_max
+        self.shared = shared
 
     def __set_name__(self, owner: type, name: str) -> None:
         super().__set_name__(owner, name)
@@ -117,14 +118,20 @@ Folder: TypeAlias = str | os.PathLike[str] | WorkspaceField
 
 
 def workspace(
-    folder: str | os.PathLike[str], *, ignore: str | Sequence[str] = (), bytes_max: int = WORKSPACE_BYTES_MAX
+    folder: str | os.PathLike[str],
+    *,
+    ignore: str | Sequence[str] = (),
+    bytes_max: int = WORKSPACE_BYTES_MAX,
+    shared: bool = False,
 ) -> WorkspaceField:
     """A folder whose content is state of its agent. The field gives a `Workspace`, to which any program may write.
 
     Args:
         folder: Such as ``"./projects/{name}"``. ``{name}`` and ``{kind}`` are the agent's.
-        ignore: Lines as in ``.gitignore``, which outrank that file. ``"!.git"`` saves the repository, and ``"!*"`` all.
-        bytes_max: A turn fails if the folder has more.
+        ignore: Lines as in ``.gitignore``, which outrank that file. ``".git"`` leaves the repository out.
+        bytes_max: If the folder has more, its largest paths are not saved, and an alert names them.
+        shared: People or other agents work in the folder too. Only an undo or a restore reverts files then, and an
+            interrupted step is treated like any external call.
 
     Raises:
         ConfigError: An argument has another type.
@@ -137,7 +144,9 @@ def workspace(
         raise ConfigError("ignore", f"{ignore!r} is no list of lines as in .gitignore, such as ['*.log', 'build/']")
     if type(bytes_max) is not int or bytes_max < 1:
         raise ConfigError("bytes_max", f"{bytes_max!r} is no number of bytes, such as 10 * 2**30")
-    return WorkspaceField(pattern, tuple(given), bytes_max)
+    if type(shared) is not bool:
+        raise ConfigError("shared", f"expected True or False, got {shared!r}")
+    return WorkspaceField(pattern, tuple(given), bytes_max, shared=shared)
 
 
 def as_field(given: Folder) -> WorkspaceField:

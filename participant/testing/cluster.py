@@ -473,6 +473,10 @@ class Cluster(GoingBack):
         Raises:
             Refused: The epoch was aborted; the sentence says why.
         """
+        for participant in list(self.participants.values()):
+            driver = participant._driver  # noqa: SLF001 - None if it has ended
+            if driver is not None and driver.roster.save_outside_edits is not None:
+                await driver.roster.save_outside_edits(None)
         return await self.committed(self.coordinator.start_epoch(reason))
 
     async def committed(self, number: int) -> EpochView:

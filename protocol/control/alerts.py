@@ -47,6 +47,8 @@ ASYNC_STANDBY: Final = "async-standby"
 """The database with the participant's log has a standby, and commits wait for none."""
 INCOMPLETE_HISTORY: Final = "incomplete-history"
 """The store lacks records of turns that committed epochs have. They wait in memory, or were lost lately."""
+UNSAVED_FILES: Final = "unsaved-files"
+"""A workspace exceeds a limit, so some of its paths are not saved."""
 MISSING_AGENT: Final = "missing-agent"
 """Messages wait for an agent that nobody hosts."""
 OUTPUT_IN_DOUBT: Final = "output-in-doubt"
@@ -85,6 +87,7 @@ KINDS: Final = (
     SUSPENDED,
     MISSING_AGENT,
     HELD_MESSAGE,
+    UNSAVED_FILES,
     INCOMPLETE_HISTORY,
     ASYNC_STANDBY,
     RETRYING,

@@ -118,6 +118,8 @@ class Heartbeat(Control, frozen=True, kw_only=True, tag="heartbeat"):
     written: Written = NOTHING_WRITTEN
     ending: bool = False
     """A signal has told it to leave. Coordinators that are told to end wait for it."""
+    workspaces: bool = False
+    """Its agents have workspaces, so it is asked to save outside edits before a triggered epoch."""
 
 
 class RenewLease(Control, frozen=True, kw_only=True, tag="renew-lease"):

@@ -134,6 +134,10 @@ class ForgetAgent(msgspec.Struct, frozen=True, kw_only=True, tag="forget-agent")
     agent: str
 
 
+class SaveOutsideEdits(msgspec.Struct, frozen=True, kw_only=True, tag="save-outside-edits"):
+    """Save what others have changed in workspaces, because an epoch is about to be triggered."""
+
+
 AGENTS_LISTED: Final = 100
 """In one page, unless another number is asked for."""
 
@@ -223,6 +227,7 @@ ConsultRequest: TypeAlias = (
     | ReadRecords
     | ListAgents
     | ReadAgent
+    | SaveOutsideEdits
     | FailureRequest
 )
 

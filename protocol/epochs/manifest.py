@@ -104,10 +104,12 @@ class Replaced(msgspec.Struct, frozen=True, gc=False, array_like=True):
     at: Count
     """Nanoseconds since 1970."""
     why: Text
+    epoch: Count = 0
+    """The newest at that time. The tree is kept for as long as an epoch that old is."""
 
 
 class FileChange(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What a step has made of a workspace, or people have, while a message was handled."""
+    """An entry of a workspace's journal (`protocol.trees.journal`)."""
 
     field: Text
     message: bytes
@@ -121,9 +123,15 @@ class FileChange(msgspec.Struct, frozen=True, gc=False, array_like=True):
     beside: tuple[bytes, ...] = ()
     """The places of other steps that ran when this one got its result."""
     turn: bytes = b""
-    """Only for people's changes: the id of the turn that has taken them in."""
+    """The id of the running or the last turn."""
     number: Count = 0
-    """Counts the changes of an agent."""
+    """Orders the changes of an agent."""
+    kind: Text = ""
+    """Empty in data format 4."""
+    repeatable: bool = False
+    """The step and all steps `beside` it are repeatable."""
+    copies: tuple[Count, ...] = ()
+    """The numbers of the changes that this one replays."""
 
 
 class Files(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
@@ -131,11 +139,13 @@ class Files(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=T
 
     trees: dict[Text, DigestText] = {}
     """By field, as its value says."""
+    edited: dict[Text, DigestText] = {}
+    """The same with the outside edits that were saved since, where there are any."""
     kept: tuple[DigestText, ...] = ()
     """All trees that are whole on the shelves, sorted."""
     shelves: tuple[Shelf, ...] = ()
     changes: tuple[FileChange, ...] = ()
-    """For the messages that are not handled yet."""
+    """The journals since the checkpoints of `trees`, and the entries of messages that have not committed."""
     replaced: tuple[Replaced, ...] = ()
     """The oldest first."""
     behind: bool = False

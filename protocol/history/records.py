@@ -25,6 +25,8 @@ DROPPED: Final = "dropped"
 UNDONE: Final = "undone"
 REDONE: Final = "redone"
 """Outcomes of records that are no turns either: an undo has taken the message's turns back, or a redo has returned them."""
+FILES: Final = "files"
+"""The outcome of a record that says which files of a workspace were replaced or left alone. It changes no state."""
 FORGOTTEN: Final = "forgotten"
 """The outcome of a tombstone: a record which says that all earlier ones of its agent are to go."""
 TAG: Final = 40

@@ -23,7 +23,7 @@ from protocol.epochs.digests import DIGEST_PREFIX, digest
 from protocol.epochs.layers import zstd  # type: ignore[attr-defined]  # the one for this Python
 from protocol.errors import ObjectConflict, ObjectCorrupt, UnsupportedVersion
 from protocol.history.names import Listed, key_of
-from protocol.history.records import DROPPED, NOTES, REDONE, RETRIED, UNDONE, Links, Turn, decode_turns
+from protocol.history.records import DROPPED, FILES, NOTES, REDONE, RETRIED, UNDONE, Links, Turn, decode_turns
 from protocol.history.summaries import Summary, decode_summary, summary_of
 from protocol.limits import KIB, MIB
 from protocol.ports import ObjectStore
@@ -44,7 +44,7 @@ _OPTIONS: Final[dict[int, int]] = {
     zstd.CompressionParameter.compression_level: 1,
     zstd.CompressionParameter.checksum_flag: 1,
 }
-_NO_TURNS: Final = NOTES | {RETRIED, DROPPED, SETTLED, UNDONE, REDONE}
+_NO_TURNS: Final = NOTES | {RETRIED, DROPPED, SETTLED, UNDONE, REDONE, FILES}
 _T = TypeVar("_T")
 
 Edges = Counter[tuple[str, str]]

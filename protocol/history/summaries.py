@@ -18,7 +18,7 @@ from protocol.calls import CANCELLED, REJECTED
 from protocol.envelope import OUTSIDE
 from protocol.epochs.course import SETTLED
 from protocol.headers import LABEL
-from protocol.history.records import COMMITTED, REDONE, RETRIED, RUNNING, UNDONE, WAITING, Turn, as_note
+from protocol.history.records import COMMITTED, FILES, REDONE, RETRIED, RUNNING, UNDONE, WAITING, Turn, as_note
 
 FAILED: Final = "failed"
 DONE: Final = "done"
@@ -88,11 +88,13 @@ def state_of_task(turns: Iterable[Turn]) -> str:
     """From all its records that stand, with those of its open turns."""
     states: dict[int, str] = {}
     for turn in sorted(turns, key=lambda each: (each.outcome == "open", each.order)):
+        if turn.outcome == FILES:
+            continue
         if turn.outcome != "open":
             states[turn_key(turn)] = state_of(turn)
         elif states.get(turn_key(turn)) != FAILED:
             states[turn_key(turn)] = as_note(turn).outcome
-    return min(states.values(), key=STATES.index)
+    return min(states.values(), key=STATES.index, default=RUNNING)
 
 
 def summary_of(turns: Iterable[Turn]) -> Summary:
@@ -103,7 +105,7 @@ def summary_of(turns: Iterable[Turn]) -> Summary:
     last: dict[int, Turn] = {}
     for turn in sorted(turns, key=_order):
         message = turn.message
-        if not (task := message.origin):
+        if not (task := message.origin) or turn.outcome == FILES:
             continue
         newest[turn.incarnation] = last[turn_key(turn)] = turn
         if turn.number > tasks.get(task, 0):

@@ -36,7 +36,8 @@ def kept_for_undo(agent: str, reader: EpochReader) -> list[Trees]:
     tasks: dict[str, Trees] = {}
     for _, data in sorted(rows.items()):
         row = msgspec.msgpack.decode(data, type=Trees)
-        tasks.setdefault(row.origin, row).after = row.after
+        if row.uncommitted is None:
+            tasks.setdefault(row.origin, row).after = row.after
     return [*tasks.values()]
 
 

@@ -143,7 +143,7 @@ class Turn(msgspec.Struct, kw_only=True):
     message: Message
     """That it handled."""
     outcome: str
-    """``committed``, ``cancelled``, ``rejected``, ``dead-letter`` or ``stopped``; ``retried``, ``dropped``, ``settled``, ``undone`` or ``redone``: no handler ran, but somebody has decided. In a task also ``open``: it has not ended."""
+    """``committed``, ``cancelled``, ``rejected``, ``dead-letter`` or ``stopped``; ``retried``, ``dropped``, ``settled``, ``undone`` or ``redone``: no handler ran, but somebody has decided. ``files``: a notice about a workspace. In a task also ``open``: it has not ended."""
     attempt: int
     """From 1."""
     agent: str = ""
@@ -326,7 +326,7 @@ def _shown_turns(found: Sequence[records.Turn], line: records.Line) -> list[Turn
     turns = [shown_turn(each, line) for each in found]
     for record, turn in zip(found, turns, strict=True):
         word = last.get((record.message.target, record.message.id))
-        stands = not turn.undone and record.outcome not in {records.UNDONE, records.REDONE}
+        stands = not turn.undone and record.outcome not in {records.UNDONE, records.REDONE, records.FILES}
         if stands and word is not None and word.outcome == records.UNDONE and record.order < word.order:
             turn.undone = turn.taken_back = True
     return turns

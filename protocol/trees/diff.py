@@ -11,7 +11,8 @@ from typing import Any, Final
 
 from protocol.ids import Digest
 from protocol.limits import DIFF_CHARS_MAX, DIFF_FILE_BYTES_MAX, DIFF_FILES_MAX, DIFF_STEPS_MAX, MIB
-from protocol.trees.nodes import EMPTY, Get, TreeEntry, below, content, listing
+from protocol.trees.git import GIT
+from protocol.trees.nodes import EMPTY, Get, TreeEntry, below, content, listing, usual_mode
 
 _HIDDEN: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff]")
 """What a terminal would obey, and marks that hide or reorder text."""
@@ -27,7 +28,7 @@ def _visible(text: str) -> str:
 
 
 def changes(
-    get: Get, old: Digest, new: Digest, prefix: bytes = b""
+    get: Get, old: Digest, new: Digest, prefix: bytes = b"", *, into_git: bool = True
 ) -> Iterator[tuple[bytes, TreeEntry | None, TreeEntry | None]]:
     """Each path that differs, with its entry before and after. A folder itself is named only if it comes or goes empty."""
     if old == new:
@@ -37,10 +38,13 @@ def changes(
         pair = before.get(name), after.get(name)
         if pair[0] == pair[1]:
             continue
+        if name == GIT and not into_git:
+            yield prefix + name, *pair
+            continue
         was, now = (entry if below(entry) == EMPTY else None for entry in pair)
         if (was or now) and not all(entry and entry.kind == "folder" for entry in pair):
             yield prefix + name, was, now
-        yield from changes(get, below(pair[0]), below(pair[1]), prefix + name + b"/")
+        yield from changes(get, below(pair[0]), below(pair[1]), prefix + name + b"/", into_git=into_git)
 
 
 def differences(get: Get, old: Digest, new: Digest, *, under: bytes = b"", whole: bool = False) -> dict[str, Any]:
@@ -53,13 +57,18 @@ def differences(get: Get, old: Digest, new: Digest, *, under: bytes = b"", whole
         under: Only this file or folder.
         whole: Leave out no file and no line, however many there are.
     """
-    found = (each for each in changes(get, old, new) if not under or (each[0] + b"/").startswith(under + b"/"))
+    changed = changes(get, old, new, into_git=GIT in under.split(b"/"))
+    found = (each for each in changed if not under or (each[0] + b"/").startswith(under + b"/"))
     files, room = [], float("inf") if whole else DIFF_CHARS_MAX
     for path, was, now in islice(found, None if whole else DIFF_FILES_MAX):
         lines, notes = [], []
         if was and now and was.kind != now.kind:
             notes.append(f"{was.kind} before, {now.kind} now")
-        if not (was and now and was.digest == now.digest):
+        elif was and now and was.mode != now.mode:
+            notes.append(f"mode {was.mode or usual_mode(was.kind):o} before, {now.mode or usual_mode(now.kind):o} now")
+        if all(entry is None or (entry.name, entry.kind) == (GIT, "folder") for entry in (was, now)):
+            notes.append("a git repository")
+        elif not (was and now and was.digest == now.digest):
             compared, note = _compare(get, was, now) if room >= 0 else (iter(()), "")
             for line in compared:
                 room -= len(line) + 1

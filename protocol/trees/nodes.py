@@ -3,7 +3,7 @@
 The first byte of a blob says what follows it, so a file's content can never be taken for a node::
 
     0    bytes of a file, or the target of a link
-    1    a node: a msgpack list of entries, each [name, kind, size, digest]
+    1    a node: a msgpack list of entries, each [name, kind, size, digest] or [name, kind, size, digest, mode]
 
 The node of a folder has its entries in the order of their names. A file of up to `PIECE_BYTES_MAX` is one blob. A larger one has
 a node that lists its pieces. A long list is cut into parts, at places that depend only on the entry there. So a change makes a few
@@ -48,6 +48,8 @@ class TreeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     size: Annotated[int, msgspec.Meta(ge=0)]
     """Bytes of the content; for a folder, of all that is in it."""
     digest: Digest
+    mode: Annotated[int, msgspec.Meta(ge=0, le=0o777)] = 0
+    """Its permissions; 0: the `usual_mode` of its kind."""
 
     @property
     def has_node(self) -> bool:
@@ -58,6 +60,11 @@ class TreeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 _decode: Final = msgspec.msgpack.Decoder(list[TreeEntry]).decode
 EMPTY: Final = digest(_NODE + msgspec.msgpack.encode([]))
 """The tree of an empty folder. It needs no blob."""
+
+
+def usual_mode(kind: Kind) -> int:
+    """The permissions that an entry need not store."""
+    return 0o644 if kind == "file" else 0o755
 
 
 def is_node(blob: bytes) -> bool:
@@ -75,7 +82,8 @@ def write_list(put: Put, name: bytes, kind: Kind, entries: list[TreeEntry]) -> T
     """Store a folder's entries, which are in the order of their names, or the pieces of a large file."""
     while len(entries) > _PART_ENTRIES_MAX:
         entries = [write_list(put, b"", "part", part) for part in _parts(entries)]
-    node = _write(put, _NODE + msgspec.msgpack.encode(entries)) if entries else EMPTY
+    rows = [entry if entry.mode else (entry.name, entry.kind, entry.size, entry.digest) for entry in entries]
+    node = _write(put, _NODE + msgspec.msgpack.encode(rows)) if entries else EMPTY
     return TreeEntry(name, kind, sum(entry.size for entry in entries), node)
 
 
@@ -174,6 +182,15 @@ def content(get: Get, entry: TreeEntry) -> Iterator[bytes]:
         yield data
     if left:
         raise ObjectCorrupt("get", entry.digest, f"{entry.name!r} does not have the {entry.size} bytes of its entry")
+
+
+def nodes(get: Get, tree: Digest) -> Iterator[Digest]:
+    """The blobs that are needed to list a tree, its own node last."""
+    if tree != EMPTY:
+        for entry in _node(get, tree):
+            if entry.kind in {"folder", "part"}:
+                yield from nodes(get, entry.digest)
+        yield tree
 
 
 def blobs(get: Get, tree: Digest, seen: set[Digest]) -> Iterator[Digest]:

@@ -158,7 +158,10 @@ async def preview(agent: str, order: Undo | Redo, ask: Ask) -> UndoReport:
     """What an order would do now. It takes only reads. Raises `Refused`, and what `ask` raises."""
     look = Look(waiting=isinstance(order, Undo))
     places, ties = await Domino(agent, read_answer(await ask(agent, look), View), ask, look).plan(order)
-    changes = [read_answer(await ask(each.agent, Look(look.waiting, each)), AgentChange) for each in places]
+    changes = []
+    for place in places:
+        answer = await ask(place.agent, Look(look.waiting, place, overwrite=order.overwrite))
+        changes.append(read_answer(answer, AgentChange))
     return UndoReport(done=False, agents=changes, ties=ties)
 
 

@@ -15,6 +15,7 @@ class Undo(msgspec.Struct, frozen=True):
     __cleancut_message__ = (UNDO_PREFIX + "undo", 1, ())
     before: str = ""
     alone: bool = False
+    overwrite: bool = False
 
 
 class Redo(msgspec.Struct, frozen=True):
@@ -22,6 +23,7 @@ class Redo(msgspec.Struct, frozen=True):
 
     __cleancut_message__ = (UNDO_PREFIX + "redo", 1, ())
     alone: bool = False
+    overwrite: bool = False
 
 
 class Copy(msgspec.Struct, frozen=True):
@@ -47,6 +49,7 @@ class Move(msgspec.Struct, frozen=True):
     __cleancut_message__ = (MOVE_TYPE, 1, ())
     order: bytes
     places: list[Place]
+    overwrite: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Look(msgspec.Struct, frozen=True):
@@ -58,6 +61,8 @@ class Look(msgspec.Struct, frozen=True):
     place: Place | None = None
     copy: Copy | None = None
     attempt: int = 0
+    overwrite: bool | msgspec.UnsetType = msgspec.UNSET
+    """Unset stands for False, so that calls which data format 4 has recorded still compare equal."""
 
 
 class View(msgspec.Struct):

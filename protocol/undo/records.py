@@ -95,6 +95,16 @@ class Trees(msgspec.Struct):
     at: int
     before: dict[str, str]
     after: dict[str, str]
+    changes: dict[str, list[tuple[str, str]]] | None = None
+    """The agent's change sets between the two. None: everything that differs."""
+    uncommitted: tuple[bytes, bytes] | None = None
+    """The ids of the message and of its turn, if that has not committed. Only the journal has its change sets."""
+
+    def change_sets(self, field: str) -> list[tuple[str, str]]:
+        """What an undo reverts in one workspace, the oldest first."""
+        if self.changes is not None:
+            return self.changes.get(field, [])
+        return [(self.before[field], self.after[field])] if field in self.before and field in self.after else []
 
 
 class Way(msgspec.Struct):
@@ -107,3 +117,6 @@ class Way(msgspec.Struct):
     changes: Changes
     timers: Timers
     trees: dict[str, str]
+    """The workspaces before the undo."""
+    undone_trees: dict[str, str] | None = None
+    """And after it. None in data format 4, where they were as the oldest undone message had found them."""

@@ -36,6 +36,15 @@ class InTheWorld(msgspec.Struct):
     """False: the step has raised, was given up or still runs, so it may have happened."""
 
 
+class FileConflict(msgspec.Struct):
+    """A path that is left alone, because somebody else has changed it since the agent did."""
+
+    workspace: str
+    """The name of the field."""
+    path: str
+    """Within the workspace."""
+
+
 class AgentChange(msgspec.Struct):
     """What changes at one agent."""
 
@@ -55,6 +64,8 @@ class AgentChange(msgspec.Struct):
     """Rows that these lists have no room for."""
     busy: bool = False
     """Only in a preview: the agent has work that is not done."""
+    conflicts: list[FileConflict] = []
+    """Files that are not reverted. ``overwrite`` reverts them too, except for a ``.git`` directory."""
 
 
 class Tie(msgspec.Struct):
@@ -99,6 +110,8 @@ class UndoReport(msgspec.Struct):
                 yield f"  {row['change']:8} {path}: {values}"
             yield from (f"  {each['change']:8} timer for {each['type']}" for each in one.timers)
             yield from (f"  {line}" for found in one.files.values() for line in difference_lines(found))
+            for conflict in one.conflicts:
+                yield f"  conflict {conflict.path}: left alone, because somebody else has changed it"
             for each in one.world:
                 yield f"  stays    {each.kind} {each.name} {each.detail}".rstrip() + ", if it has happened" * (
                     not each.ended

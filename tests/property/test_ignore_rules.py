@@ -27,7 +27,7 @@ def test_drawn_nested_files_leave_out_what_git_leaves_out(tmp_path):
     places = ["".join(path) for depth in range(3) for path in itertools.product(["a/", "b/"], repeat=depth)]
     write(tmp_path, {place + name: b"" for place in places for name in NAMES})
     blobs, draw = Blobs(), random.Random(0)
-    folder = Folder(tmp_path, blobs)
+    folder = Folder(tmp_path, blobs, ignore=[".git"])
     for _ in range(150):
         rules = {
             f"{place}.gitignore": "\n".join(draw.choice(["", "!"]) + each for each in draw.sample(PATTERNS, 3)).encode()
@@ -37,6 +37,27 @@ def test_drawn_nested_files_leave_out_what_git_leaves_out(tmp_path):
         listed = subprocess.check_output([*git, "ls-files", "-zo", "--exclude-per-directory=.gitignore"])
         kept = {path for path, what in stored(blobs.get, folder.save()).items() if what != FOLDER}
         assert kept == set(os.fsdecode(listed).split("\0")[:-1]), rules
+
+
+@pytest.mark.parametrize(
+    ("init", "update"),
+    [
+        ("-q", "--index-version=2"),
+        ("-q", "--skip-worktree a.log"),
+        ("-q", "--index-version=4"),
+        ("-q", "--split-index"),
+        ("--object-format=sha256", "--refresh"),
+        ("--separate-git-dir=../elsewhere", "--refresh"),
+    ],
+)
+def test_tracked_files_are_kept_although_gitignore_names_them(tmp_path, init, update):
+    tracked = {"a.log": b"", f"lib/{'x' * 200}/é": b"", "lib/z": b""}
+    write(tmp_path / "repo", tracked)
+    for command in (f"init {init}", "add .", f"update-index {update}"):
+        subprocess.run([program("git"), *command.split()], cwd=tmp_path / "repo", check=True)
+    write(tmp_path / "repo", {".gitignore": b"*.log\nlib/\n.*\n!lib/new", "b.log": b"", "lib/new": b""})
+    blobs = Blobs()
+    assert stored(blobs.get, Folder(tmp_path / "repo", blobs, ignore=[".git"]).save()) == tracked
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

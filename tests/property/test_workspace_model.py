@@ -1,4 +1,7 @@
-"""Drawn changes of files, kills, restores and undos at a real program, against a dict that says what the folder must hold.
+"""Random file changes, kills, restores and undos in a real program, beside a second writer. There are two oracles:
+
+* `Play`: a dict says exactly what the folder must hold. The second writer has paths of their own.
+* `GitPlay`: both write to the same files and run git. No byte that the agent did not write is ever lost.
 
 A failure prints its moves. They come from a seed and are not shrunk, because each kill costs the start of a process.
 """
@@ -12,7 +15,8 @@ import pytest
 
 from coordinator.cli.root import run
 from tests.coder_program import Program, change
-from tests.folders import FOLDER, read
+from tests.folders import FOLDER, GIT_ENVIRONMENT, read, shell
+from tests.prerequisites import program
 
 PATHS = ["a", "b", "d", "d/a", "d/é x", "d/e", "d/e/a"]
 CHANGES = ["append", "append", "append", "flip", "write", "large", "remove", "link", "folder"]
@@ -53,7 +57,8 @@ class Play:
     def __init__(self, root, seed, capsys):
         self.draw, self.capsys, self.moves = random.Random(seed), capsys, []
         self.program = Program(root, "epoch" if seed % 3 == 2 else "turn")
-        self.files, self.committed, self.ignored = {}, {}, {}
+        self.files = {}
+        self.outside = {}
         self.inputs, self.undone, self.epochs = [], [], []
 
     def order(self, *order, kills=0.25):
@@ -79,25 +84,32 @@ class Play:
         if not fails:
             for _, *what in changes:
                 self.files = changed(self.files, *what)
-            self.committed = self.files
 
     def edit(self):
-        """A person changes a file, and one that is ignored."""
-        what, beside = self.change(), ("append", ".git/log", "x")
-        self.moves.append(("edit", *what))
-        for each in (what, beside):
-            change(self.program.work, *each)
-        self.files, self.ignored = changed(self.files, *what), changed(self.ignored, *beside)
+        how, path, text = self.change()
+        self.moves.append(("edit", how, path, text))
+        change(self.program.work, how, f"own {path}", text)
+        self.outside = changed(self.outside, how, f"own {path}", text)
 
-    def take_in(self):
-        if self.files != self.committed:
+    def check(self, folder):
+        assert on_disk(folder) == self.files | self.outside
+
+    def run(self, moves):
+        try:
             self.task(empty=True)
+            self.command("policy", "set", "--kind=manual", "--pause=0s")
+            for move in ("epoch", *moves, "epoch"):
+                getattr(self, move)()
+                self.check(self.program.work)
+        finally:
+            self.program.kill()
+            print(*self.moves, sep="\n")
 
     def epoch(self):
         number = self.command("epoch", "trigger", "--wait")["epoch"]
         self.command("files", "get", "coder/ann", "--epoch", number, "--out", copy := self.program.root / str(number))
-        assert on_disk(copy) == self.committed
-        self.epochs.append((number, self.committed, self.inputs, self.undone))
+        self.check(copy)
+        self.epochs.append((number, self.files, self.inputs, self.undone))
 
     def kill(self):
         self.moves.append("kill")
@@ -108,23 +120,20 @@ class Play:
 
     def lose_folder(self):
         """As on another host."""
-        self.take_in()
+        self.task(empty=True)
         self.moves.append("kill, and lose the folder")
         self.program.kill()
         shutil.rmtree(self.program.work)
-        self.ignored = {}
         self.task(empty=True)
 
     def run_again(self):
         """A restore that keeps later input comes to the same files."""
-        self.take_in()
         del self.epochs[self.draw.randrange(len(self.epochs)) + 1 :]
         self.command("epoch", "restore", self.epochs[-1][0], "--yes")
         self.task(empty=True)
 
     def restore(self):
         """One that leaves later input out comes to the files of its epoch."""
-        self.take_in()
         del self.epochs[self.draw.randrange(len(self.epochs)) + 1 :]
         number, self.files, self.inputs, self.undone = self.epochs[-1]
         self.command("epoch", "restore", number, "--leave-out-all", "--yes")
@@ -136,7 +145,7 @@ class Play:
         at = self.draw.randrange(len(self.inputs))
         self.order("undo", f"u{len(self.moves)}", self.inputs[at][0], kills=0.5)
         self.undone = [*self.undone, (self.files, self.inputs)]
-        self.committed = self.files = self.inputs[at][1]
+        self.files = self.inputs[at][1]
         self.inputs = self.inputs[:at]
 
     def redo(self):
@@ -144,7 +153,62 @@ class Play:
             self.undo()
         self.order("redo", f"r{len(self.moves)}", kills=0.5)
         *self.undone, (self.files, self.inputs) = self.undone
-        self.committed = self.files
+
+
+# None of these destroys content, so whatever is missing afterwards was lost by Cleancut.
+AGENT_COMMANDS = [
+    "echo agent >> {file}",
+    "echo agent >> {file}; git add -A; git commit -m agent",
+    "mv -n {file} {unique}",
+    "git stash",
+    "git stash pop",
+    "git checkout -b {unique}; git commit -am agent; git checkout -",
+    "git gc",
+    "mv -n .env {unique}",
+    "git add -f .env",
+    "echo {file} >> .gitignore",
+]
+PERSON_COMMANDS = [
+    "echo {unique} >> {file}",
+    "echo {unique} >> {file}; git status",
+    "echo {unique} >> {file}; git stash",
+    "echo {unique} > {unique}",
+    "echo {unique} >> .env",
+    "echo {unique} >> {file}; git add {file}; git commit -m {unique}",
+]
+
+
+class GitPlay(Play):
+    def __init__(self, root, seed, capsys):
+        super().__init__(root, seed, capsys)
+        self.lines = {"first-a", "first-b", "secret"}
+        self.commits = set()
+        self.program.work.mkdir(parents=True)
+        files = "echo first-a > a; echo first-b > b; echo secret > .env; echo .env > .gitignore"
+        shell(f"{files}; git init -q --template=; git add .; git commit -qm first", self.program.work)
+
+    def task(self, *, empty=False):
+        token = f"m{len(self.moves)}"
+        commands = [] if empty else self.draw.sample(AGENT_COMMANDS, 2)
+        changes = [(True, "shell", "", line.format(file=self.draw.choice("ab"), unique=token)) for line in commands]
+        self.order("task", token, {"changes": changes, "fails": not empty and self.draw.random() < 0.25})
+        self.inputs = [*self.inputs, (token, {})]
+        self.undone = []
+
+    def edit(self):
+        line = f"person-{len(self.moves)}"
+        self.moves.append(self.draw.choice(PERSON_COMMANDS).format(file=self.draw.choice("ab"), unique=line))
+        shell(self.moves[-1], self.program.work)
+        self.lines.add(line)
+        self.commits.update(shell(f"git log --format=%H --grep=^{line}$", self.program.work).split())
+
+    def check(self, folder):
+        assert shell("git fsck --no-dangling && git status -s > /dev/null && echo intact", folder) == "intact\n"
+        commits = shell("git rev-list --all $(git stash list --format=%H)", folder).split()
+        assert self.commits <= set(commits)
+        if folder == self.program.work:  # an epoch has no ignored files
+            found = shell(f"grep -rh --exclude-dir=.git . .; git grep -h . {' '.join(commits)}", folder)
+            assert self.lines - set(found.split()) == set()
 
 
 @pytest.mark.timeout(600)
@@ -154,13 +218,18 @@ def test_the_folder_and_each_epoch_hold_what_the_model_says(tmp_path, seed, caps
     play = Play(tmp_path, seed, capsys)
     moves = [*MOVES, *play.draw.choices(list(MOVES), list(MOVES.values()), k=16 if seed else 4)]
     play.draw.shuffle(moves)
-    try:
-        play.task(empty=True)
-        play.command("policy", "set", "--kind=manual", "--pause=0s")
-        for move in ("epoch", *moves, "epoch"):
-            getattr(play, move)()
-            assert on_disk(play.program.work) == play.files | play.ignored
-        assert play.program.deaths or seed, "the seed that CI runs must kill in the middle of some work"
-    finally:
-        play.program.kill()
-        print(*play.moves, sep="\n")
+    play.run(moves)
+    assert play.program.deaths or seed, "the seed that CI runs must kill in the middle of some work"
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.thorough(but=["0"])
+@pytest.mark.parametrize("seed", range(7))
+def test_no_byte_that_the_agent_did_not_write_is_lost(tmp_path, seed, capsys, monkeypatch):
+    program("git")
+    for name, value in GIT_ENVIRONMENT.items():
+        monkeypatch.setenv(name, value)
+    play = GitPlay(tmp_path, seed, capsys)
+    moves = ["task", "task", "edit", "edit", "undo"] * (5 if seed else 2) + ["redo", "restore", "run_again", "epoch"]
+    play.draw.shuffle(moves)
+    play.run(moves)

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from cleancut import Agent, Context, handler, simulate, value, workspace
-from participant.agents import which_tree
+from participant.runtime.workspaces.tracker import ChangeTracker
+from participant.runtime.workspaces.working_copy import WorkingCopy
 from tests.drawn_files import append
 from tests.folders import read, write
 
@@ -71,9 +72,9 @@ def test_the_files_are_right_and_the_real_folder_is_not_touched(seeds):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    "bug", [("base_of", lambda change, made: change.after), ("at_start", lambda *facts: which_tree.Start(facts[-1]))]
+    "bug", [(ChangeTracker, "_is_missing", lambda *_: False), (WorkingCopy, "roll_back", lambda *_: None)]
 )
 def test_a_planted_bug_is_found(monkeypatch, bug):
-    monkeypatch.setattr(which_tree, *bug)
+    monkeypatch.setattr(*bug)
     with pytest.raises(AssertionError, match="the folder has"):
         run(range(40))

@@ -15,7 +15,7 @@ import pytest
 
 from participant.runtime.workspaces.folder import Folder
 from participant.runtime.workspaces.scan import HALF_WRITTEN
-from tests.folders import FOLDER, Blobs, read, write
+from tests.folders import FOLDER, Blobs, check_out, read, write
 from tests.prerequisites import program
 
 WANTED = {
@@ -27,7 +27,7 @@ WANTED = {
     "was a link/a": b"ours",
     "z/now": b"only the tree has it",
 }
-IGNORED = {"then": b"1", "now": b"2", "z/then": b"3", ".git/HEAD": b"4"}
+IGNORED = {"then": b"1", "now": b"2", "z/then": b"3"}
 PRESENT = IGNORED | {
     ".gitignore": b"now\n",
     "large": b"small",
@@ -39,10 +39,10 @@ PRESENT = IGNORED | {
 PROGRAM = """
 import os, sys, pathlib, msgspec
 from participant.runtime.workspaces.folder import Folder
-from tests.folders import Blobs
+from tests.folders import Blobs, check_out
 root, tree = pathlib.Path(sys.argv[1]), sys.argv[2]
 folder = Folder(root / "work", Blobs(msgspec.msgpack.decode((root / "blobs").read_bytes())))
-folder.put_back(tree, lambda present: os.symlink(present, root / "saved"))
+check_out(folder, tree, lambda present: os.symlink(present, root / "saved"))
 os._exit(0)
 """
 
@@ -69,7 +69,7 @@ class Scene:
         assert saved == [self.present] or found == PRESENT
         for path, what in found.items():
             assert what in (PRESENT.get(path), WANTED.get(path), FOLDER) or path.endswith(HALF_WRITTEN)
-        Folder(self.work, self.blobs).put_back(self.tree, lambda _: None, saved)
+        check_out(Folder(self.work, self.blobs), self.tree, lambda _: None, saved)
         assert read(self.work) == WANTED | IGNORED
         assert read(self.root / "outside") == {"a": b"theirs"}
         self.reset()
@@ -78,8 +78,8 @@ class Scene:
 @pytest.fixture
 def scene(tmp_path, monkeypatch):
     # A kill loses nothing that is not synced, and these would wait for the files of all other tests.
-    monkeypatch.setattr("participant.runtime.workspaces.put_back._sync_file_system", lambda _: None)
-    monkeypatch.setattr("participant.runtime.workspaces.put_back.sync_file", lambda _: None)
+    monkeypatch.setattr("participant.runtime.workspaces.checkout.sync_file_system", lambda _: None)
+    monkeypatch.setattr("participant.runtime.workspaces.checkout.sync_file", lambda _: None)
     return Scene(tmp_path)
 
 
@@ -94,7 +94,7 @@ def test_what_is_on_the_disk_before_each_call_of_the_system_is_finished(scene):
     saved = []
     sys.setprofile(look)
     try:
-        Folder(scene.work, scene.blobs).put_back(scene.tree, saved.append)
+        check_out(Folder(scene.work, scene.blobs), scene.tree, saved.append)
     finally:
         sys.setprofile(None)
     for (files, told), _ in itertools.groupby(moments):

@@ -195,15 +195,15 @@ def get_files(session: Session, *, out: Path, **choice: Any) -> None:  # noqa: A
 
 def _make(get: Get, entry: TreeEntry, path: Path) -> int:
     """Returns the number of files. It fails if the name is taken, so nothing is written through a link."""
-    from protocol.trees.nodes import content
+    from protocol.trees.nodes import content, usual_mode
 
     if entry.kind == "folder":
-        path.mkdir()
+        path.mkdir((entry.mode or 0o777) | 0o700)
         return 0
     if entry.kind == "link":
         os.symlink(b"".join(content(get, entry)), path)
     else:
-        mode = 0o777 if entry.kind == "executable" else 0o666
+        mode = entry.mode or usual_mode(entry.kind)
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
             file.writelines(content(get, entry))
     return 1

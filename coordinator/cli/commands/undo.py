@@ -18,6 +18,7 @@ ORDER_SECONDS: Final = 130.0
 
 _check = click.option("--check", is_flag=True, help="Change nothing, and show the differences.")
 _alone = click.option("--alone", is_flag=True, help="Leave all other agents as they are.")
+_overwrite = click.option("--overwrite", is_flag=True, help="Also revert files that somebody else has changed since.")
 _when_busy = click.option(
     "--when-busy",
     type=click.Choice(["refuse", "cancel", "wait"]),
@@ -32,6 +33,7 @@ _when_busy = click.option(
 @click.argument("before", required=False, metavar="[TOKEN]")
 @_check
 @_alone
+@_overwrite
 @_when_busy
 @looks_at_cluster
 def undo(session: Session, *, name: str, **body: object) -> None:
@@ -46,6 +48,7 @@ def undo(session: Session, *, name: str, **body: object) -> None:
 @click.argument("name", type=AGENT, metavar="AGENT")
 @_check
 @_alone
+@_overwrite
 @_when_busy
 @looks_at_cluster
 def redo(session: Session, *, name: str, **body: object) -> None:
@@ -84,6 +87,8 @@ def _order(session: Session, agent: str, verb: str, given: dict[str, Any], done:
         for line in str(report).split("\n"):
             click.echo(safe(line.expandtabs(4), scripts=True))
         say(done if report.done else "this is a preview; nothing has changed")
+        if not given.get("overwrite") and any(change.conflicts for change in report.agents):
+            say("with --overwrite, conflicting files are reverted too")
     if report.ties:
         hint = f"with --alone, only {agent} goes"
         raise Failure(Exit.REFUSED, f"the {verb} would be refused", hint, code="tied", shown=session.as_json)

@@ -15,6 +15,7 @@ from coordinator.runtime.api import views
 from coordinator.runtime.api.later_input import read_choice, with_later_input
 from coordinator.runtime.api.ledger_reader import no_savepoint
 from coordinator.runtime.http.errors import ApiError, json_answer, read_object
+from coordinator.runtime.participants.outside_edits import save_outside_edits
 from protocol.errors import IllegalName
 from protocol.ids import agent_id, participant_id, savepoint_name
 from protocol.limits import RENAMES_MAX
@@ -101,6 +102,7 @@ class Operations:
         body = await read_object(request, {"reason": str, "wait": bool})
         wait = body.get("wait", False)
         if self._service.leads:
+            await save_outside_edits(self._service.driver.hub)
             short = min(TURN_NS_MAX, self._service.ledger.policy.pause_ns + TURN_BEYOND_PAUSE_NS)
             patience = TURN_NS_MAX if wait or "patient" in request.query else short
             result = demand(await self._service.driver.trigger_epoch(body.get("reason") or "manual", patience))

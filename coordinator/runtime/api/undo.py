@@ -40,14 +40,17 @@ class UndoRequests:
             before: The token of the input. Without it the newest.
             check: Change nothing, and answer with a preview.
             alone: Leave all other agents as they are.
+            overwrite: Also revert files that somebody else has changed since.
             when_busy: If the agent has other work: ``refuse`` this order (the default), ``cancel`` that work, or ``wait``.
             token: A name for this order. Given again, it has no effect and gets the same answer.
 
         Returns:
             `UndoReport`.
         """
-        body = await read_object(request, {"before": str, "check": bool, "alone": bool, "when_busy": str, "token": str})
-        order = Undo(body.get("before", ""), body.get("alone", False))
+        body = await read_object(
+            request, {"before": str, "check": bool, "alone": bool, "overwrite": bool, "when_busy": str, "token": str}
+        )
+        order = Undo(body.get("before", ""), body.get("alone", False), body.get("overwrite", False))
         return await self._answer(request, request.match_info["agent"], order, body)
 
     async def redo(self, request: web.Request) -> web.Response:
@@ -56,14 +59,19 @@ class UndoRequests:
         Body:
             check: Change nothing, and answer with a preview.
             alone: Leave all other agents as they are.
+            overwrite: Also revert files that somebody else has changed since.
             when_busy: As for an undo.
             token: As for an undo.
 
         Returns:
             `UndoReport`.
         """
-        body = await read_object(request, {"check": bool, "alone": bool, "when_busy": str, "token": str})
-        return await self._answer(request, request.match_info["agent"], Redo(body.get("alone", False)), body)
+        body = await read_object(
+            request, {"check": bool, "alone": bool, "overwrite": bool, "when_busy": str, "token": str}
+        )
+        return await self._answer(
+            request, request.match_info["agent"], Redo(body.get("alone", False), body.get("overwrite", False)), body
+        )
 
     async def copy(self, request: web.Request) -> web.Response:
         """Give a new agent the fields, timers and files of this one.
@@ -93,7 +101,7 @@ class UndoRequests:
             no-undo: Its kind has no ``undo=``.
             nothing-to-redo: It has handled a message since its last undo.
             agent-busy: It has other work.
-            agent-exists: The name for the copy is in use.
+            agent-exists: The name for the copy is in use, or its folder is not empty.
             does-not-fit: The kept state or files cannot be loaded.
         """
         agent, ask = checked_agent(agent), partial(self._look, request)

@@ -33,6 +33,7 @@ from protocol.control.alerts import (
     SUSPENDED,
     UNDONE_CALLS,
     UNREACHABLE_PEER,
+    UNSAVED_FILES,
     Alert,
     Alerts,
     one_line,
@@ -161,6 +162,12 @@ _WORDS: Final = {
         "agents hold a message for another version of the code",
         "finish the rollout, or repeat it if it was undone: {agent} continues on a worker with that code",
     ),
+    UNSAVED_FILES: Words(
+        "agent has files that are not saved",
+        "agents have files that are not saved",
+        "they stay in the folder, but cannot be undone and do not follow {agent} to another worker. "
+        "Delete or ignore them, or raise bytes_max=",
+    ),
     INCOMPLETE_HISTORY: Words(
         "participant's history is incomplete",
         "participants' histories are incomplete",
@@ -210,7 +217,7 @@ def alert(participant: str, found: Alert) -> dict[str, Any]:
         rule=shlex.quote(found.detail.partition(" ")[0]),
     )
     return {
-        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, incomplete-history, async-standby or retrying
+        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, unsaved-files, incomplete-history, async-standby or retrying
         "kind": found.kind,
         "participant": participant,  # that reports it
         "agent": found.agent or None,  # that it concerns; null: none

@@ -100,7 +100,7 @@ class Connection:
 
     __slots__ = (
         "_allowance", "_closing", "_last", "_news", "_waiting", "alerts", "bound_to", "ending", "id", "participant", "restart",
-        "session", "silence", "unanswered", "waiting_bytes",
+        "session", "silence", "unanswered", "waiting_bytes", "workspaces",
     )  # fmt: skip
 
     def __init__(self, number: int, now: float, *, bound_to: str = "") -> None:
@@ -117,6 +117,8 @@ class Connection:
         self.restart: Restart | None = None
         self.ending = False
         """That of its newest heartbeat."""
+        self.workspaces = True
+        """Whether it may have any. Its first heartbeat tells."""
         self.silence: asyncio.Timeout | None = None
         """The time limit for its next message, while that is waited for."""
         self.waiting_bytes = 0
@@ -341,6 +343,10 @@ class ParticipantHub:
         """Participants that a signal has told to leave, and that are still connected."""
         return sorted(each.participant for each in self._by_session.values() if each.ending)
 
+    def with_workspaces(self) -> dict[int, str]:
+        """The connected participants that may have workspaces, by session."""
+        return {session: link.participant for session, link in self._by_session.items() if link.workspaces}
+
     def restart_of(self, session: int) -> Restart | None:
         """What a session has said about its restart."""
         found = self._by_session.get(session)
@@ -558,6 +564,7 @@ class ParticipantHub:
             self.waiting.heard(connection.participant, message)
             self._take_alerts(connection, message.alerts)
             connection.restart, connection.ending = message.restart or None, message.ending
+            connection.workspaces = message.workspaces
         self._listener.message_arrived(connection.id, message)
         return connection.closing is None
 

@@ -412,8 +412,8 @@ class StepCall(Call, kw_only=True):
     """Its function has taken a step, called or asked."""
     files: str = ""
     """Once its function has been called by an agent with workspaces: the note that says which of them have changed."""
-    marks: dict[str, tuple[str, int]] | None = None
-    """How its first attempt has found them, if it may have several."""
+    files_in_doubt: bool = False
+    """It was interrupted, and its changes to a workspace cannot be reverted. So it is not repeated by itself."""
 
 
 class AskCall(Call, kw_only=True):

@@ -16,15 +16,15 @@ from msgspec.structs import replace
 from participant.agents.agent import Handler
 from participant.agents.calls.errors import CallFailed
 from participant.agents.cancelling import MARK
+from participant.agents.files import FileResult
 from participant.agents.schedules import CANCEL_TIMER_TYPE
-from participant.agents.undo.looks import summary, without_declared
+from participant.agents.undo.looks import add_conflicts, summary, without_declared
 from participant.agents.undo.past import messages_in
 from participant.agents.undo.values import OtherState
 from protocol.calls import encode
 from protocol.envelope import OUTSIDE, Timer
 from protocol.errors import Refused, describe
 from protocol.history.records import REDONE, UNDONE
-from protocol.ids import Digest
 from protocol.limits import UNDO_LOOK_SECONDS, UNDO_PAUSES
 from protocol.undo.domino import Domino, demand_undo
 from protocol.undo.orders import Copy, Look, Move, Redo, Undo, Whole, read_answer, refusal
@@ -82,7 +82,7 @@ class _Order:
             why = "; ".join(each.why for each in ties[:3])
             try:
                 if not ties:
-                    return await self.move(Move(bytes(self._ctx.message_id), places))
+                    return await self.move(Move(bytes(self._ctx.message_id), places, order.overwrite or msgspec.UNSET))
             except Refused as error:
                 # After a rollback the first looks are the recorded ones, and messages may have come in another order.
                 if error.code != _OUTDATED:
@@ -107,17 +107,18 @@ class _Order:
         with self._or_refused():
             goal = past.goal(move.places[at].first)
             writes = goal.state.writes()
+            is_undo = goal.end < past.head.end
+            reverted = FileResult({}, {}, [])
+            # Writing files can fail, so it comes before the next agent moves.
             if files is not None:
-                from protocol.trees.nodes import blobs
-
-                await files.desk.read(lambda get: [[*blobs(get, Digest(each), set())] for each in goal.trees.values()])
+                why = "an undo" if is_undo else "a redo"
+                reverted = await files.manager.undo.revert(goal.files, why, overwrite=bool(move.overwrite))
         others = await self._pass_on(move, at + 1)
-        outcome = UNDONE if goal.end < past.head.end else REDONE
-        trees = {} if files is None else {name: files.at_start[name] for name in goal.trees}
-        past.go(goal, move, self._keeper.timers(goal.timers), trees)
-        self._become(writes, goal.timers, goal.trees)
+        outcome = UNDONE if is_undo else REDONE
+        past.go(goal, move, self._keeper.timers(goal.timers), reverted)
+        self._become(writes, goal.timers, reverted)
         self._keeper.moved = self._ctx, past, outcome, messages_in(goal.records)
-        return [summary(host, goal), *others]
+        return [add_conflicts(summary(host, goal), reverted.conflicts), *others]
 
     async def _pass_on(self, move: Move, at: int) -> list[AgentChange]:
         if at == len(move.places):
@@ -143,10 +144,11 @@ class _Order:
             state = OtherState(host.state)
             state.forms = dict.fromkeys(state.slots()) | {(name, key): data for name, key, data in whole.values}
             writes = state.writes()
+            copied = FileResult({}, {}, [])
             if host.files is not None:
-                await host.files.desk.take(whole.ticket, whole.trees.values())
+                copied = await host.files.manager.undo.copy(whole.ticket, whole.trees)
         await self._ctx.sleep(0)  # it records the look, so this turn copies the same after a rollback
-        self._become(writes, dict.fromkeys(without_declared(self._keeper.timers())) | whole.timers, whole.trees)
+        self._become(writes, dict.fromkeys(without_declared(self._keeper.timers())) | whole.timers, copied)
         self._keeper.moved = self._ctx, None, "", ()
         return [AgentChange(host.id)]
 
@@ -160,12 +162,14 @@ class _Order:
             why = f"nothing has changed: {self._host.id} cannot load that state: {describe(error)}"
             raise Refused("does-not-fit", why) from error
 
-    def _become(self, writes: list[Callable[[], object]], timers: Timers, trees: dict[str, str]) -> None:
+    def _become(self, writes: list[Callable[[], object]], timers: Timers, files: FileResult) -> None:
         ctx, own = self._ctx, self._host.id
         for write in writes:
             write()
-        for name, tree in trees.items():
-            self._host.state.cells[name].set(tree)
+        if self._host.files is not None:
+            for name, tree in files.after.items():
+                self._host.files.cells[name].set(tree)
+                self._host.files.change_sets[name] = [(files.before[name], tree)]
         for key, timer in timers.items():
             ctx.set_timer(0, (CANCEL_TIMER_TYPE, 1, b"\xc0"), Timer(key))
             if timer is not None and ctx.timers:

@@ -18,7 +18,7 @@ from protocol.calls import CALL, MOVE_TYPE, UNDO_PREFIX, decode_note, encode
 from protocol.envelope import MIGRATION_TYPE, START_TYPE, Envelope, Timer
 from protocol.epochs.journal import ROUND
 from protocol.ids import AgentId
-from protocol.undo.records import Handled, Record, Sent, Timers
+from protocol.undo.records import Handled, Record, Sent, Timers, Trees
 from protocol.undo.report import InTheWorld
 
 if TYPE_CHECKING:
@@ -58,18 +58,21 @@ class Keeper:
         self.moved: tuple[Context, Past | None, str, Sequence[Handled]] | None = None
         """An order has changed the state: its turn, its draft (None for a copy), and what the history is to say of which messages."""
         self._closing: dict[Position, Step] = {}
-        self._trees: tuple[object, set[str]] = None, set()
+        self._files: tuple[set[str], set[bytes]] = set(), set()
+        self._files_version: object = None
         if host.files is not None:
-            host.files.also = self._kept_trees
+            host.files.for_undo = self._kept_files
 
-    def _kept_trees(self) -> set[str]:
+    def _kept_files(self) -> tuple[set[str], set[bytes]]:
         host = self._host
         if host.files is None or not host.state.cells:
-            return self._trees[1]
+            return self._files
         past = Past(host.state, 0)
-        if self._trees[0] != (version := (past.head, host.files.loads)):
-            self._trees = version, past.trees()
-        return self._trees[1] if host.turn is None else self._trees[1].union(host.files.at_start.values())
+        if self._files_version != (version := (past.head, host.files.loads)):
+            self._files_version = version
+            self._files = past.files()
+        trees, messages = self._files
+        return trees if host.turn is None else trees.union(host.files.at_start.values()), messages
 
     def _wall(self) -> int:
         assert self._host.caller is not None, "turns have a scheduler"
@@ -156,7 +159,9 @@ class Keeper:
         if message.type.startswith(UNDO_PREFIX):
             past.stamp(message.id)
         elif not self._host.only_reads(message):
-            past.add(self._record(message, steps, unended=unended), goes_on=bool(message.commits))
+            ids = bytes(message.id), bytes(message.turn_id)
+            trees = None if self._host.files is None else Trees("", 0, {}, {}, uncommitted=ids)
+            past.add(self._record(message, steps, unended=unended), goes_on=bool(message.commits), trees=trees)
 
     def commits(self, turn: Turn) -> None:
         """A turn is about to commit. Raises `Unsavable`."""
@@ -177,11 +182,12 @@ class Keeper:
             past.stamp(message.id)
         else:
             record, files = self._record(message, host.journals.get(context.turn_id, {}).values(), context), host.files
-            trees = (
-                None if files is None else (files.at_start, {name: cell.current for name, cell in files.cells.items()})
-            )
+            trees = None
+            if files is not None:
+                after = {name: cell.current for name, cell in files.cells.items()}
+                trees = Trees("", 0, files.at_start, after, files.change_sets)
             idle = not (record.changes or record.timers or context.calls or context.sends or context.outputs)
-            if idle and message.timer is not None and (trees is None or trees[0] == trees[1]):
+            if idle and message.timer is not None and not (files and any(files.change_sets.values())):
                 return  # a schedule has found nothing to do
             past.add(record, goes_on=bool(message.commits), trees=trees)
         past.save()

@@ -12,12 +12,11 @@ from protocol.calls import encode
 from protocol.envelope import BY_CLASS, OUTSIDE
 from protocol.epochs.contents import decode_value
 from protocol.errors import Refused
-from protocol.ids import Digest
 from protocol.limits import COPY_BYTES_MAX, UNDO_ROWS_MAX
 from protocol.offline.diff import ABSENT, Change, differences, shown_change
 from protocol.undo.domino import demand_undo, start_of
 from protocol.undo.orders import Copy, Look, Undo, View, Whole, refusal
-from protocol.undo.report import AgentChange, TakenBack
+from protocol.undo.report import AgentChange, FileConflict, TakenBack
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -62,12 +61,17 @@ async def _found(host: AgentHost, look: Look) -> object:
     timers = [*_timer_rows(host.undo.timers(goal.timers), goal.timers)]
     change.timers = timers[:UNDO_ROWS_MAX]
     change.more += sum(1 for _ in rows) + len(timers[UNDO_ROWS_MAX:])
-    if host.files is not None and goal.trees:
-        from protocol.trees import diff, nodes
+    if host.files is not None and goal.files:
+        await host.files.manager.fetch()
+        change.files, conflicts = await host.files.manager.undo.preview(goal.files, overwrite=bool(look.overwrite))
+        add_conflicts(change, conflicts)
+    return change
 
-        now = await host.files.desk.present()
-        pairs = {name: (Digest(now[name] or nodes.EMPTY), Digest(tree)) for name, tree in goal.trees.items()}
-        change.files = await host.files.desk.read(lambda get: {x: diff.differences(get, *pairs[x]) for x in pairs})
+
+def add_conflicts(change: AgentChange, conflicts: list[FileConflict]) -> AgentChange:
+    """List as many of them as a report has room for."""
+    change.conflicts = conflicts[:UNDO_ROWS_MAX]
+    change.more += len(conflicts[UNDO_ROWS_MAX:])
     return change
 
 
@@ -127,5 +131,11 @@ async def _whole(host: AgentHost, past: Past, copy: Copy) -> Whole:
         raise Refused("too-large", f"the fields of {host.id} have {size} bytes; at most {COPY_BYTES_MAX} are copied")
     if host.files is not None:
         whole.trees = {name: cell.committed for name, cell in host.files.cells.items() if cell.committed} | goal.trees
-        whole.ticket = await host.files.desk.lend(whole.trees.values())
+        if not (copy.before or host.mailbox):
+            await host.files.manager.fetch()
+            present = await host.files.manager.undo.present()
+            unchanged = all(host.files.cells[name].committed == tree for name, tree in whole.trees.items())
+            if unchanged and not host.mailbox:  # so only outside edits make the difference
+                whole.trees |= {name: tree for name, tree in present.items() if tree}
+        whole.ticket = await host.files.manager.undo.lend(whole.trees.values())
     return whole

@@ -36,6 +36,7 @@ from protocol.undo.records import (
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from participant.agents.files import FileResult
     from participant.state.fields import AgentState
     from protocol.undo.orders import Move
 
@@ -51,6 +52,9 @@ class Goal(msgspec.Struct):
     state: OtherState
     timers: Timers
     trees: dict[str, str]
+    """The workspaces as they were at that point."""
+    files: list[Trees] = []
+    """What is to be reverted in them, the oldest first."""
 
 
 def messages_in(records: Iterable[Record]) -> list[Handled]:
@@ -63,6 +67,16 @@ def messages_in(records: Iterable[Record]) -> list[Handled]:
         else:
             found.append(each)
     return found
+
+
+def _joined(earlier: list[tuple[str, str]], later: list[tuple[str, str]]) -> list[tuple[str, str]]:
+    from protocol.trees.merge import coalesce
+
+    return coalesce([*earlier, *later])
+
+
+def _trees_before(rows: list[Trees]) -> dict[str, str]:
+    return {name: tree for row in reversed(rows) for name, tree in row.before.items()}
 
 
 class Past:
@@ -99,8 +113,8 @@ class Past:
         """Outdate the plans that others have made for this agent."""
         self.head.stamp = blake3(b"".join((self.head.stamp, *ids))).digest(12)
 
-    def add(self, record: Record, *, goes_on: bool, trees: tuple[dict[str, str], dict[str, str]] | None = None) -> None:
-        """Add a message's turn. `goes_on`: it has committed before. `trees`: before the handler, and now."""
+    def add(self, record: Record, *, goes_on: bool, trees: Trees | None = None) -> None:
+        """Add a message's turn. `goes_on`: it has committed before."""
         head, handled = self.head, record.handled
         assert handled is not None, "hooks have `add_hook`"
         self._end_redos()
@@ -113,16 +127,28 @@ class Past:
             head.inputs += 1
             self._draft[TASK + handled.origin] = encode(head.end)
         if trees is not None:
-            last = (
-                self._records(head.newest, head.newest + 1) if goes_on and head.first <= head.newest < head.end else []
-            )
-            if last and messages_in(last)[0].id == handled.id:
-                trees = self._get(f"{FILES}{head.newest}", Trees).before, trees[1]
-            else:
-                head.newest = head.end
-            self._draft[f"{FILES}{head.newest}"] = encode(Trees(handled.origin, handled.at, *trees))
+            self._add_trees(handled, trees, continues=goes_on)
         self._push(record)
         self._make_room()
+
+    def _add_trees(self, handled: Handled, trees: Trees, *, continues: bool) -> None:
+        head = self.head
+        trees.origin = handled.origin
+        trees.at = handled.at
+        has_row = continues and trees.uncommitted is None and head.first <= head.newest < head.end
+        if has_row and messages_in(self._records(head.newest, head.newest + 1))[0].id == handled.id:
+            earlier = self._get(f"{FILES}{head.newest}", Trees)
+            trees.changes = {name: _joined(earlier.change_sets(name), trees.change_sets(name)) for name in trees.after}
+            trees.before = earlier.before
+        else:
+            head.newest = head.end
+        self._draft[f"{FILES}{head.newest}"] = encode(trees)
+        if trees.uncommitted is not None:
+            head.newest = -1
+
+    def _file_rows(self, first: int, end: int) -> list[Trees]:
+        keys = (f"{FILES}{number}" for number in range(first, end))
+        return [self._get(key, Trees) for key in keys if self._has(key)]
 
     def add_hook(self, changes: Changes) -> None:
         """Add what ``on_restored`` has changed. A restart must neither end a redo nor outdate a plan."""
@@ -189,21 +215,22 @@ class Past:
         if first is None:
             way = self._get(f"{REDO}{head.redos - 1}", Way)
             state.apply(way.changes)
-            return Goal(way.end, self._records(head.end, way.end), state, way.timers, way.trees)
-        goal = Goal(first, self._records(first, head.end), state, {}, {})
-        for number, record in reversed([*enumerate(goal.records, first)]):
+            undo = Trees("", 0, way.trees, way.undone_trees or _trees_before(self._file_rows(head.end, way.end)))
+            return Goal(way.end, self._records(head.end, way.end), state, way.timers, way.trees, [undo])
+        rows = self._file_rows(first, head.end)
+        goal = Goal(first, self._records(first, head.end), state, {}, _trees_before(rows), rows)
+        for record in reversed(goal.records):
             state.apply(record.changes)
             goal.timers |= record.timers
-            if self._has(f"{FILES}{number}"):
-                goal.trees |= self._get(f"{FILES}{number}", Trees).before
         return goal
 
-    def go(self, goal: Goal, move: Move, timers: Timers, trees: dict[str, str]) -> None:
-        """The agent goes there, from these timers and trees."""
+    def go(self, goal: Goal, move: Move, timers: Timers, files: FileResult) -> None:
+        """The agent goes there, from these timers, and has changed its files so."""
         head, inputs = self.head, sum(each.handled.begins for each in goal.records if each.handled)
         if goal.end < head.end:
             changes, agents = goal.state.way_to(self._without_hooks()), [each.agent for each in move.places]
-            self._draft[f"{REDO}{head.redos}"] = encode(Way(move.order, agents, head.end, changes, timers, trees))
+            way = Way(move.order, agents, head.end, changes, timers, files.before, files.after)
+            self._draft[f"{REDO}{head.redos}"] = encode(way)
             head.redos, head.inputs = head.redos + 1, head.inputs - inputs
         else:
             head.redos, head.inputs = head.redos - 1, head.inputs + inputs
@@ -211,13 +238,18 @@ class Past:
         self._draft.update((f"{HOOK}{number}", DELETED) for number in range(head.hooks))
         head.end, head.hooks, head.newest = goal.end, 0, -1
 
-    def trees(self) -> set[str]:
-        """All that the committed rows name."""
-        found: set[str] = set()
+    def files(self) -> tuple[set[str], set[bytes]]:
+        """The trees that the committed rows name, and the messages whose change sets only the journal has."""
+        trees: set[str] = set()
+        messages: set[bytes] = set()
         for key in self._cell.data:
             if key.startswith(FILES):
                 row = self._get(key, Trees)
-                found.update(row.before.values(), row.after.values())
+                trees.update(row.before.values(), row.after.values())
+                trees.update(*(change_set for name in row.after for change_set in row.change_sets(name)))
+                if row.uncommitted is not None:
+                    messages.add(row.uncommitted[0])
             elif key.startswith(REDO):
-                found.update(self._get(key, Way).trees.values())
-        return found
+                way = self._get(key, Way)
+                trees.update(way.trees.values(), (way.undone_trees or {}).values())
+        return trees, messages

@@ -24,11 +24,12 @@ class GoingBack:
         *,
         check: bool = False,
         alone: bool = False,
+        overwrite: bool = False,
         when_busy: WhenBusy = "refuse",
         token: str = "",
         timeout: float | None = 60,
     ) -> UndoReport:
-        """Bring back an agent's fields, timers and workspaces as they were before an input. Its kind needs ``undo=``.
+        """Revert what an input and later ones did to an agent's fields, timers and files. Its kind needs ``undo=``.
 
         Agents that this input and later ones have reached go back with it. Steps and outputs stay done.
 
@@ -37,6 +38,7 @@ class GoingBack:
             before: The token of the input, or its id in hex if it had none. Default: the newest input.
             check: Change nothing, and return a preview with the differences.
             alone: Leave all other agents as they are.
+            overwrite: Also revert files that somebody else has changed since. They are conflicts otherwise.
             when_busy: If the agent has other work: ``refuse`` this order, ``cancel`` that work, or ``wait`` behind it.
             token: A name for this order. Given again, it has no effect and gets the same answer.
             timeout: Seconds; None: no limit.
@@ -48,7 +50,7 @@ class GoingBack:
         """
         from protocol.undo.orders import Undo
 
-        order = Undo("" if before is None else check_token(before), bool(alone))
+        order = Undo("" if before is None else check_token(before), bool(alone), bool(overwrite))
         return await self._go(agent, order, when_busy, token, timeout, check=check)
 
     async def redo(
@@ -57,6 +59,7 @@ class GoingBack:
         *,
         check: bool = False,
         alone: bool = False,
+        overwrite: bool = False,
         when_busy: WhenBusy = "refuse",
         token: str = "",
         timeout: float | None = 60,
@@ -68,7 +71,7 @@ class GoingBack:
         """
         from protocol.undo.orders import Redo
 
-        return await self._go(agent, Redo(bool(alone)), when_busy, token, timeout, check=check)
+        return await self._go(agent, Redo(bool(alone), bool(overwrite)), when_busy, token, timeout, check=check)
 
     async def copy(
         self, agent: str, to: str, *, before: str | None = None, token: str = "", timeout: float | None = 60
@@ -83,7 +86,7 @@ class GoingBack:
             timeout: Seconds; None: no limit.
 
         Raises:
-            Refused: As for `undo`. ``agent-exists``: see `to`.
+            Refused: As for `undo`. ``agent-exists``: see `to`; or its folder is not empty.
         """
         from protocol.undo.orders import Copy
 

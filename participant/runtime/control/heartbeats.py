@@ -67,6 +67,8 @@ class Heartbeats:
         alerts = self._alerts.collect()
         if self._folder_check is not None:
             beat = msgspec.structs.replace(beat, written=self._folder_check.written())
+        if self._core.roster.save_outside_edits is not None:
+            beat = msgspec.structs.replace(beat, workspaces=True)
         if self._ending:
             beat = msgspec.structs.replace(beat, ending=True)
         if self._restart is not None:

@@ -135,6 +135,7 @@ class Departure:
                 if handle_messages and not self._scheduler.paused:
                     await self._handle_messages(until.messages)
                 await self._finish_steps(drain, until.steps)
+                await self.save_outside_edits(None, until.outputs)
                 await self._file_agents(until.steps)
                 await self._release_outputs(until.outputs)
                 need_ledger = await self._need_ledger(until.outputs)
@@ -201,6 +202,15 @@ class Departure:
         soon = asyncio.get_running_loop().time() + _FOLLOW_UP_SECONDS
         await self._until(lambda: not scheduler.active or scheduler.turns >= goal, end)
         await self._until(lambda: not scheduler.active, min(soon, end))
+
+    async def save_outside_edits(self, shards: Shards | None, end: float) -> None:
+        """Save what people have changed in the workspaces of these shards, or of all, so that it moves with them."""
+        if (save := self._core.roster.save_outside_edits) is not None:
+            try:
+                async with asyncio.timeout_at(end):
+                    await save(shards)
+            except TimeoutError:
+                log.warning("%s had no time to save all outside edits; they stay in its folders", self._core.id)
 
     async def _file_agents(self, end: float) -> None:
         if self._sleepers.crowded:

@@ -173,6 +173,7 @@ class ShardRelease(Part):
         scheduler = self._scheduler
         scheduler.hold(chosen)
         await self._rest(chosen)
+        await self._departure.save_outside_edits(chosen, asyncio.get_running_loop().time() + LEAVE_SECONDS)
         chosen -= self._busy(chosen)
         scheduler.hold(chosen)
         scheduler.abandon_held()

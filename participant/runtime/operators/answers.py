@@ -47,6 +47,7 @@ from protocol.control.operator_requests import (
     ReadReply,
     ReadStreams,
     ResumeAgent,
+    SaveOutsideEdits,
     SettleEffect,
     cursor_of,
     page_of,
@@ -118,6 +119,8 @@ class OperatorAnswers:
         self._clock = clock
         self.records: Callable[[ReadRecords], Awaitable[dict[str, Any]]] | None = None
         """Gives the records of the history that the store lacks."""
+        self.save_outside_edits: Callable[[], Awaitable[list[str]]] | None = None
+        """Set if agents have workspaces."""
         self._reading = asyncio.Lock()
         """Logs are read one at a time, since each reading may need memory for a whole segment."""
 
@@ -172,6 +175,8 @@ class OperatorAnswers:
                 return await self._history(what)
             case ReadRecords():
                 return {} if self.records is None else await self.records(what)
+            case SaveOutsideEdits():
+                return {"failures": await self.save_outside_edits() if self.save_outside_edits else []}
             case ListAgents():
                 return await self._list_agents(what)
             case ReadAgent():

@@ -255,7 +255,7 @@ class Reads(Part):
                     raise
             if host.stored is None and not host.migrating:
                 agent = host.agent
-                await host.files.desk.fetch()
+                await host.files.manager.fetch()
             await asyncio.sleep(_PAUSE_SECONDS)
 
     async def _run(self, agent: Agent, request: Envelope) -> tuple[str, bytes]:

@@ -672,7 +672,7 @@ class Run:
             if self._host.history is not None:
                 self.began.setdefault(begun.of if begun.call is None else begun.call.position, read_clocks().wall)
             if self._host.files is not None and not isinstance(begun.call, StepCall):
-                work = partial(self._host.files.desk.wait, self._context, begun.of, work)
+                work = partial(self._host.files.manager.steps.wait, self._context, begun.of, work)
             if (hooks := WAITS.get()) is not None:
                 work = partial(hooks.wait, self._host.id, begun, work, again=self.came_to(begun))
             try:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from participant.agents.shard_notes import ShardNotes
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 
     from participant.agents.host import AgentHost
     from participant.runtime.base.part import Part
@@ -35,6 +35,8 @@ class Roster:
         self._parts: Sequence[Part] = ()
         self.on_files: Callable[[], None] | None = None
         """Called before the parts learn of an agent with a workspace."""
+        self.save_outside_edits: Callable[[Container[str] | None], Awaitable[list[str]]] | None = None
+        """Set if agents have workspaces. See `WorkspaceService.save_outside_edits`."""
 
     def get(self, agent: str) -> AgentHost | None:
         """The host of an agent; None: it is elsewhere, asleep or forgotten."""
@@ -49,6 +51,7 @@ class Roster:
     def detach(self) -> None:
         """The parts are closed, and learn nothing more."""
         self._parts, self.on_files = (), None
+        self.save_outside_edits = None
 
     def add(self, hosts: Sequence[AgentHost]) -> None:
         """These agents are here from now on, too. Declared agents come first, in the order of the program."""

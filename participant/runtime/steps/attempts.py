@@ -138,7 +138,7 @@ class StepCaller:
         entry.reason = do.doubt if do.for_a_person else ""
         self._claiming[entry.claim_id] = None
         if context.host.files is not None:
-            files_of(context).desk.claims(call)
+            files_of(context).manager.steps.claims(call)
         lease = None if call.idempotent else self._lease
         try:
             if lease is not None and not lease.use() and await ledger.ask(lambda: ledger.backend.entry(token)) is None:
@@ -232,7 +232,7 @@ class StepCaller:
 
         if context.host.files is None:
             return make(function)
-        return files_of(context).desk.call(context, call, token, function, make)
+        return files_of(context).manager.steps.call(context, call, token, function, make)
 
     async def call_again(self, context: Context, call: StepCall, token: str) -> None:
         """Run the function of a step that has its result, for the calls that it makes. The recorded result stands."""
@@ -400,7 +400,7 @@ class StepCaller:
         claim_id = secrets.token_bytes(_CLAIM_ID_BYTES)
         value: object = None
         resolved = False
-        if not call.idempotent:
+        if not call.idempotent or call.files_in_doubt:
             # The resolver may need a thread itself.
             release_threads(context)
             if step.slot is not None:

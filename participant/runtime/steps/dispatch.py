@@ -128,6 +128,10 @@ class Dispatcher:
         if calls.waiting:
             self._runner.note_waiting(context, calls)
         try:
+            if host.files is not None and isinstance(call, StepCall):
+                await host.files.manager.steps.enter(context, call)
+                context.check_open()
+                way.facts = way.facts and self._facts(way)
             verdict = decide(call, way.facts)
             while not isinstance(verdict, Recorded):
                 try:
@@ -163,8 +167,12 @@ class Dispatcher:
                 call.course.how = IN_DOUBT
             raise
         finally:
-            calls.running -= 1
-            self._runner.note_waiting(context, calls)
+            try:
+                if host.files is not None and isinstance(call, StepCall):
+                    await host.files.manager.steps.leave(context, call)
+            finally:
+                calls.running -= 1
+                self._runner.note_waiting(context, calls)
 
     def token_at(self, host: AgentHost, context: Context, position: Position, number: int) -> str:
         """The token of a position in a turn, for a round."""
@@ -492,7 +500,11 @@ class Dispatcher:
 
     async def _put_files_back(self, way: _Way, end: FinishedStep | None) -> None:
         files, context, call = way.host.files, way.context, way.call
-        if files and isinstance(call, StepCall) and not await files.desk.recorded(context, call, way.token, end):
+        if (
+            files
+            and isinstance(call, StepCall)
+            and not await files.manager.steps.recorded(context, call, way.token, end)
+        ):
             call.inside = self._inside(way, way.token)
             await _in_own_task(self._caller.run_again(context, call, way.token))
 

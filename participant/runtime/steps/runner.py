@@ -166,7 +166,7 @@ class StepRunner(Part):
         """Do a step or ask a question, or return its recorded end."""
         run, files = run_of(context), None if context.host.files is None else files_of(context)
         if files is not None:
-            files.desk.respell(call)
+            files.manager.steps.respell(call)
         begun = run.begin(call)
         return run.through(begun, functools.partial(self.dispatcher.lead, context, calls, run, begun, call))
 

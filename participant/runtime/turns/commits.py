@@ -178,7 +178,7 @@ class Commits:
             commit = partial(self._scheduler.commit_so_far, host, progress=not (behind or idle))
             if host.files is None:
                 commit()
-            elif (saving := host.files.desk.commit_if_saved(context, commit)) is not None:
+            elif (saving := host.files.manager.commit_if_saved(context, commit)) is not None:
                 raise _Unsaved(saving)
             return []
         return left

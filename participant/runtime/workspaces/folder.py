@@ -1,39 +1,45 @@
-"""A folder whose content can be saved as a tree, and put back."""
+"""A folder whose content can be saved as a tree, and changed into another tree."""
 
 from __future__ import annotations
 
-import errno
-import heapq
 import os
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from itertools import islice
 from pathlib import Path
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple
+from zlib import crc32
 
 from participant.runtime.workspaces import scan
+from participant.runtime.workspaces.checkout import Checkout, sync_file_system
+from participant.runtime.workspaces.claims import refuse_links
 from participant.runtime.workspaces.ignore import Rules
-from participant.runtime.workspaces.place import refuse_links
-from participant.runtime.workspaces.put_back import ChangedMeanwhile, PuttingBack
-from protocol.errors import LimitExceeded
 from protocol.ids import Digest
-from protocol.limits import PUT_BACK_PASSES_MAX, WORKSPACE_BYTES_MAX, WORKSPACE_FILES_MAX
+from protocol.limits import WORKSPACE_BYTES_MAX, WORKSPACE_FILES_MAX
+from protocol.system.fsync import sync_file
 from protocol.trees.diff import as_text
+from protocol.trees.nodes import below, listing
 
-_IN_THE_WAY: Final = "it is not put back, because what is there now is ignored or cannot be saved"
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from protocol.trees.merge import Blobs
+
+_SYNCED_MAX: Final = 256
+"""More files are synced sooner with the whole file system than one by one."""
 
 
-class Blobs(Protocol):
-    """Where the blobs of trees are kept."""
+class Save(NamedTuple):
+    """What one save has seen."""
 
-    def get(self, name: Digest, /) -> bytes:
-        """The blob with this digest."""
-
-    def put(self, name: Digest, data: bytes, /) -> object:
-        """Keep a blob, which may be there already."""
+    tree: str
+    at: int = 0
+    """When it began, in nanoseconds since 1970."""
+    unsaved: tuple[int, ...] = ()
+    """See `Folder.unsaved`."""
 
 
 class Folder:
-    """Remembers what it has read, so that a save reads only what has changed. It blocks, and serves one thread at a time."""
+    """Remembers what it has read, so that a save reads only what has changed. It blocks, and is not thread-safe."""
 
     def __init__(
         self, path: Path, blobs: Blobs, ignore: Sequence[str] = (), bytes_max: int = WORKSPACE_BYTES_MAX
@@ -43,55 +49,74 @@ class Folder:
         self._rules = Rules.of(ignore)
         self._bytes_max = bytes_max
         self._seen = scan.SeenFolder()
-        self.passed_over: dict[str, str] = {}
-        """The paths that the last call could not save or put back, each with the reason."""
+        self.skipped: dict[str, str] = {}
+        """The paths that the last save has left out although they are not ignored, each with the reason."""
 
     def forget(self) -> None:
         """Have the next save read every file, and put all of its blobs."""
         self._seen = scan.SeenFolder()
 
     def save(self) -> Digest:
-        """Put the blobs that are new since the last save, and return the tree. A folder that is gone is made again, empty.
+        """Put the blobs that are new since the last save, and return the tree. A missing folder is created.
 
         Raises:
-            LimitExceeded: The folder is too large. Nothing was put.
             ConfigError: A link has taken the folder's place.
             OSError: The disk has failed.
         """
+        seen = self._seen
         with self._opened() as folder:
-            return self._save(folder)
+            scan.look(folder, seen, self._rules)
+            scan.skip_largest(seen, self._bytes_max, "bytes")
+            scan.skip_largest(seen, WORKSPACE_FILES_MAX, "files")
+            entry = seen.entry if seen.settled and seen.entry else scan.keep(folder, seen, self._blobs.put)
+        self.skipped = {as_text(os.fsencode(path)): why for path, why in scan.skipped(seen)}
+        return entry.digest
 
-    def put_back(self, tree: Digest, saved: Callable[[Digest], object], begun_from: Sequence[Digest] = ()) -> None:
-        """Save the folder, and make it equal to `tree`, durably. After a kill or an error, another call finishes the work.
+    def unsaved(self) -> tuple[int, ...]:
+        """Checksums of the paths that the last save has ignored or skipped, those near the top first."""
+        paths = sorted(scan.unsaved(self._seen), key=lambda path: (path.count("/"), path))
+        return tuple(crc32(os.fsencode(path)) for path in paths)
 
-        It raises what `save` and the blobs raise.
+    def checkout(self, tree: str, begun_from: Sequence[str] = ()) -> list[bytes]:
+        """Change the folder from its last save to `tree`, durably.
 
         Args:
             tree: What the folder is to hold.
-            saved: Gets the present tree before anything of it is changed, and again if somebody writes meanwhile.
-            begun_from: What `saved` got in calls that were cut off. These may have replaced a ``.gitignore``, and what it ignored
-                must still stay.
+            begun_from: The trees from which interrupted checkouts began. These may have replaced a ``.gitignore``,
+                and what it ignored must still stay.
+
+        Returns:
+            The paths that were left alone, because what is there was not saved or has changed since.
         """
-        earlier, busy = list(begun_from), ""
-        for _ in range(PUT_BACK_PASSES_MAX):
+        work = Checkout(self._blobs.get, self._rules)
+        with self._opened() as folder:
+            work.run(folder, self._seen, Digest(tree), [Digest(earlier) for earlier in begun_from])
+        return [os.fsencode(path) for path in work.in_the_way]
+
+    def sync_changes(self, before: str, after: str) -> None:
+        """Make durable what programs have written. The damage of a power cut would otherwise be an outside edit."""
+        paths = list(islice(self._changed(Digest(before), Digest(after), self.path), _SYNCED_MAX))
+        if len(paths) == _SYNCED_MAX:
             with self._opened() as folder:
-                present = self._save(folder)
-                if present != tree:
-                    saved(present)
-                elif not earlier:
-                    return
-                work = PuttingBack(self._blobs.get, self._rules)
+                sync_file_system(folder)
+            return
+        for path in paths:
+            with suppress(OSError):  # somebody has changed it since
+                descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
                 try:
-                    work.run(folder, self._seen, tree, earlier)
-                except ChangedMeanwhile as error:
-                    earlier.append(present)
-                    busy = str(self.path / str(error))
-                else:
-                    self.passed_over |= dict.fromkeys(map(_shown, work.in_the_way), _IN_THE_WAY)
-                    return
-        raise OSError(
-            errno.EBUSY, "A file cannot be put back until the program that keeps writing to it is stopped", busy
-        )
+                    sync_file(descriptor)
+                finally:
+                    os.close(descriptor)
+
+    def _changed(self, before: Digest, after: Digest, folder: Path) -> Iterator[Path]:
+        if before != after:
+            old = listing(self._blobs.get, before)
+            for name, entry in listing(self._blobs.get, after).items():
+                if entry.kind == "folder":
+                    yield from self._changed(below(old.get(name)), entry.digest, folder / os.fsdecode(name))
+                elif entry != old.get(name):
+                    yield folder / os.fsdecode(name)
+            yield folder
 
     @contextmanager
     def _opened(self) -> Iterator[int]:
@@ -103,27 +128,13 @@ class Folder:
         finally:
             os.close(folder)
 
-    def _save(self, folder: int) -> Digest:
-        seen = self._seen
-        try:
-            scan.look(folder, seen, self._rules)
-            self._check_size(seen.size, self._bytes_max, "bytes")
-            self._check_size(seen.count, WORKSPACE_FILES_MAX, "files")
-        except LimitExceeded as error:
-            raise LimitExceeded(
-                f"the workspace {str(self.path)!r} cannot be saved: {error}. "
-                "Delete what is not needed, or name it in .gitignore or in ignore="
-            ) from None
-        entry = seen.entry if seen.settled and seen.entry else scan.keep(folder, seen, self._blobs.put)
-        self.passed_over = {_shown(path): why for path, why in scan.passed_over(seen)}
-        return entry.digest
 
-    def _check_size(self, amount: int, limit: int, unit: str) -> None:
-        if amount > limit:
-            largest = heapq.nlargest(5, scan.weights(self._seen, by_count=unit == "files"))
-            paths = ", ".join(f"{_shown(path)} ({weight:,})" for weight, path in largest)
-            raise LimitExceeded(f"it has {amount:,} {unit}, and the limit is {limit:,}. The largest paths are {paths}")
-
-
-def _shown(path: str) -> str:
-    return as_text(os.fsencode(path))
+def last_change(path: Path, ignore: Sequence[str]) -> int:
+    """When something in a folder was last written, renamed or deleted, in nanoseconds. It reads no file's content."""
+    seen = scan.SeenFolder()
+    folder = os.open(path, scan.AS_FOLDER)
+    try:
+        scan.look(folder, seen, Rules.of(ignore))
+        return max(os.fstat(folder).st_mtime_ns, scan.last_change(seen))
+    finally:
+        os.close(folder)

@@ -1,8 +1,9 @@
 """Which paths are no part of a workspace.
 
-The first of these that speaks of a path decides: the lines of ``ignore=``, the rule that ``.git`` is left alone, and the
-``.gitignore`` files from the nearest one upwards. Within each, the last line that matches counts. As in git, nobody looks into an
-ignored folder. Git's settings and files above the workspace do not count, because another host does not have them.
+The lines of ``ignore=`` decide first. Otherwise ``.git`` and the files that git tracks are kept, and for the rest the
+``.gitignore`` files decide, from the nearest one upwards. Within each source, the last line that matches counts.
+Inside ``.git`` only those lines of ``ignore=`` apply that name it, so that ``*.pack`` cannot corrupt a repository.
+Git's settings and files above the workspace do not count, because another host does not have them.
 """
 
 from __future__ import annotations
@@ -102,13 +103,20 @@ def _read(data: bytes) -> _Lines:
 class Rules(NamedTuple):
     """The rules that hold in one folder."""
 
-    sources: tuple[tuple[int, _Lines], ...]
-    """In the order of their rank, each with the length of its folder's path."""
+    declared: _Lines
+    declared_for_git: _Lines
+    files: tuple[tuple[int, _Lines], ...] = ()
+    """The ``.gitignore`` files, the nearest first, each with the length of its folder's path."""
+    tracked: tuple[int, frozenset[str]] = (0, frozenset())
+    """The length of the nearest repository's path, and its `Tracked.paths`."""
+    only_tracked: bool = False
+    """The folder is ignored, and is visited only for its tracked files."""
 
     @classmethod
     def of(cls, ignore: Sequence[str]) -> Rules:
         """The rules of ``ignore=``. Raises `ConfigError`."""
-        lines = [_line(".git")]
+        lines = []
+        for_git = []
         for text in ignore.splitlines() if isinstance(ignore, str) else ignore:
             try:
                 line = re.sub(r"^(!?)\./", r"\1/", text).encode(errors="surrogateescape")
@@ -117,16 +125,46 @@ class Rules(NamedTuple):
                 raise ConfigError(
                     "ignore", f"{text!r} is no line of a .gitignore, such as 'build/' or '!.env'"
                 ) from None
-        return cls(((0, _Lines(lines)),))
+            if ".git/" in text:
+                for_git.append(lines[-1])
+        return cls(_Lines(lines), _Lines(for_git))
 
     def with_file(self, prefix: str, data: bytes) -> Rules:
-        """The rules in the folder `prefix`, which is empty or ends with a slash, if its ``.gitignore`` has this content."""
-        return Rules((self.sources[0], (len(prefix), _read(data)), *self.sources[1:])) if data else self
+        """The rules in the folder `prefix`, which is empty or ends with a slash, given its ``.gitignore``."""
+        return self._replace(files=((len(prefix), _read(data)), *self.files)) if data else self
 
     def ignores(self, prefix: str, name: str, *, folder: bool) -> bool:
         """Whether this name in the folder `prefix` is left out."""
+        verdict = self._declared_verdict(prefix, name, folder=folder)
+        if verdict is not None:
+            return verdict
+        start, tracked = self.tracked
+        path = prefix[start:] + name
+        if path in tracked or (folder and path + "/" in tracked):
+            return False
+        return self._git_ignores(prefix, name, folder=folder)
+
+    def keeps_only_tracked(self, prefix: str, name: str) -> bool:
+        """The value of `only_tracked` within a folder that is not left out."""
+        undeclared = self._declared_verdict(prefix, name, folder=True) is None
+        return undeclared and self._git_ignores(prefix, name, folder=True)
+
+    def _declared_verdict(self, prefix: str, name: str, *, folder: bool) -> bool | None:
+        if is_in_git(prefix):
+            return bool(self.declared_for_git.verdict(prefix + name + _END, name + _END, folder=folder))
+        verdict = self.declared.verdict(prefix + name + _END, name + _END, folder=folder)
+        return bool(verdict) if name == ".git" else verdict
+
+    def _git_ignores(self, prefix: str, name: str, *, folder: bool) -> bool:
+        if self.only_tracked:
+            return True
         name += _END
-        for start, lines in self.sources:
+        for start, lines in self.files:
             if (verdict := lines.verdict(prefix[start:] + name, name, folder=folder)) is not None:
                 return verdict
         return False
+
+
+def is_in_git(prefix: str) -> bool:
+    """Whether a folder is, or lies in, a ``.git`` directory."""
+    return "/.git/" in "/" + prefix

@@ -1,7 +1,10 @@
-"""The files beside a participant's log that have what its workspaces have saved. A *page* belongs to one agent, and never changes.
+"""The files beside a participant's log that have what its workspaces have saved. A *page* never changes.
 
 Its name is ``<hash of the agent>-<epoch>-<incarnation>-<session>-<number>``, with the newest epoch that had begun. Its bytes are the
 size of the head in 4 bytes, the `Head`, and the blobs joined. Both are zstd frames with a checksum, encrypted if the store is.
+
+Bulk content is in *content pages*, which belong to no agent, so that several can use them. An agent does so by a
+*link*: an empty page of its own, whose name ends with the content page's. A content page goes with its last link.
 """
 
 from __future__ import annotations
@@ -10,7 +13,8 @@ import itertools
 import re
 import sys
 import threading
-from contextlib import contextmanager
+from collections import Counter
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import msgspec
@@ -18,8 +22,9 @@ from blake3 import blake3
 
 from participant.runtime.disk.folder import store_error
 from protocol.epochs.manifest import FileChange, Replaced
+from protocol.epochs.shelves import listed
 from protocol.errors import ObjectCorrupt
-from protocol.limits import DECOMPRESSED_BYTES_MAX, KIB
+from protocol.limits import DECOMPRESSED_BYTES_MAX, KIB, SHARED_BLOBS_MAX
 
 if sys.version_info < (3, 14):
     from backports import zstd
@@ -29,11 +34,17 @@ else:
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
+    from protocol.ids import Digest
     from protocol.ports import ObjectStore
     from protocol.storage.encrypted import EncryptedStore
     from protocol.system.files import Files
 
-_NAME: Final = re.compile(r"([0-9a-f]{32})-(\d+)-(\d+)-(\d+)-(\d+)")
+_NAME: Final = re.compile(r"([0-9a-f]{32})-(\d+)-(\d+)-(\d+)-(\d+)(?:-(.+))?")
+_NO_OWNER: Final = "0" * 32
+_SHARED_BYTES_MIN: Final = 64 * KIB
+"""Less content is not worth the extra file of a link."""
+_INDEXED_AT_START: Final = 256
+"""A new process looks for equal content in so many of the newest content pages."""
 _OPTIONS: Final[dict[int, int]] = {
     zstd.CompressionParameter.compression_level: 1,
     zstd.CompressionParameter.checksum_flag: 1,
@@ -48,9 +59,24 @@ class Page(NamedTuple):
     incarnation: int
     session: int
     number: int
+    target: str = ""
+    """For a link, the name of its content page."""
 
     def __str__(self) -> str:
-        return "-".join(map(str, self))
+        return "-".join(map(str, self)).removesuffix("-")
+
+    @classmethod
+    def parse(cls, name: str) -> Page | None:
+        """None if this is not the name of a page."""
+        match = _NAME.fullmatch(name)
+        if match is None:
+            return None
+        return cls(match[1], int(match[2]), int(match[3]), int(match[4]), int(match[5]), match[6] or "")
+
+    @property
+    def content(self) -> Page:
+        """The page that has the blobs."""
+        return Page.parse(self.target) or self
 
 
 class Head(msgspec.Struct, omit_defaults=True):
@@ -78,6 +104,10 @@ class Pages:
         self._lock = threading.RLock()
         self._owned: dict[str, set[Page]] | None = None
         self._numbers = itertools.count()
+        self._sharing = threading.Lock()
+        """Keeps a content page from being deleted while it gets a link."""
+        self._content: dict[bytes, Page] | None = None
+        """The content page of each recent blob, by its hash."""
 
     def of(self, agent: str) -> list[Page]:
         """Those of one agent, the oldest first."""
@@ -87,13 +117,58 @@ class Pages:
     def all(self) -> list[Page]:
         """Those of all agents."""
         with self._lock:
-            return sorted(page for pages in self._listed().values() for page in pages)
+            return sorted(page for pages in self._listed().values() for page in pages if page.owner != _NO_OWNER)
 
-    def add(self, head: Head, blobs: bytes) -> Page:
-        """Write one, durably."""
+    def add(self, head: Head, blobs: dict[Digest, bytes]) -> dict[Page, Head]:
+        """Write a head and blobs, durably. Returns the agent's new pages, as `head` would read them."""
+        rest = dict(zip(listed(blobs.items()), blobs.values(), strict=True))
+        added = {}
+        if sum(size for _, size in rest) >= _SHARED_BYTES_MIN:
+            with self._sharing:
+                for content, index in self._share(rest):
+                    link = self._create(_owner(head.agent), Head(head.agent), b"", str(content))
+                    added[link] = Head(head.agent, index)
+        if rest or head.changes or head.replaced:
+            head.blobs = list(rest)
+            added[self._create(_owner(head.agent), head, b"".join(rest.values()))] = head
+        return added
+
+    def _share(self, rest: dict[tuple[bytes, int], bytes]) -> Iterator[tuple[Page, list[tuple[bytes, int]]]]:
+        """Find or write content pages, and take their blobs out of `rest`. Yields each page with its index."""
+        known = self._content_index()
+        overlaps: Counter[Page] = Counter()
+        for name, size in rest:
+            if name in known:
+                overlaps[known[name]] += size
+        for page, overlap in overlaps.items():
+            with suppress(ObjectCorrupt):
+                # A link keeps the whole page. Reading it also proves that it is intact.
+                if overlap >= _SHARED_BYTES_MIN and 8 * overlap >= len(self.blobs(page)):
+                    index = self.head(page).blobs
+                    for blob in index:
+                        rest.pop(blob, None)
+                    yield page, index
+        if sum(size for _, size in rest) >= _SHARED_BYTES_MIN:
+            index = list(rest)
+            page = self._create(_NO_OWNER, Head("", index), b"".join(rest.values()))
+            _remember(known, page, index)
+            rest.clear()
+            yield page, index
+
+    def _content_index(self) -> dict[bytes, Page]:
+        if self._content is None:
+            with self._lock:
+                pages = sorted(self._listed().get(_NO_OWNER, ()))
+            self._content = {}
+            for page in pages[-_INDEXED_AT_START:]:
+                with suppress(ObjectCorrupt):
+                    _remember(self._content, page, self.head(page).blobs)
+        return self._content
+
+    def _create(self, owner: str, head: Head, blobs: bytes, target: str = "") -> Page:
         with self._lock:
             owned = self._listed()
-        page = Page(_owner(head.agent), *self._now(), next(self._numbers))
+        page = Page(owner, *self._now(), next(self._numbers), target)
         first = self._sealed(f"{page}.head", msgspec.msgpack.encode(head))
         with self._opened("put", page) as files:
             files.create(str(page), b"".join((len(first).to_bytes(4), first, self._sealed(str(page), blobs))))
@@ -102,23 +177,34 @@ class Pages:
         return page
 
     def head(self, page: Page) -> Head:
-        """Read a head."""
+        """Read a head. That of a link lists the blobs of its content page."""
         with self._opened("get", page) as files:
             data = files.read_head(str(page), 4 * KIB)
             end = 4 + min(int.from_bytes(data[:4]), DECOMPRESSED_BYTES_MAX)
             data = data if end <= len(data) else files.read_head(str(page), end)
-            return msgspec.msgpack.decode(self._plain(f"{page}.head", data[4:end]), type=Head)
+            head = msgspec.msgpack.decode(self._plain(f"{page}.head", data[4:end]), type=Head)
+        if page.target:
+            head.blobs = self.head(page.content).blobs
+        return head
 
     def blobs(self, page: Page) -> bytes:
         """Read the rest."""
+        page = page.content
         with self._opened("get", page) as files:
             data = files.read(str(page))
             return self._plain(str(page), data[4 + int.from_bytes(data[:4]) :])
 
     def remove(self, pages: Iterable[Page]) -> None:
-        """Delete some."""
+        """Delete some, and the content pages that have no link left."""
         self._now()
-        if not (gone := list(pages)):
+        self._delete(list(pages))
+        with self._sharing:
+            with self._lock:
+                unlinked = self._listed().get(_NO_OWNER, set()) - {page.content for page in self.all()}
+            self._delete(sorted(unlinked))
+
+    def _delete(self, gone: list[Page]) -> None:
+        if not gone:
             return
         with self._opened("delete", gone[0]) as files:
             files.remove(map(str, gone))
@@ -132,9 +218,7 @@ class Pages:
     def _listed(self) -> dict[str, set[Page]]:
         if self._owned is None:
             with self._opened("list", "") as files:
-                found = [
-                    Page(each[1], *map(int, each.groups()[1:])) for each in map(_NAME.fullmatch, files.names()) if each
-                ]
+                found = [page for page in map(Page.parse, files.names()) if page]
             self._numbers, self._owned = itertools.count(max((page.number for page in found), default=0) + 1), {}
             for page in found:
                 self._owned.setdefault(page.owner, set()).add(page)
@@ -162,6 +246,12 @@ class Pages:
         if not frame.eof:
             raise zstd.ZstdError("it is cut short, or too large")
         return data
+
+
+def _remember(known: dict[bytes, Page], page: Page, index: list[tuple[bytes, int]]) -> None:
+    known.update((name, page) for name, _ in index)
+    for name in list(itertools.islice(known, max(0, len(known) - SHARED_BLOBS_MAX))):
+        del known[name]
 
 
 def _owner(agent: str) -> str:

@@ -1,7 +1,7 @@
 """Finds what has changed in a folder, and stores it.
 
-`look` takes the *mark* of every file: its mode, size, times and inode. It reads nothing but ``.gitignore`` files, so a folder that is
-too large is refused before anything is stored. `keep` then reads the files whose marks are new.
+`look` takes the *mark* of every file: its mode, size, times and inode. It reads only ``.gitignore`` files and git's index,
+so what is too large is skipped before it is read. `keep` then reads the files whose marks are new.
 
 Two writes within one tick of the file system's clock leave the same mark. So a mark stands for a content only if the file was read
 at least one tick after that mark was first seen. Until then the file is read each time. This compares no clock with another one,
@@ -19,14 +19,16 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from operator import attrgetter
-from typing import Final, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
 from participant.runtime.workspaces.ignore import IGNORE_FILE, Rules
+from participant.runtime.workspaces.tracked import Tracked, read_tracked
 from protocol.errors import LimitExceeded
 from protocol.limits import IGNORE_FILE_BYTES_MAX, MIB, WORKSPACE_DEPTH_MAX
-from protocol.trees.nodes import PIECE_BYTES_MAX, Kind, Put, TreeEntry, write_bytes, write_list
+from protocol.trees.nodes import PIECE_BYTES_MAX, Kind, Put, TreeEntry, usual_mode, write_bytes, write_list
 
 Mark: TypeAlias = tuple[int, int, int, int, int]
 mark_of: Final = attrgetter("st_mode", "st_size", "st_mtime_ns", "st_ctime_ns", "st_ino")
@@ -43,6 +45,8 @@ _COARSE_TICK_SECONDS: Final = 2.0
 """Where times have no fraction of a second."""
 _WORTH_A_TICK_BYTES: Final = 16 * MIB
 """To read such a file a second time takes longer than to wait for a tick."""
+OVER_LIMIT: Final = "not saved, because "
+"""Begins the reason for a path that exceeds a limit."""
 _NOT_READABLE: Final = "this user may not read it"
 
 
@@ -62,9 +66,13 @@ class SeenFolder(msgspec.Struct):
 
     marks: dict[str, Mark] = {}
     rules: Rules | None = None
+    tracked: Tracked = Tracked()
+    only_tracked: bool = False
+    mode: int = 0
+    """As in its entry."""
     files: dict[str, SeenFile] = {}
     folders: dict[str, SeenFolder] = {}
-    passed_over: dict[str, str] = {}
+    skipped: dict[str, str] = {}
     file_bytes: int = 0
     size: int = 0
     """Bytes of all that is in it, at any depth."""
@@ -78,16 +86,27 @@ class SeenFolder(msgspec.Struct):
 
 def look(folder: int, seen: SeenFolder, rules: Rules, prefix: str = "") -> None:
     """Bring `seen` up to date with the open `folder`, whose path within the workspace is `prefix`."""
-    if prefix.count("/") > WORKSPACE_DEPTH_MAX:
-        raise LimitExceeded(f"{prefix[:100]!r}... has more than {WORKSPACE_DEPTH_MAX} folders within each other")
     marks = {}
     for name in os.listdir(folder):
         try:
             marks[name] = mark_of(os.lstat(name, dir_fd=folder))
         except FileNotFoundError:
             continue
+    if rules.only_tracked != seen.only_tracked:
+        rules = rules._replace(only_tracked=seen.only_tracked)
+    if ".git" in marks:
+        seen.tracked = read_tracked(folder, seen.tracked)
+        rules = rules._replace(tracked=(len(prefix), seen.tracked.paths))
     if IGNORE_FILE in marks and stat.S_ISREG(marks[IGNORE_FILE][0]):
-        rules = rules.with_file(prefix, _ignore_file(folder, prefix))
+        try:
+            rules = rules.with_file(prefix, _ignore_file(folder, prefix))
+        except LimitExceeded as error:
+            # Any file here may be a secret that it names.
+            seen.marks = marks
+            for name in marks:
+                _skip(seen, name, f"{OVER_LIMIT}{error}")
+            seen.size = seen.count = 0
+            return
     if marks != seen.marks or rules != seen.rules:
         if marks.pop(HALF_WRITTEN, None):
             with suppress(OSError):
@@ -95,6 +114,9 @@ def look(folder: int, seen: SeenFolder, rules: Rules, prefix: str = "") -> None:
         _sort_out(seen, marks, rules, prefix)
     seen.size, seen.count = seen.file_bytes, len(seen.files)
     for name, inner in list(seen.folders.items()):
+        if prefix.count("/") == WORKSPACE_DEPTH_MAX:
+            _skip(seen, name, f"{OVER_LIMIT}it is nested in {WORKSPACE_DEPTH_MAX} folders")
+            continue
         try:
             opened = os.open(name, AS_FOLDER, dir_fd=folder)
             try:
@@ -123,14 +145,17 @@ def _ignore_file(folder: int, prefix: str) -> bytes:
 
 
 def _sort_out(seen: SeenFolder, marks: dict[str, Mark], rules: Rules, prefix: str) -> None:
-    files, folders, passed_over = {}, {}, {}
+    files, folders, skipped = {}, {}, {}
     now, same_rules = time.monotonic(), rules == seen.rules
     for name, mark in marks.items():
         mode, _, _, changed_ns, _ = mark
         known = seen.files.get(name)
         if stat.S_ISDIR(mode):
             if (same_rules and name in seen.folders) or not rules.ignores(prefix, name, folder=True):
-                folders[name] = seen.folders.get(name) or SeenFolder()
+                inner = folders[name] = seen.folders.get(name) or SeenFolder()
+                inner.only_tracked = rules.keeps_only_tracked(prefix, name)
+                inner.settled &= inner.mode == _stored_mode(mode, "folder")
+                inner.mode = _stored_mode(mode, "folder")
         elif not (same_rules and known) and rules.ignores(prefix, name, folder=False):
             continue
         elif known and known.mark == mark:
@@ -139,23 +164,68 @@ def _sort_out(seen: SeenFolder, marks: dict[str, Mark], rules: Rules, prefix: st
         elif stat.S_ISREG(mode) or stat.S_ISLNK(mode):
             files[name] = SeenFile(mark, now + (_TICK_SECONDS if changed_ns % 10**9 else _COARSE_TICK_SECONDS))
         else:
-            passed_over[name] = (
+            skipped[name] = (
                 f"it is a {'socket' if stat.S_ISSOCK(mode) else 'pipe' if stat.S_ISFIFO(mode) else 'device'}"
             )
-    seen.marks, seen.rules, seen.files, seen.folders, seen.passed_over = marks, rules, files, folders, passed_over
+    seen.marks, seen.rules, seen.files, seen.folders, seen.skipped = marks, rules, files, folders, skipped
     seen.file_bytes = sum(file.mark[1] for file in files.values())
     seen.settled = False
 
 
+def _stored_mode(mode: int, kind: Kind) -> int:
+    return 0 if mode & 0o777 == usual_mode(kind) else mode & 0o777
+
+
 def _leave_out(seen: SeenFolder, name: str, error: OSError) -> None:
-    """A name cannot be read. The next look tries it again."""
+    """A name cannot be read."""
     if isinstance(error, PermissionError):
-        seen.passed_over[name] = _NOT_READABLE
-    elif error.errno not in REPLACED:
+        _skip(seen, name, _NOT_READABLE)
+    elif error.errno in REPLACED:
+        _skip(seen, name, "")
+        del seen.marks[name], seen.skipped[name]
+    else:
         raise error
+
+
+def _skip(seen: SeenFolder, name: str, why: str) -> None:
+    """Leave a name out of this save. The next one considers it again."""
+    seen.skipped[name] = why
     seen.files.pop(name, None)
     seen.folders.pop(name, None)
-    seen.rules, seen.settled = None, False
+    seen.rules = None
+    seen.settled = False
+
+
+def skip_largest(seen: SeenFolder, limit: int, unit: Literal["bytes", "files"]) -> None:
+    """Leave out the largest paths until the rest is within a limit."""
+
+    def total(folder: SeenFolder) -> int:
+        return folder.size if unit == "bytes" else folder.count
+
+    def largest_first(folder: SeenFolder) -> list[tuple[int, str]]:
+        weights = [(file.mark[1] if unit == "bytes" else 1, name) for name, file in folder.files.items()]
+        weights += [(total(inner), name) for name, inner in folder.folders.items()]
+        return sorted(weights, reverse=True)
+
+    def shrink(folder: SeenFolder, room: int) -> None:
+        for weight, name in largest_first(folder):
+            excess = total(folder) - room
+            if excess <= 0:
+                return
+            inner = folder.folders.get(name)
+            folder.size -= inner.size if inner else folder.files[name].mark[1]
+            folder.count -= inner.count + 1 if inner else 1
+            # A repository, or a folder of many small files, is of no use in part.
+            if inner and name != ".git" and excess < weight <= 10 * largest_first(inner)[0][0]:
+                shrink(inner, weight - excess)
+                folder.size += inner.size
+                folder.count += inner.count + 1
+                folder.settled = False
+            else:
+                _skip(folder, name, f"{OVER_LIMIT}the workspace would have more than {limit:,} {unit}")
+
+    if total(seen) > limit:
+        shrink(seen, limit)
 
 
 def keep(folder: int, seen: SeenFolder, put: Put, own_name: str = "") -> TreeEntry:
@@ -174,8 +244,8 @@ def keep(folder: int, seen: SeenFolder, put: Put, own_name: str = "") -> TreeEnt
                 os.close(opened)
     within: list[SeenFile | SeenFolder] = [*seen.files.values(), *seen.folders.values()]
     entries = sorted((each.entry for each in within if each.entry), key=attrgetter("name"))
-    seen.entry = write_list(put, os.fsencode(own_name), "folder", entries)
-    seen.whole = not seen.passed_over and all(inner.whole for inner in seen.folders.values())
+    seen.entry = replace(write_list(put, os.fsencode(own_name), "folder", entries), mode=seen.mode)
+    seen.whole = not seen.skipped and all(inner.whole for inner in seen.folders.values())
     seen.settled = all(each.settled for each in within)
     return seen.entry
 
@@ -206,13 +276,14 @@ def _keep_file(folder: int, seen: SeenFolder, name: str, put: Put) -> TreeEntry 
         if not stat.S_ISREG(found.st_mode):
             return None
         kind: Kind = "executable" if found.st_mode & stat.S_IXUSR else "file"
+        mode = _stored_mode(found.st_mode, kind)
         data = _read(file, min(found.st_size, 4 * PIECE_BYTES_MAX))
         if len(data) <= PIECE_BYTES_MAX:
-            return TreeEntry(os.fsencode(name), kind, len(data), write_bytes(put, data))
+            return TreeEntry(os.fsencode(name), kind, len(data), write_bytes(put, data), mode)
         pieces = [
             TreeEntry(b"", "piece", len(each), write_bytes(put, each)) for each in _pieces(file, data, found.st_size)
         ]
-        return write_list(put, os.fsencode(name), kind, pieces)
+        return replace(write_list(put, os.fsencode(name), kind, pieces), mode=mode)
     finally:
         os.close(file)
 
@@ -242,18 +313,23 @@ def _pieces(file: int, data: bytes, size: int) -> Iterator[memoryview]:
         data, left = bytes(last) + more, left - len(more)
 
 
-def passed_over(seen: SeenFolder, prefix: str = "") -> Iterator[tuple[str, str]]:
+def skipped(seen: SeenFolder, prefix: str = "") -> Iterator[tuple[str, str]]:
     """The paths that are neither ignored nor kept, each with the reason."""
     if not seen.whole:
-        yield from ((prefix + name, why) for name, why in seen.passed_over.items())
+        yield from ((prefix + name, why) for name, why in seen.skipped.items())
         for name, inner in seen.folders.items():
-            yield from passed_over(inner, f"{prefix}{name}/")
+            yield from skipped(inner, f"{prefix}{name}/")
 
 
-def weights(seen: SeenFolder, *, by_count: bool, prefix: str = "") -> Iterator[tuple[int, str]]:
-    """The bytes, or the number of files, of each name in a folder. If one path makes up most of a folder, it stands for it."""
-    yield from ((1 if by_count else file.mark[1], prefix + name) for name, file in seen.files.items())
+def unsaved(seen: SeenFolder, prefix: str = "") -> Iterator[str]:
+    """The paths that are ignored or skipped."""
+    if len(seen.marks) > len(seen.files) + len(seen.folders):
+        yield from (prefix + name for name in seen.marks if name not in seen.files and name not in seen.folders)
     for name, inner in seen.folders.items():
-        weight, path = inner.count if by_count else inner.size, f"{prefix}{name}/"
-        largest = max(weights(inner, by_count=by_count, prefix=path), default=(0, path))
-        yield largest if largest[0] > 0.9 * weight else (weight, path)
+        yield from unsaved(inner, f"{prefix}{name}/")
+
+
+def last_change(seen: SeenFolder) -> int:
+    """The newest change time of the files and folders that are not ignored."""
+    times = [seen.marks[name][3] for name in (*seen.files, *seen.folders)]
+    return max([0, *times, *map(last_change, seen.folders.values())])

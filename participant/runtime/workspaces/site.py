@@ -1,4 +1,4 @@
-"""What the desks of one participant share: where their folders, pages and shelves are."""
+"""What the managers of one participant share: where their folders, pages and shelves are."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from participant.runtime.workspaces.claims import folder_of
+from participant.runtime.workspaces.note import Heartbeat
 from participant.runtime.workspaces.pages import Pages
-from participant.runtime.workspaces.place import folder_of
 from protocol.system.files import FolderFiles
 from protocol.system.folder import WORKSPACES_NAME
 
@@ -34,7 +35,8 @@ class Site:
         self.store, self._directory = store, Path.cwd()
         self.pages = Pages(self.page_files, store, self.now)
         self.unused: set[object] = set()
-        """See `Book`."""
+        """Packs that are damaged, and pages of forgotten agents."""
+        self.heartbeat = Heartbeat()
 
     @cached_property
     def temporary(self) -> Path:
@@ -70,6 +72,10 @@ class Site:
 
     def epoch(self) -> int:
         """The newest that has begun."""
+        return 0
+
+    def horizon(self) -> int:
+        """The oldest epoch that can still be restored."""
         return 0
 
     def cluster(self) -> str:

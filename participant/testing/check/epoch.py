@@ -21,7 +21,7 @@ from participant.agents.unmade import NO_STATE
 from participant.effects.entries import Kind, plain_name
 from participant.effects.reach import NONE, is_shared
 from participant.runtime.hosting.trial import try_state
-from participant.runtime.workspaces.desk import Desk
+from participant.runtime.workspaces.manager import WorkspaceManager
 from participant.runtime.workspaces.site import Site
 from participant.snapshots.loading import read_agent
 from participant.snapshots.sleepers import form_of, is_forgotten
@@ -233,7 +233,7 @@ class EpochTrial:
             allowed=self._allowed,
         )
         if host.files is not None:
-            Desk(self._site, host.files)
+            WorkspaceManager(self._site, host.files)
         told = partial(Restoration, epoch=self._manifest.epoch, incarnation=self._ancestry.incarnation)
         what = told(host=participant, running=record.running, waiting=record.mailbox_count, timers=record.timers_count)
         host.come_back(identity_of(self._ancestry, self._manifest.cluster), what, ())
@@ -245,5 +245,5 @@ class EpochTrial:
         entries = [entry for host in hosts for entry in self._entries.get(host.id, ())]
         await Rehearsal(list(hosts), entries, self._unread, self._manifest, self._ancestry, self._report).run(seconds)
         for files in filter(None, (host.files for host in hosts)):
-            files.desk.release()
+            files.manager.release()
         hosts.clear()

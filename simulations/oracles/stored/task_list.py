@@ -31,7 +31,7 @@ def check_task_list(store: ObjectStore, links: Links, standing: list[Turn]) -> N
     last = {
         (each.first_name or each.message.target, each.message.turn_id, each.outcome.endswith("done")): each
         for each in sorted(standing, key=lambda each: each.order)
-        if each.message.origin
+        if each.message.origin and each.outcome != "files"
     }
     states: defaultdict[str, set[str]] = defaultdict(set)
     for each in last.values():

@@ -334,7 +334,7 @@ async def test_files_go_back_and_are_copied_also_of_sleepers(tmp_path, durabilit
         await team.copy("coder/ann", "coder/second", before="m2")
         assert await refused(team.copy("coder/nobody", "coder/new")) == "no-agent"
         await team.undo("coder/ann", "m2")
-        assert (read(ann), read(second), read(bob)) == (before, before, {})
+        assert (read(ann), read(second), read(bob)) == (before | {"late": b"by hand\n"}, before, {})
         await team.crash(team.participant_of("coder/ann").id)
         await come_back(team, durability)
         await team.redo("coder/ann")

@@ -28,13 +28,15 @@ from cleancut import (
     workspace,
 )  # fmt: skip
 from cleancut.testing import Cluster, Moment
-from participant.agents import which_tree
-from participant.agents.which_tree import Start
+from participant.runtime.workspaces.tracker import ChangeTracker
+from participant.runtime.workspaces.working_copy import WorkingCopy
 from protocol.epochs.digests import pack_key
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.shelves import Shelves
 from protocol.offline.reader import EpochReader
 from protocol.storage.listing import list_sizes
+from protocol.trees import journal
+from protocol.trees.journal import Entangled, Journal
 from tests import drawn_files
 from tests.folders import read, stored, write
 from tests.waiting import until
@@ -101,23 +103,20 @@ async def test_the_folder_is_as_the_oracle_says(tmp_path, seed):
     await drawn_files.run(seed, tmp_path)
 
 
-right = which_tree.at_start
 PLANTED = {
-    "remnants are taken in": ("at_start", lambda *facts: Start(right(*facts).tree, edited=facts[1] is not None)),
-    "edits are overwritten": ("at_start", lambda *facts: right(*facts)._replace(edited=False)),
-    "a settled step has no files": ("at_start", lambda *facts: right(*facts)._replace(cut_off=())),
-    "a first turn has no past": ("at_start", lambda tree, note, now: right(tree, note if tree else None, now)),
-    "a recorded step puts nothing back": ("base_of", lambda change, made: change.after),
-    "parallel steps count alone": ("base_of", lambda change, made: change.before),
-    "a step beside it is forgotten": ("ended_beside", lambda place, changes: []),
-    "only the last edit counts": ("edits_in", lambda *facts, whole=which_tree.edits_in: whole(*facts)[-1:]),
+    "remnants are taken in": (WorkingCopy, "_attribute_by_note", WorkingCopy._record_outside),
+    "outside edits are reverted": (journal, "by_agent", lambda change: change.kind not in journal.CHECKPOINTS),
+    "a recorded step applies nothing": (ChangeTracker, "_is_missing", lambda *_: False),
+    "a replayed step overwrites an edit": (Journal, "superseded", lambda *_: set()),
+    "a replayed handler overwrites an edit": (Journal, "edited_ahead", lambda *_: set()),
+    "a parallel step keeps half an edit": (Journal, "entangled", lambda *_: Entangled(set(), set())),
 }
 
 
 @pytest.mark.thorough(but=["remnants are taken in"])
 @pytest.mark.parametrize("bug", PLANTED)
 async def test_the_oracle_finds_a_planted_bug(tmp_path, monkeypatch, bug):
-    monkeypatch.setattr(which_tree, *PLANTED[bug])
+    monkeypatch.setattr(*PLANTED[bug])
     with pytest.raises(AssertionError):  # noqa: PT012
         for seed in range(1, 41):
             await drawn_files.run(seed, tmp_path / str(seed))
@@ -241,13 +240,18 @@ async def test_a_sleeping_agent_is_read_and_a_forgotten_one_leaves_only_its_fold
         assert await cluster.call(ANN, Do("cat a")) == "two\n"
 
 
-async def test_a_folder_that_is_too_large_fails_the_turn_until_it_is_mended(ann):
+async def test_what_exceeds_the_limit_is_skipped_with_an_alert_and_never_deleted(ann):
+    def alerts():
+        listed = cluster.participants["p1"]._driver.alerts.collect().listed
+        return [alert.detail for alert in listed if alert.kind == "unsaved-files"]
+
     async with Cluster(hosts=[Hasty]) as cluster:
-        with pytest.raises(CallFailed, match="largest paths are huge"):
-            await cluster.call(ANN, Do("echo 1 >> a; truncate -s 30M huge", repeatable=False))
-        (ann / "huge").unlink()
-        await cluster.retry_dead_letters()
-        assert await cluster.call(ANN, Do("cat a")) == "1\n"
+        with pytest.raises(CallFailed):
+            await cluster.call(ANN, Do("echo 1 >> a; truncate -s 30M huge", "fail"))
+        assert await cluster.call(ANN, Do("ls")) == "huge\n"
+        assert alerts() == ["not saved, because the workspace would have more than 20,000,000 bytes: huge"]
+        await cluster.call(ANN, Do("rm huge"))
+        assert not alerts()
 
 
 @pytest.mark.parametrize(("pattern", "why"), [("one", "workspace of coder/ann"), ("local/{name}", "own folder")])

@@ -3,7 +3,7 @@
 import pytest
 
 from participant.runtime.workspaces.folder import Folder
-from protocol.trees.merge import merge
+from protocol.trees.merge import apply, revert
 from tests.folders import FOLDER, Blobs, write
 
 A, B, C = b"a", b"bb", b"ccc"
@@ -16,7 +16,6 @@ CASES = {
     "both change a file": ({"d/x": A}, {"d/x": B}, {"d/x": C}, {"d/x": C}, [b"d/x"]),
     "a changed file is gone": ({"d/x": A}, {"d/x": B}, {}, {}, [b"d/x"]),
     "a removed file was changed": ({"d/x": A}, {}, {"d/x": B}, {"d/x": B}, [b"d/x"]),
-    "a file and a folder": ({}, {"d": A}, {"d/x": B}, {"d/x": B}, [b"d"]),
 }
 
 
@@ -27,5 +26,41 @@ def test_only_what_has_changed_is_changed_and_conflicts_are_named(tmp_path, case
     for at, files in enumerate(folders):
         write(tmp_path / str(at), files)
     before, after, onto, merged = (Folder(tmp_path / str(at), blobs).save() for at in range(4))
-    assert merge(blobs.get, blobs.put, before, after, onto, force=False) == (merged, conflicts)
-    assert merge(blobs.get, blobs.put, before, after, onto, force=True) == (after if conflicts else merged, conflicts)
+    assert apply(blobs, (before, after), onto) == revert(blobs, [(after, before)], onto) == (merged, conflicts)
+    assert apply(blobs, (before, after), onto, overwrite=True) == (after if conflicts else merged, [])
+
+
+def trees(root, blobs, *folders):
+    for number, files in enumerate(folders):
+        write(root / str(number), files)
+        yield Folder(root / str(number), blobs).save()
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "present", "conflict"),
+    [({"d": A}, {}, {"d/new": B}, b"d"), ({".git/x": A}, {".git/x": B}, {".git/x": B, ".git/y": C}, b".git")],
+)
+def test_overwrite_destroys_no_repository_and_no_other_path(tmp_path, before, after, present, conflict):
+    blobs = Blobs()
+    before, after, present = trees(tmp_path, blobs, before, after, present)
+    assert revert(blobs, [(before, after)], present, overwrite=True) == (present, [conflict])
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "edit", "conflicts"),
+    [
+        ({"a": A}, {"b": A}, {"a": B}, [b"a", b"b"]),
+        ({".git/logs/refs/stash": A, "a": B}, {".git/x": A, "a": A}, {".git/y": B}, [b".git", b"a"]),
+    ],
+)
+def test_content_that_cannot_move_back_stays_where_it_is(tmp_path, before, after, edit, conflicts):
+    blobs = Blobs()
+    before, after, present = trees(tmp_path, blobs, before, after, after | edit)
+    assert revert(blobs, [(before, after)], present) == (present, conflicts)
+
+
+def test_an_edit_between_two_change_sets_comes_back(tmp_path):
+    blobs = Blobs()
+    start, first, edited, second = trees(tmp_path, blobs, {}, {"x": A}, {"x": B}, {"x": C})
+    assert revert(blobs, [(start, first), (edited, second)], second) == (edited, [b"x"])
+    assert revert(blobs, [(start, first), (edited, second)], second, overwrite=True) == (start, [])

@@ -20,6 +20,8 @@ function Details({ report, redo }) {
       columns=${[agent, ["Message", (row) => row.type], task, ["Handled", (row) => html`<${Time} ms=${row.at_ms} />`, "dim wide"]]} />
     <${Rows} title="What has reached the world, and stays" rows=${ofAll(report, "world")}
       columns=${[agent, ["What", (row) => html`${row.kind} <span class="mono">${row.name}</span><div class="dim small breaks">${row.detail}</div>`], task]} />
+    <${Rows} title="Conflicts: changed by somebody else, and left alone" rows=${ofAll(report, "conflicts")}
+      columns=${[agent, ["Workspace", (row) => row.workspace], ["Path", (row) => html`<span class="mono breaks">${row.path}</span>`]]} />
     <${Rows} title="State" rows=${ofAll(report, "state")} columns=${[agent,
       ["Where", (row) => html`<span class="mono">${row.path.map((each, index) => index ? `[${brief(each)}]` : each).join("")}</span>`],
       change, ["Now", side("before")], ["Afterwards", side("after")]]} />
@@ -29,8 +31,8 @@ function Details({ report, redo }) {
       ${each.more > 0 && html`<${Note}>Of ${each.agent}, these lists leave out ${plural(each.more, "row")}.<//>`}`)}`;
 }
 
-function Preview({ agent, token, redo, alone, again }) {
-  const route = ofAgent(agent, redo ? "redo" : "undo"), order = { alone, ...(!redo && { before: token }) }, word = redo ? "Redo" : "Undo";
+function Preview({ agent, token, redo, alone, overwrite, again }) {
+  const route = ofAgent(agent, redo ? "redo" : "undo"), order = { alone, overwrite, ...(!redo && { before: token }) }, word = redo ? "Redo" : "Undo";
   const found = useApi(route, { body: { ...order, check: true }, every: 0 });
   // If an answer is lost, the next try has the same token, and so the order is carried out once.
   const [attempt] = useState(() => ({ token: `page-${crypto.getRandomValues(new Uint32Array(3)).join("-")}`, open: false }));
@@ -42,15 +44,16 @@ function Preview({ agent, token, redo, alone, again }) {
         again();
         return "Nothing was done, because more has happened meanwhile. This is the new preview.";
       }
-      await ask(route, { body: { ...order, token: attempt.token, when_busy: busy.length ? "cancel" : "refuse" } }).catch((error) => {
+      const done = await ask(route, { body: { ...order, token: attempt.token, when_busy: busy.length ? "cancel" : "refuse" } }).catch((error) => {
         attempt.open = error.status !== 409;
         throw error;
       });
       go(to(["tasks", token]));
-      return `${redo ? "Redone" : "Undone"} at ${names}.`;
+      const conflicts = ofAll(done, "conflicts").map((row) => row.path);
+      return `${redo ? "Redone" : "Undone"} at ${names}.${conflicts.length ? ` Left alone: ${listed(conflicts)}.` : ""}`;
     }
     return html`<${Card} title="What would happen"><div class="item">
-      <p>The state, timers and files of ${names} become as they were before ${redo ? "the last undo" : "this task"}. Everybody else works on.</p>
+      <p>The state and timers of ${names} become as they were before ${redo ? "the last undo" : "this task"}. Only their own changes to files are reverted. Everybody else works on.</p>
       ${others.length > 0 && html`<${Note} tone="warn">This ${redo ? "brings" : "also takes"} back ${plural(others.length, "other task")}: ${listed(others)}.<//>`}
       ${redo && !tasks.has(token) && html`<${Note} tone="warn">Task ${token} is not among these messages. A redo takes back only the last undo.<//>`}
       ${busy.length > 0 && html`<${Note} tone="warn">The running turn of ${listed(busy)} is cancelled first.<//>`}
@@ -58,16 +61,19 @@ function Preview({ agent, token, redo, alone, again }) {
       ${(alone || report.ties.length > 0 || report.agents.length > 1) && html`<label class="check">
         <input type="checkbox" checked=${alone} onChange=${() => go(changed({ alone: alone ? "" : 1 }), { replace: true })} />
         <span>Change only ${agent}, and leave the others as they are</span></label>`}
+      ${(overwrite || ofAll(report, "conflicts").length > 0) && html`<label class="check">
+        <input type="checkbox" checked=${overwrite} onChange=${() => go(changed({ overwrite: overwrite ? "" : 1 }), { replace: true })} />
+        <span>Also revert files that somebody else has changed since</span></label>`}
       ${(alone || !report.ties.length) && html`<div class="row"><${Act} label=${word} kind="primary danger" asks="${word} this at ${names}?" does=${carryOut}>
         <p>What has reached the world stays as it is.</p><//></div>`}
     </div><//><${Details} report=${report} redo=${redo} />`;
   }}<//>`;
 }
 
-export function View({ token, query: { redo, alone } }) {
+export function View({ token, query: { redo, alone, overwrite } }) {
   const task = useApi(v1(["tasks", token]), { every: 0 }), [round, setRound] = useState(0);
   const obstacle = !isOperator() ? "It takes an operator to do this." : known.status.stopped && "Only the running program can do this.";
   return html`<${Heading} title="${redo ? "Redo" : "Undo"} task ${token}" up=${["Task", to(["tasks", token])]} />
     ${obstacle ? html`<${Note}>${obstacle}<//>` : html`<${Loaded} from=${task}>${({ turns }) => html`
-      <${Preview} key="${round} ${redo} ${alone}" agent=${turns[0].agent} token=${token} redo=${Boolean(redo)} alone=${Boolean(alone)} again=${() => setRound(round + 1)} />`}<//>`}`;
+      <${Preview} key="${round} ${redo} ${alone} ${overwrite}" agent=${turns[0].agent} token=${token} redo=${Boolean(redo)} alone=${Boolean(alone)} overwrite=${Boolean(overwrite)} again=${() => setRound(round + 1)} />`}<//>`}`;
 }

@@ -14,10 +14,10 @@ import pytest
 
 from participant.runtime.workspaces import scan
 from participant.runtime.workspaces.folder import Folder
-from protocol.errors import ConfigError, LimitExceeded, ObjectCorrupt
+from protocol.errors import ConfigError, ObjectCorrupt
 from protocol.limits import MIB, WORKSPACE_DEPTH_MAX
 from protocol.trees.nodes import EMPTY, PIECE_BYTES_MAX, find
-from tests.folders import FOLDER, Blobs, read, stored, write
+from tests.folders import FOLDER, Blobs, check_out, read, stored, write
 
 EVERYTHING = {
     "src/main.py": b"print(1)\n",
@@ -50,7 +50,7 @@ def saved(folder, files):
 
 def put_back(folder, tree):
     displaced = []
-    folder.put_back(tree, displaced.append)
+    check_out(folder, tree, displaced.append)
     return displaced
 
 
@@ -60,7 +60,6 @@ def test_everything_comes_back_in_another_folder_and_has_the_same_digest(folder,
     assert put_back(other, tree) == [EMPTY]
     assert read(other.path) == stored(blobs.get, tree) == EVERYTHING
     assert other.save() == tree
-    assert put_back(other, tree) == []
 
 
 def test_each_kind_takes_the_place_of_each_other_and_nothing_outside_changes(folder, blobs, tmp_path):
@@ -76,9 +75,10 @@ def test_each_kind_takes_the_place_of_each_other_and_nothing_outside_changes(fol
 
 
 def test_hard_links_carry_no_write_outside_and_a_private_file_stays_private(folder, tmp_path):
-    tree = saved(folder, {"key": b"old"})
-    (folder.path / "key").write_bytes(b"new")
+    write(folder.path, {"key": b"old"})
     (folder.path / "key").chmod(0o600)
+    tree = folder.save()
+    (folder.path / "key").write_bytes(b"new")
     for path in (tmp_path / "outside", *(folder.path / str(number) for number in range(9))):
         path.hardlink_to(folder.path / "key")
     assert len(put_back(folder, tree)) == 1
@@ -150,7 +150,7 @@ def test_sockets_and_pipes_are_named_and_stay(folder, blobs, monkeypatch):
     with socket.socket(socket.AF_UNIX) as server:
         server.bind("run/socket")
     assert stored(blobs.get, folder.save()) == {"run/a": b"1"}
-    assert folder.passed_over == {"pipe": "it is a pipe", "run/socket": "it is a socket"}
+    assert folder.skipped == {"pipe": "it is a pipe", "run/socket": "it is a socket"}
     put_back(folder, EMPTY)
     assert sorted(map(str, Path().rglob("*"))) == ["pipe", "run", "run/socket"]
 
@@ -173,49 +173,47 @@ def test_what_cannot_be_read_is_named_and_stays_and_a_read_only_folder_goes(with
         (folder.path / name).chmod(mode)
     [displaced] = put_back(folder, EMPTY)
     assert stored(blobs.get, displaced) == {"cache/b": b"3"}
-    assert sorted(folder.passed_over) == sorted(os.listdir(folder.path)) == ["closed", "secret"]
+    assert sorted(folder.skipped) == sorted(os.listdir(folder.path)) == ["closed", "secret"]
 
 
-def test_a_folder_that_is_too_large_is_refused_with_its_largest_paths(tmp_path, blobs):
+@pytest.mark.parametrize(
+    ("large", "skipped"),
+    [
+        ({"src/video": bytes(2000)}, ["src/video"]),
+        ({"data/a": bytes(800), "data/b": bytes(700), "data/c": bytes(600)}, ["data/a", "data/b"]),
+        ({f"src/modules/{number}": bytes(20) for number in range(99)}, ["src/modules"]),
+        ({".git/pack": bytes(2000), ".git/HEAD": b"1"}, [".git"]),
+        ({"web/.gitignore": bytes(MIB + 1), "web/secret": b"1"}, ["web/.gitignore", "web/secret"]),
+    ],
+)
+def test_the_largest_paths_are_skipped_and_never_deleted(tmp_path, blobs, large, skipped):
     folder = Folder(tmp_path, blobs, bytes_max=1000)
-    files = {"web/modules/a": bytes(700), "web/modules/b": bytes(700), "web/x": b"1", "data/dump": bytes(900)}
-    with pytest.raises(
-        LimitExceeded, match=r"2,301 bytes.* 1,000.* web/modules/ \(1,400\), data/dump \(900\).*gitignore"
-    ):
-        saved(folder, files)
-    assert not blobs
-    assert "data/dump" in stored(blobs.get, saved(folder, {".gitignore": b"modules"}))
+    tree = saved(folder, {"src/main": bytes(100)} | large)
+    assert sorted(folder.skipped) == skipped
+    assert "src/main" in stored(blobs.get, tree)
+    assert put_back(folder, EMPTY) == [tree]
+    assert read(tmp_path) == {path: data for path, data in large.items() if path.startswith(tuple(skipped))}
 
 
-def test_the_deepest_folder_comes_back_and_a_deeper_one_is_refused(folder):
+def test_the_deepest_folder_comes_back_and_a_deeper_one_is_skipped(folder):
     files = {"d/" * WORKSPACE_DEPTH_MAX + "a": b"1"}
     tree = saved(folder, files)
     put_back(folder, EMPTY)
     put_back(folder, tree)
     assert read(folder.path) == files
-    with pytest.raises(LimitExceeded, match="folders within each other"):
-        saved(folder, {"d/" * WORKSPACE_DEPTH_MAX + "d": FOLDER})
+    too_deep = "d/" * WORKSPACE_DEPTH_MAX + "d"
+    assert saved(folder, {too_deep: FOLDER}) == tree
+    assert list(folder.skipped) == [too_deep]
 
 
 @pytest.mark.parametrize("name", ["replaced", "deleted"])
-def test_what_is_written_after_the_save_is_saved_too(folder, blobs, name):
-    tree, displaced = saved(folder, {"replaced": b"0"}), []
-
-    def editor(present):
-        displaced.append(stored(blobs.get, present)[name])
-        if len(displaced) == 1:
-            write(folder.path, {name: b"a person's"})
-
-    write(folder.path, {name: b"1"})
-    folder.put_back(tree, editor)
-    assert (displaced, read(folder.path)) == ([b"1", b"a person's"], {"replaced": b"0"})
-
-
-def test_a_program_that_never_stops_writing_is_an_error_with_the_path(folder):
-    write(folder.path, {"log": b""})
-    sizes = itertools.count(1)
-    with pytest.raises(OSError, match=r"keeps writing.*work/log"):
-        folder.put_back(EMPTY, lambda _: write(folder.path, {"log": bytes(next(sizes))}))
+def test_what_is_written_after_the_save_is_left_alone(folder, name):
+    files = {"replaced": b"0", "z": b"0"}
+    tree = saved(folder, files)
+    saved(folder, {name: b"1", "z": b"1"})
+    write(folder.path, {name: b"a person's"})
+    assert folder.checkout(tree) == [name.encode()]
+    assert read(folder.path) == files | {name: b"a person's"}
 
 
 def test_a_damaged_blob_replaces_no_file(folder, blobs):
@@ -229,7 +227,6 @@ def test_a_damaged_blob_replaces_no_file(folder, blobs):
 
 IGNORED = {
     "all along": ({".gitignore": b"*.o"}, {"a.o": b"2", "in/b.o": b"2", "in/b": b"2"}, ["a.o", "in/b.o"], []),
-    "git": ({".git/HEAD": b"1"}, {".git/HEAD": b"2", "in/.git": b"2"}, [".git/HEAD", "in/.git"], []),
     "only then": ({"in/.gitignore": b".env", "in/.env": b"1"}, {"in/.gitignore": b""}, [], []),
     "only now": ({}, {".gitignore": b"out/", "out/a": b"2"}, ["out/a"], []),
     "now, and in the tree": ({"in/a": b"1"}, {".gitignore": b"in", "in/a": b"2"}, ["in/a"], ["in/a"]),
@@ -243,14 +240,12 @@ IGNORED = {
 def test_no_file_is_touched_that_is_ignored(folder, before, since, stay, named):
     tree = saved(folder, before)
     write(folder.path, since)
-    put_back(folder, tree)
+    assert check_out(folder, tree) == [name.encode() for name in named]
     assert read(folder.path) == before | {name: since[name] for name in stay}
-    assert list(folder.passed_over) == named
 
 
-def test_a_tree_with_git_in_it_is_put_back_only_where_ignore_says_so(folder, blobs, tmp_path):
-    files = {".git/hooks/x": b"1", ".gitignore": b".env\n!a.log", ".env": b"2"}
-    tree = saved(Folder(tmp_path / "all", blobs, ignore=["!.git", "!.env", "./a.log"]), files | {"a.log": b""})
-    assert stored(blobs.get, tree) == files
-    put_back(folder, tree)
-    assert sorted(read(folder.path)) == [".env", ".gitignore"]
+def test_only_lines_that_name_git_apply_inside_it_and_its_locks_are_not_written(folder, blobs, tmp_path):
+    files = {".git/logs/x": b"1", ".git/a.pack": b"2", ".gitignore": b"logs\n.git"}
+    source = Folder(tmp_path / "source", blobs, ignore=["*.pack", ".git/lfs/"])
+    put_back(folder, saved(source, files | {"a.pack": b"", ".git/lfs/a": b"", ".git/index.lock": b""}))
+    assert read(folder.path) == files

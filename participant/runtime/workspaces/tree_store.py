@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
@@ -20,62 +20,64 @@ from participant.runtime.workspaces.pages import Head
 from participant.snapshots.shelving import staying
 from protocol.epochs.manifest import Files
 from protocol.epochs.packs import ChunkReader
-from protocol.epochs.shelves import Shelves, listed, spans
+from protocol.epochs.shelves import Shelves, spans
 from protocol.errors import ObjectCorrupt, ObjectMissing
 from protocol.ids import Digest
-from protocol.limits import MIB, REPLACED_TREES_MAX
-from protocol.trees.nodes import blobs, is_node
+from protocol.limits import MIB
+from protocol.trees.journal import OUTSIDE, Journal
+from protocol.trees.merge import revert
+from protocol.trees.nodes import blobs, is_node, nodes
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from participant.agents.files import Wanted
     from participant.runtime.workspaces.pages import Page, Pages
+    from participant.runtime.workspaces.site import Site
+    from participant.snapshots.shelving import ShelfPool
     from protocol.epochs.manifest import FileChange, Replaced
-    from protocol.ports import ObjectStore
     from protocol.trees.nodes import Get
 
 log = logging.getLogger("cleancut.participant.files")
 
 LOST: Final = (ObjectCorrupt, ObjectMissing)
 """A blob is not there, and no retry brings it."""
-BY_STEP: Final = "a recorded step"
+_NUMBER_BITS: Final = 24
+"""Journal numbers begin with the epoch, so they also grow on a worker that lacks the newest entries."""
 _PAGE_BYTES: Final = 4 * MIB
 _PAGES_KEPT: Final = 4
 
 
-class Book:
-    """See the module.
+class TreeStore:
+    """The blobs and journals of one agent.
 
     Args:
         agent: Its id.
-        pages: Of the participant.
-        store: Has the shelves.
+        site: Of the participant.
+        pages: Of the participant, or of the original of a fork.
         writing: Called before each page is written.
-        unused: Packs that are damaged, and pages of a forgotten agent of this name.
     """
 
-    def __init__(
-        self, agent: str, pages: Pages, store: ObjectStore, writing: Callable[[], None], unused: Container[object]
-    ) -> None:
+    def __init__(self, agent: str, site: Site, pages: Pages, writing: Callable[[], None]) -> None:
         self.agent = agent
         self.stored = Files()
         """The agent's part of its last epoch. Any thread may set it."""
-        self.changes: dict[bytes, list[FileChange]] = {}
-        """By message, the oldest first."""
-        self.by_step: dict[tuple[str, str | bytes], FileChange] = {}
-        """The newest, by field and by the token or the place of its step."""
+        self._journals: dict[str, Journal] = {}
         self.count = 0
         """The highest `FileChange.number`."""
-        self._pages, self._store, self._writing, self._unused = pages, store, writing, unused
+        self._site = site
+        self._pages = pages
+        self._store = site.store
+        self._writing = writing
+        self._unused = site.unused
         self._lock = threading.RLock()
         self._heads: dict[Page, Head] | None = None
         self._places: dict[Digest, tuple[Page, int, int]] = {}
         self._page = lru_cache(_PAGES_KEPT)(pages.blobs)
-        self._shelves = Shelves(ChunkReader(store), ())
+        self._shelves = Shelves(ChunkReader(site.store), ())
         self._nodes: dict[Digest, bytes] = {}
         self._safe: set[Digest] | None = None
-        self._replaced: list[Replaced] = []
+        self._replaced: dict[tuple[str, str], Replaced] = {}
         self._next, self._new, self._new_bytes = Head(agent), dict[Digest, bytes](), 0
 
     @contextmanager
@@ -91,7 +93,7 @@ class Book:
                 self._page.cache_clear()
                 self._shelves.free(ChunkReader(self._store))
 
-    def begin_anew(self) -> None:
+    def reload(self) -> None:
         """`stored` is of an epoch that was loaded, or some of it has turned out to be damaged."""
         self._safe = None
         self._list_changes()
@@ -121,24 +123,27 @@ class Book:
         return replace(head, blobs=[])
 
     def _list_changes(self) -> None:
-        sources: list[Files | Head] = [self.stored, *(self._heads or {}).values()]
-        self.changes, self.by_step = {}, {}
+        sources: list[Files | Head] = [self.stored, *(self._heads or {}).values(), self._next]
+        self._journals = {}
         found = dict.fromkeys(change for each in sources for change in each.changes)
         for change in sorted(found, key=lambda change: change.number):
             self._know(change)
-        self._keep_newest([*self._replaced, *(old for each in sources for old in each.replaced)])
+        for replaced in sorted((old for source in sources for old in source.replaced), key=lambda old: old.at):
+            known = self._replaced.get((replaced.field, replaced.tree))
+            if known is None or known.at < replaced.at:
+                # Data format 4 has no epoch here, so the retention of such a tree starts now.
+                epoch = replaced.epoch or self._site.epoch()
+                self._replaced[replaced.field, replaced.tree] = replace(replaced, epoch=epoch)
 
     def _know(self, change: FileChange) -> None:
         self.count = max(self.count, change.number)
-        self.changes.setdefault(change.message, []).append(change)
-        if not change.turn:
-            self.by_step[change.field, change.place] = self.by_step[change.field, change.token or change.place] = change
+        self.journal(change.field).append(change)
 
-    def _keep_newest(self, replaced: list[Replaced]) -> None:
-        once = {(each.field, each.tree): each for each in sorted(replaced, key=lambda each: each.at)}
-        # What a recorded step replaces is mostly what the handler has just written again.
-        kept = sorted(once.values(), key=lambda each: (each.why != BY_STEP, each.at))[-REPLACED_TREES_MAX:]
-        self._replaced = sorted(kept, key=lambda each: each.at)
+    def journal(self, field: str) -> Journal:
+        """The journal of one workspace."""
+        if field not in self._journals:
+            self._journals[field] = Journal()
+        return self._journals[field]
 
     # --- blobs --------------------------------------------------------------------------------------------------------
 
@@ -182,6 +187,9 @@ class Book:
         if name in (safe := self._safe_blobs()):
             return
         safe.add(name)
+        self._add(name, data)
+
+    def _add(self, name: Digest, data: bytes) -> None:
         self._new[name] = data
         self._new_bytes += len(data) + len(name)
         if is_node(data):
@@ -196,17 +204,36 @@ class Book:
             if name not in safe:
                 self.put(name, get(name))
 
+    def fetch(self, tree: str, get: Get) -> None:
+        """Make a tree safe, and copy the blobs that are not here from another agent."""
+        try:
+            self.secure(tree)
+        except LOST:
+            self.secure(tree, get)
+
+    def keep_nodes(self, head: FileChange) -> None:
+        """Copy the newest journal entry's nodes into a page, if only an epoch has them.
+
+        They are needed to tell what has changed in the folder, even after a restore of an older epoch.
+        """
+        if head.after not in self._places and head.after not in self._new:
+            with suppress(*LOST):
+                for name in nodes(self.get, Digest(head.after)):
+                    self._add(name, self.get(name))
+
     def record(self, change: FileChange) -> FileChange:
         """Keep a change, and give it its number."""
-        change = replace(change, number=self.count + 1)
+        epoch, incarnation, _ = self._site.now()
+        change = replace(change, number=max(self.count + 1, (epoch + incarnation) << _NUMBER_BITS))
         self._next.changes.append(change)
         self._know(change)
         return change
 
     def set_aside(self, replaced: Replaced) -> None:
         """Keep a tree that is about to be replaced."""
+        replaced = replace(replaced, epoch=self._site.epoch() + 1)
         self._next.replaced.append(replaced)
-        self._keep_newest([*self._replaced, replaced])
+        self._replaced[replaced.field, replaced.tree] = replaced
 
     def flush(self) -> None:
         """Make all durable that was given so far."""
@@ -214,21 +241,23 @@ class Book:
         if self._new or head.changes or head.replaced:
             assert self._heads is not None, "it is open"
             self._writing()
-            head.blobs = listed(self._new.items())
-            page = self._pages.add(head, b"".join(self._new.values()))
-            self._heads[page] = self._placed(page, head)
+            for page, written in self._pages.add(head, self._new).items():
+                self._heads[page] = self._placed(page, written)
             self._next, self._new, self._new_bytes = Head(self.agent), {}, 0
 
     # --- epochs -------------------------------------------------------------------------------------------------------
 
-    def plan(self, wanted: Wanted, in_use: Iterable[str], base: Files) -> tuple[Files, list[Digest]]:
-        """The agent's part of an epoch with the shelves of `base` that stay, and the blobs that are to be added.
+    def plan(self, wanted: Wanted, in_use: Iterable[str], base: Files, pool: ShelfPool) -> tuple[Files, list[Digest]]:
+        """The agent's part of an epoch with shelves of `base` and of the `pool`, and the blobs to be added.
 
         Raises:
             ObjectCorrupt: A blob of one of `Wanted.trees` is lost.
         """
-        changes = [each for message in sorted(wanted.messages & self.changes.keys()) for each in self.changes[message]]
-        trees = {*wanted.trees.values(), *wanted.others, *in_use, *(each.tree for each in self._replaced)}
+        changes = self._changes_for(wanted)
+        edited = self._with_outside_edits(wanted)
+        self._replaced = {key: old for key, old in self._replaced.items() if old.epoch >= self._site.horizon()}
+        replaced = sorted(self._replaced.values(), key=lambda old: old.at)
+        trees = {*wanted.trees.values(), *edited.values(), *wanted.others, *in_use, *(old.tree for old in replaced)}
         trees = trees.union(*((each.before, each.after) for each in changes)) - {""}
         old, new = self._shelves_of(base), list[Digest]()
         shelves = base.shelves
@@ -238,16 +267,53 @@ class Book:
             needed = self._needed(trees, wanted.trees.values())
             shelves = tuple(staying(old, needed))
             there = {name for shelf in shelves for name in old.index(shelf)}
+            for shelf, names in pool.covering(needed.keys() - there, self.size_of):
+                shelves += (shelf,)
+                there.update(names)
             self._safe, self._nodes = set(needed), {name: node for name, node in self._nodes.items() if name in needed}
             # With the nodes together, a reader lists a tree without fetching its files.
             new = sorted((name for name in needed if name not in there), key=self._nodes.__contains__)
         return Files(
             trees=wanted.trees,
+            edited={field: tree for field, tree in edited.items() if tree in trees},
             kept=tuple(sorted(trees)),
             shelves=shelves,
             changes=tuple(each for each in changes if trees >= {each.before, each.after}),
-            replaced=tuple(each for each in self._replaced if each.tree in trees),
+            replaced=tuple(each for each in replaced if each.tree in trees),
         ), new
+
+    def size_of(self, name: Digest) -> int:
+        """The size of a blob that a page has; 0 for others."""
+        _, start, end = self._places.get(name, (None, 0, 0))
+        return end - start
+
+    def _changes_for(self, wanted: Wanted) -> list[FileChange]:
+        """What another worker needs to continue: the journals from their checkpoints, and those of open messages."""
+        changes: set[FileChange] = set()
+        if wanted.fields is None:
+            changes.update(self.stored.changes)
+        for field in self._journals if wanted.fields is None else wanted.fields:
+            journal = self.journal(field)
+            if (checkpoint := journal.checkpoint(wanted.trees.get(field, ""))) is not None:
+                changes.update(journal.after(checkpoint.number - 1))
+        for journal in self._journals.values():
+            for message in wanted.messages & journal.by_message.keys():
+                changes.update(journal.by_message[message])
+        return sorted(changes, key=lambda change: change.number)
+
+    def _with_outside_edits(self, wanted: Wanted) -> dict[str, str]:
+        edited = {}
+        for field, committed in wanted.trees.items():
+            if (checkpoint := self.journal(field).checkpoint(committed)) is None:
+                continue
+            tree = checkpoint.after
+            later = self.journal(field).after(checkpoint.number)
+            if any(change.kind == OUTSIDE for change in later):
+                with suppress(*LOST):
+                    tree = revert(self, self.journal(field).rollback(committed).change_sets, later[-1].after).tree
+            if tree != committed:
+                edited[field] = tree
+        return edited
 
     def _needed(self, trees: set[str], first: Iterable[str]) -> dict[Digest, None]:
         """The blobs of these trees. One that is not whole is taken out of the set, unless it is among the `first`."""

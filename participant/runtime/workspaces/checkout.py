@@ -6,6 +6,7 @@ Rules:
     * A folder that must stay for its ignored files keeps its ``.gitignore``. Otherwise the next save would take them in.
     * A file is written under another name, and then renamed. A kill leaves it old or new, and a hard link carries no write
       out of the folder.
+    * Git's lock files are not written. Their process is gone, and they would block every later command.
     * Every name is reached from the descriptor of its folder, and never through a link.
 """
 
@@ -19,18 +20,18 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
-from participant.runtime.workspaces.ignore import IGNORE_FILE, Rules
+from participant.runtime.workspaces.ignore import IGNORE_FILE, Rules, is_in_git
 from participant.runtime.workspaces.scan import AS_FOLDER, HALF_WRITTEN, REPLACED, SeenFile, SeenFolder, mark_of
 from protocol.ids import Digest
 from protocol.limits import IGNORE_FILE_BYTES_MAX
 from protocol.system.fsync import sync_file
-from protocol.trees.nodes import Get, TreeEntry, below, content, listing
+from protocol.trees.nodes import Get, TreeEntry, below, content, listing, usual_mode
 
 _SINGLE_SYNCS_MAX: Final = 100
 """With more files and folders, one sync of the whole file system is quicker."""
 
 
-class ChangedMeanwhile(Exception):
+class _ChangedMeanwhile(Exception):
     """Somebody has written to this path since it was saved."""
 
 
@@ -47,7 +48,7 @@ class _View(NamedTuple):
         return not kept and self.rules.ignores(self.prefix, name, folder=folder)
 
 
-class PuttingBack:
+class Checkout:
     """One pass over a folder."""
 
     def __init__(self, get: Get, rules: Rules) -> None:
@@ -61,7 +62,7 @@ class PuttingBack:
         """Put `tree` back, durably. What the `earlier` trees ignore stays too: passes that were cut off began from them."""
         self._fill(folder, seen, [self._view(each, self._rules, "") for each in (tree, *earlier)])
         if earlier or self._syncs > _SINGLE_SYNCS_MAX:
-            _sync_file_system(folder)
+            sync_file_system(folder)
 
     def _view(self, tree: Digest, rules: Rules, prefix: str) -> _View:
         entries = {os.fsdecode(name): entry for name, entry in listing(self._get, tree, prefix.count("/")).items()}
@@ -83,43 +84,56 @@ class PuttingBack:
             # Deleting comes first: on some file systems `readme` is in the way of `README`.
             for name, inner in folders.items():
                 if name not in wanted or wanted[name].kind != "folder":
-                    self._enter(folder, name, inner, views, goes=True)
-                    _remove_if_empty(folder, name)
+                    with self._unless_changed():
+                        self._enter(folder, name, inner, views, None)
+                        _remove_if_empty(folder, name)
             for name in sorted(files, key=lambda name: name == IGNORE_FILE):
                 needed = goes and name == IGNORE_FILE and len(os.listdir(folder)) > 1
                 if not needed and (name not in wanted or wanted[name].kind == "folder"):
-                    _check(folder, prefix, name, files.pop(name))
-                    os.unlink(name, dir_fd=folder)
+                    with self._unless_changed():
+                        _check(folder, prefix, name, files.pop(name))
+                        os.unlink(name, dir_fd=folder)
             for name, entry in wanted.items():
                 known = files.get(name) or folders.get(name)
-                if (known and known.entry == entry) or self._rules.ignores(prefix, name, folder=entry.kind == "folder"):
+                is_folder = entry.kind == "folder"
+                if (known and known.entry == entry) or self._rules.ignores(prefix, name, folder=is_folder):
+                    continue
+                if name.endswith(".lock") and is_in_git(prefix):
                     continue
                 there = _status(folder, name)
-                if (
-                    entry.kind == "folder"
-                    and (there is None or stat.S_ISDIR(there.st_mode))
-                    and name not in seen.passed_over
-                ):
-                    if there is None:
-                        os.mkdir(name, dir_fd=folder)
-                    self._enter(folder, name, folders.get(name) or SeenFolder(), views)
-                elif entry.kind != "folder" and (there is None or name in files):
-                    self._replace(folder, prefix, entry, files.get(name), there)
-                else:
-                    self.in_the_way.append(prefix + name)
+                with self._unless_changed():
+                    if is_folder and (there is None or stat.S_ISDIR(there.st_mode)) and name not in seen.skipped:
+                        if there is None:
+                            os.mkdir(name, (entry.mode or usual_mode("folder")) | stat.S_IRWXU, dir_fd=folder)
+                        self._enter(folder, name, folders.get(name) or SeenFolder(), views, entry)
+                    elif not is_folder and (there is None or name in files):
+                        self._replace(folder, prefix, entry, files.get(name), there)
+                    else:
+                        self.in_the_way.append(prefix + name)
         self._sync(folder)
 
-    def _enter(self, folder: int, name: str, seen: SeenFolder, views: list[_View], *, goes: bool = False) -> None:
+    @contextmanager
+    def _unless_changed(self) -> Iterator[None]:
+        try:
+            yield
+        except _ChangedMeanwhile as error:
+            self.in_the_way.append(str(error))
+
+    def _enter(self, folder: int, name: str, seen: SeenFolder, views: list[_View], entry: TreeEntry | None) -> None:
+        """Make a subfolder equal to `entry`, or empty it."""
         path = views[0].prefix + name
         inner = [self._view(below(view.entries.get(name)), view.rules, path + "/") for view in views]
         try:
             opened = os.open(name, AS_FOLDER, dir_fd=folder)
         except OSError as error:
             if error.errno in REPLACED:
-                raise ChangedMeanwhile(path) from None
+                raise _ChangedMeanwhile(path) from None
             raise
         try:
-            self._fill(opened, seen, inner, goes=goes)
+            self._fill(opened, seen, inner, goes=entry is None)
+            if entry is not None and entry.mode != seen.mode:
+                special_bits = os.fstat(opened).st_mode & 0o7000
+                os.fchmod(opened, special_bits | (entry.mode or usual_mode("folder")))
         finally:
             os.close(opened)
 
@@ -144,13 +158,14 @@ class PuttingBack:
             raise
 
     def _write(self, folder: int, entry: TreeEntry, old: os.stat_result | None) -> None:
-        executable = entry.kind == "executable"
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
-        with open(os.open(HALF_WRITTEN, flags, 0o777 if executable else 0o666, dir_fd=folder), "wb") as file:
-            if old is not None and stat.S_ISREG(old.st_mode):  # a private file stays private, and its owner's
+        # The umask applies to the usual mode, which also stands for the unknown ones of data format 4.
+        with open(os.open(HALF_WRITTEN, flags, entry.mode or usual_mode(entry.kind), dir_fd=folder), "wb") as file:
+            if old is not None and stat.S_ISREG(old.st_mode):
                 with suppress(OSError):
                     os.fchown(file.fileno(), old.st_uid, old.st_gid)
-                os.fchmod(file.fileno(), old.st_mode & 0o666 | (0o100 | (old.st_mode & 0o44) >> 2 if executable else 0))
+            if entry.mode or old is not None:
+                os.fchmod(file.fileno(), entry.mode or usual_mode(entry.kind))
             file.writelines(content(self._get, entry))
             file.flush()
             self._sync(file.fileno())
@@ -169,13 +184,13 @@ def _status(folder: int, name: str) -> os.stat_result | None:
 
 
 def _check(folder: int, prefix: str, name: str, saved: SeenFile | None) -> None:
-    """Raises `ChangedMeanwhile` unless the name is as it was saved."""
+    """Raises `_ChangedMeanwhile` unless the name is as it was saved."""
     there = _status(folder, name)
     marks = mark_of(there) if there else None, saved.mark if saved else None
     # The inode's time does not count here: it moves when this pass deletes another hard link to the file.
     now, then = (mark and (*mark[:3], mark[4]) for mark in marks)
     if now != then:
-        raise ChangedMeanwhile(prefix + name)
+        raise _ChangedMeanwhile(prefix + name)
 
 
 def _remove_if_empty(folder: int, name: str) -> None:
@@ -200,7 +215,8 @@ def _writable(folder: int) -> Iterator[None]:
             os.fchmod(folder, stat.S_IMODE(found.st_mode))
 
 
-def _sync_file_system(folder: int) -> None:
+def sync_file_system(folder: int) -> None:
+    """Make everything durable on the file system of an open folder."""
     syncfs = getattr(ctypes.CDLL(None, use_errno=True), "syncfs", None)
     if syncfs is None:
         os.sync()

@@ -1,7 +1,4 @@
-"""The part of a driver that gives agents their desks, writes their files into epochs, and deletes pages that nothing needs.
-
-`write_files` writes the new blobs of workspaces into an epoch's packs. It blocks, and holds no agent's book while it waits for an upload.
-"""
+"""The part of a driver that manages the workspaces of its agents: their epochs, alerts and old pages."""
 
 from __future__ import annotations
 
@@ -14,29 +11,34 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
-from msgspec.structs import replace
-
 from participant.machine.events import EpochWanted
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
-from participant.runtime.workspaces.book import LOST
-from participant.runtime.workspaces.desk import Desk
+from participant.runtime.workspaces.claims import check_pattern
+from participant.runtime.workspaces.epoch_files import EpochFiles
 from participant.runtime.workspaces.ignore import Rules
-from participant.runtime.workspaces.noted_folder import read_note, remove_note
+from participant.runtime.workspaces.manager import WorkspaceManager
+from participant.runtime.workspaces.note import read_note, remove_note
+from participant.runtime.workspaces.outside_edits import edited_agents
 from participant.runtime.workspaces.pages import Pages
-from participant.runtime.workspaces.place import check_pattern
+from participant.runtime.workspaces.scan import OVER_LIMIT
 from participant.runtime.workspaces.site import Site
+from participant.runtime.workspaces.tree_store import LOST
 from participant.snapshots.packing import ChunkWriter
-from participant.snapshots.shelving import shelve
+from participant.snapshots.shelving import ShelfPool
 from participant.state.workspace import WorkspaceField
+from protocol.control.alerts import UNSAVED_FILES, Alert
 from protocol.epochs.manifest import Shelf
-from protocol.errors import FencedError, RecoveryError, SnapshotError
+from protocol.epochs.packs import ChunkReader
+from protocol.epochs.shelves import Shelves
+from protocol.errors import FencedError, SnapshotError, describe
+from protocol.limits import SHARING_AGENTS_MAX
 from protocol.storage.urls import folder_of
 from protocol.system.files import FolderFiles
 from protocol.system.folder import FORKS_FOLDER, LOCK_NAME, WORKSPACES_NAME
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Container, Iterator, Sequence
 
     from participant.agents.files import FilesAtCut
     from participant.agents.host import AgentHost
@@ -49,14 +51,14 @@ if TYPE_CHECKING:
     from participant.runtime.shared.program import Program
     from participant.runtime.sleep.sleepers import Sleepers
     from participant.runtime.workspaces.pages import Page
-    from participant.snapshots.packing import Chunk, Pack
-    from protocol.epochs.manifest import Files
-    from protocol.ids import Digest
+    from participant.snapshots.packing import Pack
     from protocol.system.files import Files as FolderOfFiles
 
 log = logging.getLogger("cleancut.participant.files")
 
 _CLOSE_SECONDS: Final = 5.0
+_WAKE_POLL_SECONDS: Final = 0.01
+_WAKE_SECONDS: Final = 5.0
 
 
 def root_for(config: ParticipantConfig) -> Path | None:
@@ -64,7 +66,7 @@ def root_for(config: ParticipantConfig) -> Path | None:
     return None if config.local is None else Path(config.local, FORKS_FOLDER, config.cluster, f"{config.id}.workspaces")
 
 
-class Keeper(Site, Part):
+class WorkspaceService(Site, Part):
     """The workspaces of one participant. `simulated`: it runs in the simulator."""
 
     def __init__(
@@ -100,7 +102,12 @@ class Keeper(Site, Part):
             for field in fields:
                 check_pattern(field.pattern)
                 Rules.of(field.ignore)
-        self._desks: dict[str, Desk] = {}
+        self._managers: dict[str, WorkspaceManager] = {}
+        self._alerts: dict[str, Alert] = {}
+        """Of agents that have fallen asleep."""
+        self._recent: list[str] | None = None
+        """The agents that have stored files lately, the newest last."""
+        self._pool = Shelves(ChunkReader(self.store), ())
         self._cuts: dict[int, list[FilesAtCut]] = {}
         self._forgotten: list[tuple[int, list[Page]]] = []
         """Pages of forgotten agents, which go when an epoch after that one has committed."""
@@ -132,6 +139,9 @@ class Keeper(Site, Part):
     def epoch(self) -> int:
         return max(self._cut, self._core.machine.newest_epoch)
 
+    def horizon(self) -> int:
+        return min(self._retention.horizon, self._retention.base)
+
     def cluster(self) -> str:
         return self._core.cluster_identity()
 
@@ -142,34 +152,82 @@ class Keeper(Site, Part):
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:
-            if host.files is not None and host.id in self._desks:
-                self._desks[host.id].serve(host.files)
+            if host.files is not None and host.id in self._managers:
+                self._managers[host.id].serve(host.files)
             elif host.files is not None:
-                self._desks[host.id] = Desk(self, host.files)
+                manager = self._managers[host.id] = WorkspaceManager(self, host.files)
+                self._fields.setdefault(host.id.partition("/")[0], [*map(manager.folders.field, host.files.cells)])
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:
             self._let_go(host.id)
 
     def _let_go(self, agent: str) -> None:
-        desk = self._desks.get(agent)
-        if desk is not None and self._core.roster.get(agent) is None:
-            if desk.busy:
+        manager = self._managers.get(agent)
+        if manager is not None and self._core.roster.get(agent) is None:
+            if manager.busy:
                 self._core.clock.call_at(self._core.clock.now() + 100_000_000, partial(self._let_go, agent))
             else:
-                self._desks.pop(agent).release()
+                self._update_alert(manager)
+                self._managers.pop(agent).release()
+
+    def _is_here(self, agent: str) -> bool:
+        return self._core.roster.get(agent) is not None or agent in self._sleepers.asleep
+
+    def alerts(self) -> Iterator[Alert]:
+        for manager in self._managers.values():
+            self._update_alert(manager)
+        self._alerts = {agent: alert for agent, alert in self._alerts.items() if self._is_here(agent)}
+        yield from self._alerts.values()
+
+    def _update_alert(self, manager: WorkspaceManager) -> None:
+        agent = manager.folders.agent
+        folders = [tracker.copy.folder for tracker in manager.folders.trackers.values()]
+        skipped = [item for folder in folders for item in folder.skipped.items() if item[1].startswith(OVER_LIMIT)]
+        if skipped:
+            detail = f"{skipped[0][1]}: {', '.join(path for path, _ in skipped)}"
+            self._alerts[agent] = Alert(kind=UNSAVED_FILES, agent=agent, detail=detail)
+        elif folders:
+            self._alerts.pop(agent, None)
+
+    async def save_outside_edits(self, agents: Container[str] | None = None) -> list[str]:
+        """Save what others have changed in the folders of these agents, or of all. Returns what has failed."""
+        if self._stands_in or self.is_trial:
+            return []
+        failures = []
+        edited = edited_agents(self, dict(self._fields), list(self._managers))
+        for agent in await in_thread(lambda: list(edited)):
+            if agents is not None and agent not in agents:
+                continue
+            try:
+                await self._save_outside_edits(agent)
+            except (SnapshotError, OSError) as error:
+                failures.append(f"outside edits in the workspace of {agent} are not saved: {describe(error)}")
+                log.warning("%s", failures[-1])
+        return failures
+
+    async def _save_outside_edits(self, agent: str) -> None:
+        roster = self._core.roster
+        if agent in self._sleepers.asleep:
+            self._sleepers.wake(agent)
+        async with asyncio.timeout(_WAKE_SECONDS):
+            while (host := roster.get(agent)) and host.stored is not None:  # noqa: ASYNC110 - waking has no event
+                await asyncio.sleep(_WAKE_POLL_SECONDS)
+        is_running = self._core.machine.topology is not None
+        if is_running and host is not None and host.files is not None and not (host.migrating or host.lacks_code):
+            await self._managers[agent].save_outside_edits()
 
     def forgotten(self, agent: str) -> None:
         """An agent has ended. Its folders stay, as folders of nobody."""
         fields = self._fields.get(agent.partition("/")[0], [])
-        if (desk := self._desks.pop(agent, None)) is not None:
-            desk.release()
-        if fields or desk is not None:
+        if (manager := self._managers.pop(agent, None)) is not None:
+            manager.release()
+        if fields or manager is not None:
             # Not in a thread: the next agent of this name may begin at once.
             with suppress(SnapshotError, OSError):
                 self.unused.update(pages := self.pages.of(agent))
                 self._forgotten.append((self.epoch(), pages))
-                for path in (self.folder(agent, field) for field in fields):
+                for path in (self.folder(agent, field) for field in fields if not field.shared):
                     if (note := read_note(path)) is not None and note.agent == agent:
                         remove_note(path)
                         log.warning("agent %s is forgotten. Its folder %s stays until you delete it", agent, path)
@@ -192,7 +250,7 @@ class Keeper(Site, Part):
                     self._sleepers.wake(agent)
             ancestry = self._core.machine.ancestry
             if ancestry is not None and any(each.epoch >= base for each in ancestry.left_out):
-                for agent in sorted(agents, key=lambda each: each in self._desks):
+                for agent in sorted(agents, key=lambda each: each in self._managers):
                     await self._undo_unbegun(agent, incarnation)
 
     async def _undo_unbegun(self, agent: str, incarnation: int) -> None:
@@ -202,11 +260,11 @@ class Keeper(Site, Part):
             here = incarnation == self._incarnation and agent in self._core.machine.router.shards
             return here and self._core.roster.get(agent) is None and agent not in self._sleepers.asleep
 
-        while is_unbegun() and agent in self._desks:  # noqa: ASYNC110 - `_let_go` waits so for its undone steps, too
+        while is_unbegun() and agent in self._managers:  # noqa: ASYNC110 - `_let_go` waits so for its undone steps, too
             await asyncio.sleep(0.1)
         if is_unbegun() and (files := self._make(agent, new=True).files) is not None:
-            desk = self._desks[agent] = Desk(self, files)
-            await desk.undo_files()
+            manager = self._managers[agent] = WorkspaceManager(self, files)
+            await manager.follow_rollback()
             self._let_go(agent)
 
     def halt(self) -> None:
@@ -218,10 +276,10 @@ class Keeper(Site, Part):
 
     async def close(self) -> None:
         self.stop()
-        if tasks := [task for desk in self._desks.values() for task in desk.tasks]:
+        if tasks := [task for manager in self._managers.values() for task in manager.folders.tasks]:
             await asyncio.wait(tasks, timeout=_CLOSE_SECONDS)
-        while self._desks:
-            self._desks.popitem()[1].release()
+        while self._managers:
+            self._managers.popitem()[1].release()
         if "temporary" in vars(self):
             await in_thread(partial(shutil.rmtree, self.temporary, ignore_errors=True))
 
@@ -230,17 +288,40 @@ class Keeper(Site, Part):
     def cut(self, epoch: int) -> None:
         self._cut, damaged = epoch, self._writer.capturer.damaged_packs
         self.unused |= damaged
-        for desk in self._desks.values():
-            names = damaged and any(ref.pack in damaged for shelf in desk.files.stored.shelves for ref in shelf.refs)
-            if desk.tasks or desk.lent or names:
-                desk.files.committed = None
-                desk.files.host.touch()
+        for manager in self._managers.values():
+            names = damaged and any(ref.pack in damaged for shelf in manager.files.stored.shelves for ref in shelf.refs)
+            if manager.folders.tasks or manager.undo.loans or names:
+                manager.files.committed = None
+                manager.files.host.touch()
 
     async def write(self, epoch: int, cuts: list[FilesAtCut], put: Callable[[Pack], None]) -> None:
         """Give these their records. `put` makes a pack durable, in a thread."""
         self._cuts[epoch] = cuts
         if new := [cut for cut in cuts if cut.record.behind]:
-            await in_thread(write_files, epoch, new, ChunkWriter(self._writer.capturer.limits, epoch), put)
+            pool = await self._shelf_pool([cut.owner.host.id for cut in new])
+            writer = ChunkWriter(self._writer.capturer.limits, epoch)
+            await in_thread(EpochFiles(epoch, writer, put, pool).write, new)
+
+    async def _shelf_pool(self, writing: list[str]) -> ShelfPool:
+        """The shelves that recently active agents have in the last committed epoch, whose packs are safe to name."""
+        recent = await in_thread(self._agents_with_newest_pages) if self._recent is None else self._recent
+        self._recent = [*(agent for agent in recent if agent not in writing), *writing][-SHARING_AGENTS_MAX:]
+        shelves: dict[Shelf, None] = {}
+        for agent in filter(self._is_here, recent):
+            host = self._core.roster.get(agent)
+            stored = self._sleepers.record(agent).files if host is None else host.files and host.files.stored
+            shelves.update(dict.fromkeys(stored.shelves if stored else ()))
+        intact = [shelf for shelf in shelves if not any(ref.pack in self.unused for ref in shelf.refs)]
+        self._pool = Shelves(ChunkReader(self.store), intact, self._pool)
+        return ShelfPool(self._pool)
+
+    def _agents_with_newest_pages(self) -> list[str]:
+        newest = {page.owner: page for page in self.pages.all()}
+        agents = []
+        for page in sorted(newest.values(), key=lambda page: page.number)[-SHARING_AGENTS_MAX:]:
+            with suppress(*LOST):
+                agents.append(self.pages.head(page).agent)
+        return agents
 
     def dropped(self, epoch: int) -> None:
         self._cuts.pop(epoch, None)
@@ -248,14 +329,14 @@ class Keeper(Site, Part):
     def committed(self, epoch: int) -> None:
         cuts, self._committed = self._cuts.pop(epoch, []), max(epoch, self._committed)
         for cut in cuts if epoch == self._committed else ():
-            files, desk = cut.owner, cast("Desk", cut.owner.desk)
+            files, manager = cut.owner, cast("WorkspaceManager", cut.owner.manager)
             files.committed = cut
-            files.stored = desk.book.stored = cut.record
-            for lent in [each for each in desk.lent if each[1] < epoch]:
-                desk.lent.remove(lent)
-                if not lent[2].done():
-                    lent[2].set_result(cut.record)
-        horizon = min(self._retention.horizon, self._retention.base)
+            files.stored = manager.folders.store.stored = cut.record
+            for loan in [loan for loan in manager.undo.loans if loan.epoch < epoch]:
+                manager.undo.loans.remove(loan)
+                if not loan.stored.done():
+                    loan.stored.set_result(cut.record)
+        horizon = self.horizon()
         gone = [each for each in self._forgotten if each[0] < epoch]
         if (gone or horizon > self._swept) and (self._sweeping is None or self._sweeping.done()):
             self._forgotten = self._forgotten[len(gone) :]
@@ -264,12 +345,12 @@ class Keeper(Site, Part):
 
     async def _sweep(self, horizon: int, forgotten: set[Page]) -> None:
         """No restore can bring back a turn from before the horizon."""
-        books = [desk.book for desk in self._desks.values()]
+        stores = [manager.folders.store for manager in self._managers.values()]
 
         def sweep() -> None:
-            for book in books:
-                if old := [page for page in self.pages.of(book.agent) if page.epoch < horizon]:
-                    book.drop(old)
+            for store in stores:
+                if old := [page for page in self.pages.of(store.agent) if page.epoch < horizon]:
+                    store.drop(old)
             self.pages.remove(page for page in self.pages.all() if page.epoch < horizon or page in forgotten)
 
         try:
@@ -280,57 +361,3 @@ class Keeper(Site, Part):
         else:
             self._swept = horizon
             self.unused -= forgotten
-
-
-def write_files(epoch: int, cuts: list[FilesAtCut], writer: ChunkWriter, put: Callable[[Pack], None]) -> None:
-    """Give these their records. `put` makes a pack durable.
-
-    Raises:
-        RecoveryError: A part of a committed tree is nowhere.
-        StoreError: The store or the log's home does not work.
-    """
-
-    def write(desk: Desk, cut: FilesAtCut) -> tuple[Files, list[list[Chunk]]]:
-        record, new = desk.with_book(partial(_plan, epoch, desk, cut))
-        coming, shelves = shelve(((name, desk.book.get(name)) for name in new), writer), []
-        while new and (shelf := desk.with_book(lambda: next(coming, None))):
-            shelves.append(shelf)
-            while writer.ready:
-                put(writer.ready.pop())
-        return record, shelves
-
-    def write_or_heal(desk: Desk, cut: FilesAtCut) -> tuple[Files, list[list[Chunk]]]:
-        with suppress(*LOST):
-            return write(desk, cut)
-        desk.with_book(partial(_read_again, desk))
-        try:
-            return write(desk, cut)
-        except LOST as error:
-            why = f"agent {desk.book.agent}: neither the log, the store nor its folder has all its files ({error})"
-            if not set(cut.wanted.trees.values()) <= set(cut.record.kept):
-                raise RecoveryError(f"{why}. Restore an earlier epoch") from None
-        log.error("%s. Mend the store from a copy", why)
-        return replace(cut.record, trees=cut.wanted.trees, behind=False), []
-
-    written = [write_or_heal(cast("Desk", cut.owner.desk), cut) for cut in cuts]
-    writer.finish_pack()
-    for pack in writer.ready:
-        put(pack)
-    for cut, (record, shelves) in zip(cuts, written, strict=True):
-        new = (Shelf(index.ref(), tuple(each.ref() for each in chunks)) for index, *chunks in shelves)
-        cut.record = replace(record, shelves=(*record.shelves, *new))
-
-
-def _plan(epoch: int, desk: Desk, cut: FilesAtCut) -> tuple[Files, list[Digest]]:
-    if (cut.owner, cut.loads) != (desk.files, desk.files.loads):
-        raise RecoveryError(f"agent {desk.book.agent} was restored after the cut")
-    desk.in_use = {tree: at for tree, at in desk.in_use.items() if at >= epoch}
-    in_use = [*desk.in_use, *(tree for each in desk.lent for tree in each[0])]
-    in_use += [tree for space in desk.spaces.values() for tree in space.in_use()]
-    return desk.book.plan(cut.wanted, in_use, cut.record)
-
-
-def _read_again(desk: Desk) -> None:
-    desk.forget_what_is_saved()
-    for space in desk.open().values():
-        space.look()

@@ -1,7 +1,7 @@
 """Where an agent's workspace is, and which folders cannot be one.
 
 An agent holds an exclusive lock on its folder, and shared locks on the folders above it. So no two workspaces lie within each other,
-also across processes, and a process that dies leaves nothing behind.
+also across processes, and a process that dies leaves nothing behind. With ``shared=True`` the lock on the folder is shared too.
 """
 
 from __future__ import annotations
@@ -25,7 +25,9 @@ from protocol.settings import read_path
 from protocol.system.descriptors import keep_from_children
 
 _SETTING: Final = "workspace"
-_ADVICE: Final = "give each agent a folder of its own, such as './projects/{kind}/{name}'"
+_ADVICE: Final = (
+    "give each agent a folder of its own, such as './projects/{kind}/{name}', or share one with shared=True"
+)
 _PLACEHOLDER: Final = re.compile(r"\{(name|kind)\}")
 _NAME_BYTES_MAX: Final = 200
 """File systems take 255, and the pattern may add some."""
@@ -89,8 +91,8 @@ def _never(path: Path) -> str:
 class _Lock:
     def __init__(self, folder: Path, *, exclusive: bool) -> None:
         """Raises `BlockingIOError` if another process is in the way."""
-        self.exclusive = exclusive
         self.claims: dict[Claim, None] = {}
+        self.mutex = threading.RLock()
         self._descriptor = None
         try:
             self._descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
@@ -117,9 +119,19 @@ os.register_at_fork(after_in_child=_locks.clear)
 class Claim:
     """An agent's hold on its folder."""
 
-    def __init__(self, path: Path, owner: str) -> None:
+    def __init__(self, path: Path, owner: str, *, shared: bool) -> None:
         self.path = path
         self.owner = owner
+        self.shared = shared
+        self.running_steps = 0
+        self.mutex = threading.RLock()
+        """Held during a save or a checkout. All claims of this process on one folder have the same."""
+
+    def folder_has_running_steps(self) -> bool:
+        """Whether any agent of this process runs a step in the folder."""
+        with _guard:
+            claims = _locks[self.path].claims if self.shared and self.path in _locks else [self]
+            return any(other.running_steps for other in claims)
 
     def release(self) -> None:
         """Let others have the folder. A second call does nothing."""
@@ -131,18 +143,19 @@ class Claim:
                         _locks.pop(folder).close()
 
 
-def claim(path: Path, owner: str, own: Iterable[Path] = ()) -> Claim:
+def claim(path: Path, owner: str, own: Iterable[Path] = (), *, shared: bool = False) -> Claim:
     """Make the folder if it is not there, and hold it for `owner`, who may hold it several times in one process.
 
     Args:
         path: The workspace.
         owner: Names the agent.
         own: The folders in which Cleancut keeps its data.
+        shared: Other agents may hold it too, if they say the same.
 
     Raises:
         ConfigError: It cannot be this agent's workspace.
     """
-    made = Claim(Path(os.path.realpath(path)), owner)
+    made = Claim(Path(os.path.realpath(path)), owner, shared=shared)
     with _guard:
         if why := _never(made.path) or _overlap(made.path, own) or _take(made):
             made.release()
@@ -164,22 +177,24 @@ def _relation(path: Path, other: Path) -> str:
 def _take(made: Claim) -> str:
     """Lock from the top down, so that nothing is made in another agent's folder. Returns what is in the way."""
     for folder in (*reversed(made.path.parents), made.path):
-        exclusive = folder == made.path
+        is_own = folder == made.path
         lock = _locks.get(folder)
-        if lock is not None and (exclusive or lock.exclusive):
+        if lock is not None:
             other = next(iter(lock.claims))
-            if (other.path, other.owner) != (made.path, made.owner):
+            compatible = other.path == made.path and (other.owner == made.owner or (other.shared and made.shared))
+            if (is_own or other.path == folder) and not compatible:
                 return f"{_relation(made.path, other.path)} the workspace of {other.owner}"
         try:
             if not folder.is_dir():
                 with suppress(FileExistsError):
                     folder.mkdir()
             if lock is None and not _never(folder):
-                lock = _locks[folder] = _Lock(folder, exclusive=exclusive)
+                lock = _locks[folder] = _Lock(folder, exclusive=is_own and not made.shared)
         except BlockingIOError:
-            return f"{'is or contains' if exclusive else 'lies in'} the workspace of an agent in another process"
+            return f"{'is or contains' if is_own else 'lies in'} the workspace of an agent in another process"
         except OSError as error:
             return f"cannot be made or opened ({str(folder)!r}: {error.strerror})"
         if lock is not None:
             lock.claims[made] = None
+            made.mutex = lock.mutex
     return ""

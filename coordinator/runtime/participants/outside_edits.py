@@ -1,0 +1,49 @@
+"""Has participants save what people have changed in workspaces, before an epoch that somebody has triggered.
+
+Periodic epochs do without, because this looks at every file of every workspace.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from typing import TYPE_CHECKING, Final
+
+from coordinator.runtime.http.errors import ApiError
+from protocol.control.messages import Consult, Consulted
+from protocol.control.operator_requests import SaveOutsideEdits
+
+if TYPE_CHECKING:
+    from coordinator.runtime.participants.connections import ParticipantHub
+
+log = logging.getLogger("cleancut.coordinator")
+
+_ANSWER_SECONDS: Final = 10.0
+_ATTEMPTS: Final = 3
+"""A participant answers within eight seconds, and keeps what it has saved until then."""
+
+
+async def save_outside_edits(hub: ParticipantHub) -> None:
+    """Return when all have answered. A failure is only logged, since an epoch without these edits is still of use."""
+    participants = hub.with_workspaces()
+    failures = await asyncio.gather(*(_ask(hub, session) for session in participants))
+    for participant, failure in zip(participants.values(), failures, strict=True):
+        if failure:
+            log.warning("the next epoch may lack outside edits in the workspaces of %s: %a", participant, failure)
+
+
+async def _ask(hub: ParticipantHub, session: int) -> str:
+    """Returns what has failed, if anything."""
+
+    def request(number: int) -> Consult:
+        return Consult(session=session, request=number, what=SaveOutsideEdits())
+
+    for _ in range(_ATTEMPTS):
+        try:
+            answer = await hub.asks.ask(hub, session, request, _ANSWER_SECONDS)
+        except ApiError as error:
+            return error.message
+        if isinstance(answer, Consulted) and not answer.code:
+            return "; ".join(json.loads(answer.body)["failures"])
+    return "it has not finished in time"

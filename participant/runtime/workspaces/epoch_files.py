@@ -1,0 +1,105 @@
+"""Writes the new blobs of workspaces into an epoch's packs. It blocks, and locks no agent's store during an upload."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, cast
+
+from msgspec.structs import replace
+
+from participant.runtime.workspaces.tree_store import LOST
+from participant.snapshots.shelving import SHARED_BYTES_MIN, shelve
+from protocol.epochs.manifest import Shelf
+from protocol.errors import RecoveryError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from participant.agents.files import FilesAtCut
+    from participant.runtime.workspaces.agent_folders import AgentFolders
+    from participant.runtime.workspaces.manager import WorkspaceManager
+    from participant.snapshots.packing import Chunk, ChunkWriter, Pack
+    from participant.snapshots.shelving import ShelfPool
+    from protocol.epochs.manifest import Files
+    from protocol.ids import Digest
+
+log = logging.getLogger("cleancut.participant.files")
+
+
+class EpochFiles:
+    """The workspaces of one participant in one epoch. `put` makes a pack durable."""
+
+    def __init__(self, epoch: int, writer: ChunkWriter, put: Callable[[Pack], None], pool: ShelfPool) -> None:
+        self._epoch = epoch
+        self._writer = writer
+        self._put = put
+        self._pool = pool
+
+    def write(self, cuts: list[FilesAtCut]) -> None:
+        """Give these their records.
+
+        Raises:
+            RecoveryError: A part of a committed tree is nowhere.
+            StoreError: The store or the log's home does not work.
+        """
+        written = [self._write_or_heal(cast("WorkspaceManager", cut.owner.manager), cut) for cut in cuts]
+        self._writer.finish_pack()
+        self._upload()
+        for cut, (record, shelves) in zip(cuts, written, strict=True):
+            cut.record = replace(record, shelves=(*record.shelves, *map(_shelf, shelves)))
+
+    def _upload(self) -> None:
+        while self._writer.ready:
+            self._put(self._writer.ready.pop())
+
+    def _write_or_heal(self, manager: WorkspaceManager, cut: FilesAtCut) -> tuple[Files, list[list[Chunk]]]:
+        folders = manager.folders
+        with suppress(*LOST):
+            return self._write(manager, cut)
+        folders.with_store(partial(_read_again, folders))
+        try:
+            return self._write(manager, cut)
+        except LOST as error:
+            why = f"agent {folders.agent}: neither the log, the store nor its folder has all its files ({error})"
+            if not set(cut.wanted.trees.values()) <= set(cut.record.kept):
+                raise RecoveryError(f"{why}. Restore an earlier epoch") from None
+        log.error("%s. Repair the store from a copy", why)
+        return replace(cut.record, trees=cut.wanted.trees, behind=False), []
+
+    def _write(self, manager: WorkspaceManager, cut: FilesAtCut) -> tuple[Files, list[list[Chunk]]]:
+        folders = manager.folders
+        record, new, size = folders.with_store(partial(self._plan, manager, cut))
+        coming = shelve(((name, folders.store.get(name)) for name in new), self._writer)
+        shelves = []
+        while new and (shelf := folders.with_store(lambda: next(coming, None))):
+            shelves.append(shelf)
+            self._upload()
+        if size >= SHARED_BYTES_MIN:
+            # The next agent can name these shelves only when their pack has its name.
+            self._writer.finish_pack()
+            self._upload()
+            self._pool.shelves += map(_shelf, shelves)
+        return record, shelves
+
+    def _plan(self, manager: WorkspaceManager, cut: FilesAtCut) -> tuple[Files, list[Digest], int]:
+        folders = manager.folders
+        if (cut.owner, cut.loads) != folders.generation:
+            raise RecoveryError(f"agent {folders.agent} was restored after the cut")
+        folders.in_use = {tree: epoch for tree, epoch in folders.in_use.items() if epoch >= self._epoch}
+        in_use = [*folders.in_use, *(tree for loan in manager.undo.loans for tree in loan.trees)]
+        in_use += [tree for tracker in folders.trackers.values() for tree in tracker.in_use()]
+        record, new = folders.store.plan(cut.wanted, in_use, cut.record, self._pool)
+        return record, new, sum(map(folders.store.size_of, new))
+
+
+def _shelf(chunks: list[Chunk]) -> Shelf:
+    index, *rest = chunks
+    return Shelf(index.ref(), tuple(chunk.ref() for chunk in rest))
+
+
+def _read_again(folders: AgentFolders) -> None:
+    folders.forget_what_is_saved()
+    for tracker in folders.open().values():
+        tracker.copy.scan()

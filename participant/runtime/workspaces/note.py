@@ -1,0 +1,155 @@
+"""The note that stays with a workspace's folder: whose it is, and what was running there. All functions block.
+
+The note is an extended attribute of the folder. So it is gone when the folder is, and every process that gets the
+agent finds it. Where the system has no such attributes, it is a hidden file beside the folder.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import threading
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from protocol.system.files import write_durably
+from protocol.system.fsync import sync
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+# All extended attributes of a folder share 4 kB.
+STEPS_MAX: Final = 50
+UNSAVED_MAX: Final = 200
+_ATTRIBUTE: Final = "user.cleancut"
+_HEARTBEAT_ATTRIBUTE: Final = "user.cleancut.alive"
+_HEARTBEAT_SECONDS: Final = 0.25
+_HEARTBEAT_SLACK_NS: Final = 1_000_000_000
+
+
+class Note(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A shared folder has the note of the agent that has used it last."""
+
+    cluster: str
+    agent: str
+    first: str
+    """The tree that Cleancut found in the folder."""
+    tree: str
+    """The tree at the last save."""
+    rests: bool = False
+    """None of the agent's code runs, so whatever differs from `tree` is an outside edit."""
+    message: bytes = b""
+    turn: bytes = b""
+    wait: bytes = b""
+    """The place of the question, call, sleep or model request for which that turn waits."""
+    steps: tuple[tuple[bytes, int, bool], ...] = ()
+    """The running steps: place, start in system ticks, and whether the step is repeatable."""
+    process: str = ""
+    begun_from: tuple[str, ...] = ()
+    """What the folder held when a checkout began that has not finished."""
+    number: int = 0
+    """The newest journal entry that the folder has."""
+    since: tuple[int, ...] = ()
+    """`FileChange.since` for each of the `steps`."""
+    saved_at: int = 0
+    """`Save.at` of the last save; 0 in a note of data format 4."""
+    unsaved: tuple[int, ...] = ()
+    """The beginning of its `Save.unsaved`."""
+    fetched: tuple[str, int, int] | None = None
+    """Only if shared: the newest tree that came from another worker, its number, and the first number given here."""
+
+
+def read_note(folder: Path) -> Note | None:
+    """The note of a folder, if it has one that can be read."""
+    with suppress(AttributeError, OSError, ValueError, msgspec.MsgspecError):
+        return msgspec.msgpack.decode(os.getxattr(folder, _ATTRIBUTE), type=Note)
+    with suppress(OSError, ValueError, msgspec.MsgspecError):
+        inode, note = msgspec.msgpack.decode(_beside(folder).read_bytes(), type=tuple[int, Note])
+        # A folder that was deleted and made again may have its old number.
+        if inode == folder.stat().st_ino and any(folder.iterdir()):
+            return note
+    return None
+
+
+def write_note(folder: Path, note: Note, *, durably: bool) -> None:
+    """Replace the note. Raises `OSError`."""
+    try:
+        os.setxattr(folder, _ATTRIBUTE, msgspec.msgpack.encode(note))
+    except (AttributeError, OSError) as error:
+        if isinstance(error, OSError) and error.errno not in {errno.ENOTSUP, errno.EPERM}:
+            raise
+        write_durably(_beside(folder), msgspec.msgpack.encode((folder.stat().st_ino, note)))
+    else:
+        if durably:
+            sync(folder)
+
+
+def remove_note(folder: Path) -> None:
+    """Make it a folder like any other."""
+    for attribute in (_ATTRIBUTE, _HEARTBEAT_ATTRIBUTE):
+        with suppress(AttributeError, OSError):
+            os.removexattr(folder, attribute)
+    _beside(folder).unlink(missing_ok=True)
+
+
+def _beside(folder: Path) -> Path:
+    return folder.with_name(f".{folder.name}.cleancut")
+
+
+class Heartbeat:
+    """Stamps the time on folders in which a handler runs.
+
+    After a crash, this separates the handler's last writes from edits that were made while the program was down. It
+    uses a thread, because a handler may block the event loop.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._folders: set[Path] = set()
+        self._running = False
+
+    def start(self, folder: Path) -> None:
+        """Stamp a folder now, and until `stop`."""
+        with self._lock:
+            if folder not in self._folders:
+                _stamp(folder)
+                self._folders.add(folder)
+            if not self._running:
+                threading.Thread(target=self._run, name="cleancut workspace heartbeat", daemon=True).start()
+                self._running = True
+
+    def stop(self, folder: Path) -> None:
+        """The thread ends when no folder is left."""
+        with self._lock:
+            self._folders.discard(folder)
+
+    def _run(self) -> None:
+        while True:
+            time.sleep(_HEARTBEAT_SECONDS)
+            with self._lock:
+                folders = list(self._folders)
+                if not folders:
+                    self._running = False
+                    return
+            for folder in folders:
+                _stamp(folder)
+
+
+def _stamp(folder: Path) -> None:
+    try:
+        os.setxattr(folder, _HEARTBEAT_ATTRIBUTE, time.time_ns().to_bytes(8))
+    except (AttributeError, OSError):
+        with suppress(OSError):
+            os.utime(_beside(folder))
+
+
+def down_since(folder: Path) -> int:
+    """An instant by which the last handler in a folder had stopped; 0 if that is not known."""
+    with suppress(AttributeError, OSError):
+        return int.from_bytes(os.getxattr(folder, _HEARTBEAT_ATTRIBUTE)) + _HEARTBEAT_SLACK_NS
+    with suppress(OSError):
+        return _beside(folder).stat().st_mtime_ns + _HEARTBEAT_SLACK_NS
+    return 0

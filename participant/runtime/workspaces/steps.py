@@ -1,0 +1,286 @@
+"""Saves an agent's workspaces around its steps and waits, and replays the changes of recorded steps."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+import threading
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+import msgspec
+from blake3 import blake3
+
+from participant.agents.inner import InnerContext, top_of
+from participant.agents.steps.arguments import respelled
+from participant.agents.steps.rules import NotDone, StepCall, finished_of
+from participant.effects.entries import intent_digest, plain_name
+from participant.runtime.base.threads import in_thread
+from participant.runtime.replay.run import run_of
+from participant.runtime.workspaces.tracker import ChangeTracker, Step
+from participant.runtime.workspaces.tree_store import LOST, TreeStore
+from protocol.epochs.journal import note_in
+from protocol.errors import RecoveryError, SnapshotError, StoreError, describe
+from protocol.limits import LEFT_PROGRAMS_SECONDS
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from participant.agents.context import Context
+    from participant.agents.steps.rules import Call
+    from participant.runtime.workspaces.agent_folders import AgentFolders
+    from protocol.epochs.journal import FinishedStep, Position
+    from protocol.epochs.manifest import FileChange
+
+log = logging.getLogger("cleancut.participant.files")
+
+T = TypeVar("T")
+
+_SAVED: Final = "files "
+"""Begins the note of a step's result: the workspaces that it has changed, in brackets."""
+
+
+class StepHooks:
+    """Of one agent. It outlasts a rollback, as running steps do."""
+
+    def __init__(self, folders: AgentFolders) -> None:
+        self._folders = folders
+        self._agent = folders.agent
+        self.tasks: dict[asyncio.Task[Any], None] = {}
+        """Those of the steps that may write."""
+        self.enabled = False
+        """False in turns that do not use the folders, such as a migration."""
+        self._threads: set[threading.Event] = set()
+        self._calling: dict[Step, str] = {}
+        """Steps whose functions run, each with its `StepCall.inside`."""
+        self._waits: dict[bytes, tuple[bytes, ...]] = {}
+        """By place, each with the steps around it."""
+
+    def new_turn(self, *, enabled: bool) -> None:
+        """A run of a turn begins."""
+        self.enabled = enabled
+        self._waits.clear()
+
+    async def wait_for_leftovers(self) -> None:
+        """Wait for the steps of a turn that is over. They would write into the folder after its rollback."""
+        if self.tasks and (await asyncio.wait(self.tasks, timeout=LEFT_PROGRAMS_SECONDS))[1]:
+            names = ", ".join(task.get_name() for task in self.tasks)
+            log.warning("agent %s continues when these steps have stopped using its files: %s", self._agent, names)
+            await asyncio.wait(self.tasks)
+        for ended in list(self._threads):
+            if not await in_thread(ended.wait, LEFT_PROGRAMS_SECONDS):
+                log.warning("agent %s continues, though the thread of a stopped step may still write", self._agent)
+            self._threads.discard(ended)
+
+    # --- waits --------------------------------------------------------------------------------------------------------
+
+    async def wait(self, context: Context, of: Position, work: Callable[[], Awaitable[T]]) -> T:
+        """Wait for a person, an agent or the time. What changes in the folders meanwhile is an outside edit."""
+        if not self.enabled:
+            return await work()
+        place = _wait_place(context, of)
+        try:
+            await self._begin_wait(context, place)
+            return await work()
+        finally:
+            await self._end_wait(context, place)
+
+    async def _begin_wait(self, context: Context, place: bytes) -> None:
+        self._waits[place] = self._enclosing(context)
+        await self._rest_if_waiting(context)
+
+    async def _end_wait(self, context: Context, place: bytes) -> None:
+        # The garbage collector ends the coroutines of a loop that is gone.
+        is_collected = isinstance(sys.exception(), GeneratorExit)
+        if top_of(context).closed or self._folders.site.stopped or is_collected:
+            return
+        self._waits.pop(place, None)
+        with suppress(SnapshotError, OSError):  # the commit meets it again
+            await self._folders.for_all(lambda tracker: tracker.wake(place))
+        await self._rest_if_waiting(context)
+
+    async def _rest_if_waiting(self, context: Context) -> None:
+        waiting = {place for places in self._waits.values() for place in places}
+        if self._waits and all(step.place in waiting for step in self._calling) and not top_of(context).closed:
+            wait = next(reversed(self._waits))
+            with suppress(SnapshotError, OSError):  # the commit meets it again
+                await self._folders.for_all(lambda tracker: tracker.rest(wait))
+
+    # --- steps --------------------------------------------------------------------------------------------------------
+
+    async def enter(self, context: Context, call: StepCall) -> None:
+        """The turn has come to a step. A model request is a wait, including the pauses between its attempts."""
+        if not self.enabled:
+            return
+        if not self._may_write(call):
+            await self._begin_wait(context, _wait_place(context, call.position))
+        elif run_of(top_of(context)).has_past:
+            step = self._step(context, call, "")
+            recorded = self._recorded_places(context, call)
+            if step.place not in recorded:
+                reach = partial(ChangeTracker.reach, step=step, recorded=recorded, may_repeat=call.idempotent)
+                call.files_in_doubt = any((await self._folders.for_all(reach)).values())
+
+    async def leave(self, context: Context, call: StepCall) -> None:
+        """The step is about to return or raise."""
+        if self.enabled and not self._may_write(call):
+            await self._end_wait(context, _wait_place(context, call.position))
+
+    def respell(self, call: Call) -> None:
+        """Make the arguments of a step or question compare equal wherever the folders are."""
+        for name, path in self._folders.paths.items():
+            if (declared := respelled(call.declared, str(path), f"<workspace {name}>")) is not call.declared:
+                call.declared = declared
+                call.intent = intent_digest(declared)
+
+    def _may_write(self, call: StepCall) -> bool:
+        asks_a_model = hasattr(getattr(call.function, "__self__", None), "__cleancut_no_files__")
+        return not (asks_a_model or self._folders.files.host.migrating)
+
+    def claims(self, call: StepCall) -> None:
+        """The running task executes this step."""
+        if self._may_write(call):
+            task = cast("asyncio.Task[Any]", asyncio.current_task())
+            self.tasks[task] = None
+            task.add_done_callback(lambda _: self.tasks.pop(task, None))
+
+    def _enclosing(self, context: Context) -> tuple[bytes, ...]:
+        tokens = set()
+        while isinstance(context, InnerContext):
+            tokens.add(context.within)
+            context = context.outer
+        return tuple(step.place for step, inside in self._calling.items() if inside in tokens)
+
+    def _step(self, context: Context, call: StepCall, token: str) -> Step:
+        place = _place(call.turn_id, call.position)
+        return Step(bytes(context.message_id), place, token, call.repeatable, self._enclosing(context))
+
+    def _recorded_places(self, context: Context, call: StepCall) -> set[bytes]:
+        run = run_of(top_of(context))
+        journal = self._folders.files.host.journals.get(call.turn_id, {})
+        nested = (finished_of(entry).position for entry in run.inside if entry.ended)
+        return {_place(call.turn_id, position) for position in (*journal, *run.earlier.ranks, *nested)}
+
+    async def call(
+        self,
+        context: Context,
+        call: StepCall,
+        token: str,
+        function: Callable[..., Any],
+        make: Callable[..., Awaitable[T]],
+    ) -> T:
+        """Have `make` call a step's function, and save what that has changed. `StepCall.files` says so afterwards."""
+        if not self._may_write(call):
+            return await make(function)
+        step = self._step(context, call, token)
+        has_retries = call.repeatable and call.retry.attempts > 1
+        call.files_in_doubt = False
+        self._calling[step] = call.inside
+        try:
+            try:
+                await self._folders.for_all(lambda tracker: tracker.call(step, has_retries=has_retries))
+            except (SnapshotError, OSError) as error:
+                raise NotDone(f"its workspace is not ready: {describe(error)}") from error
+            try:
+                value = await make(function if call.is_async else partial(self._in_thread, function))
+            except Exception as error:
+                await self._returned(call, step, error)
+                raise
+            await self._returned(call, step, None)
+        except (asyncio.CancelledError, NotDone):
+            self._folders.submit_to_all(lambda tracker: tracker.given_up(step))
+            raise
+        finally:
+            self._calling.pop(step, None)
+        await self._rest_if_waiting(context)
+        return value
+
+    def _in_thread(self, function: Callable[..., T], /, *arguments: object, **keywords: object) -> T:
+        ended = threading.Event()
+        self._threads.add(ended)
+        try:
+            return function(*arguments, **keywords)
+        finally:
+            self._threads.discard(ended)
+            ended.set()
+
+    async def _returned(self, call: StepCall, step: Step, error: Exception | None) -> None:
+        waiting = {place for places in self._waits.values() for place in places}
+        waiting.update(place for other in self._calling for place in other.around)
+
+        def returned(tracker: ChangeTracker) -> bool:
+            try:
+                return tracker.returned(step, error, waiting)
+            except (SnapshotError, OSError) as failure:
+                # The step has happened, so it must get its result. The turn cannot commit until a save succeeds.
+                log.warning("agent %s: the files of step %s are not saved: %s", self._agent, call.name, failure)
+                return True
+
+        changed = await self._folders.for_all(returned)
+        call.files = f"{_SAVED}[{' '.join(name for name, has_changes in changed.items() if has_changes)}]"
+
+    async def recorded(self, context: Context, call: StepCall, token: str, result: FinishedStep | None) -> bool:
+        """A step gets its recorded result; None: its error. Returns False if it must be called again for its files.
+
+        Raises:
+            RecoveryError: Its files are not here, and it must not be repeated.
+        """
+        if call.files or not self._may_write(call) or context.closed:
+            return True
+        site = self._folders.site
+        step = self._step(context, call, token)
+        recorded = self._recorded_places(context, call)
+        note = "" if result is None else note_in(result.reason, _SAVED)
+        may_repeat = call.repeatable and site.repeats and bool(note)
+        # With a key, a turn that has committed may have made the step, and later ones may have changed its files.
+        of_other_turn = bool(call.key) and result is not None and result.message_id != call.turn_id
+
+        def replay(tracker: ChangeTracker) -> bool:
+            if may_repeat and tracker.must_repeat(step, recorded):
+                return False
+            has_changes = tracker.name in note.strip("[]").split()
+            changes = tracker.changes_of(step) if has_changes or not note else []
+            if has_changes and not changes:
+                changes = self._changes_in_original(tracker.name, token)
+            if not (changes or note) or (of_other_turn and not (changes and changes[0].before == tracker.copy.tree)):
+                return True
+            with suppress(*LOST):
+                if changes or not has_changes:
+                    return tracker.replay(step, changes, force=not may_repeat)
+            name = plain_name(call.name)
+            why = f"step {name} has changed files of self.{tracker.name} that no log or epoch here has"
+            if not (may_repeat or of_other_turn or site.is_trial):
+                remedy = "Run the agent where the step was done, or drop the message"
+                raise RecoveryError(f"agent {self._agent}: {why}. {remedy}")
+            outcome = "it is called again" if may_repeat else "the turn continues without them"
+            log.warning("agent %s: %s; %s", self._agent, why, outcome)
+            return not may_repeat
+
+        replayed = all((await self._folders.for_all(replay)).values())
+        await self._rest_if_waiting(context)
+        return replayed
+
+    def _changes_in_original(self, field: str, token: str) -> list[FileChange]:
+        """A fork has the result of a step that its original has finished after the epoch. Copy its change set."""
+        folders = self._folders
+        if (pages := folders.site.original_pages()) is None:
+            return []
+        original = TreeStore(self._agent, folders.site, pages, lambda: None)
+        original.stored = folders.files.stored
+        with suppress(StoreError), original.opened():
+            changes = original.journal(field).changes_of(token, b"")
+            for change in changes:
+                folders.store.fetch(change.before, original.get)
+                folders.store.fetch(change.after, original.get)
+            return changes
+        return []
+
+
+def _wait_place(context: Context, position: Position) -> bytes:
+    return _place(context.turn_id + context.within.encode(), position)
+
+
+def _place(turn: bytes, position: Position) -> bytes:
+    return blake3(msgspec.msgpack.encode((bytes(turn), position))).digest(12)

@@ -1,0 +1,452 @@
+"""Records the change sets of a turn in one workspace, and replays or reverts them. It blocks.
+
+A save costs one ``lstat`` for each file, so a private folder is not saved before a step: what the handler has written
+since the last save belongs to that step's change set. A replay discards the handler's repeated writes, and applies
+the change set. In a shared folder nothing may be discarded, so it is also saved before each step.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from participant.runtime.workspaces import children
+from participant.runtime.workspaces.note import STEPS_MAX
+from participant.runtime.workspaces.tree_store import LOST
+from participant.runtime.workspaces.working_copy import shown_paths
+from protocol.epochs.manifest import FileChange
+from protocol.trees import journal, merge
+from protocol.trees.journal import CHECKOUT, COMMIT, FAILED, HANDLER, IN_LINE, INTERRUPTED, OUTSIDE, STEP, Entangled
+from protocol.trees.merge import ChangeSet
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Sequence
+
+    from participant.runtime.workspaces.working_copy import WorkingCopy
+    from protocol.trees.merge import Merged
+
+PARKED: Final = b"parked"
+"""The place of the wait for a decision about a step."""
+_UNDO: Final = b"undo"
+"""The place of the checkout of an undo, a redo or a copy."""
+
+
+class Step(msgspec.Struct, frozen=True):
+    """A step, as far as files go."""
+
+    message: bytes
+    place: bytes
+    token: str
+    repeatable: bool
+    around: tuple[bytes, ...] = ()
+    """The places of the steps inside which it was taken."""
+
+
+class _Run(msgspec.Struct):
+    """What is remembered of one run of a turn, up to its next commit. All numbers are those of journal entries."""
+
+    start: int = 0
+    section: int = 0
+    """Changes after this number belong to the next step."""
+    passed: set[bytes] = set()
+    """The places of the waits and steps that are over."""
+    since: dict[bytes, int] = {}
+    """By place: where a step's change set begins."""
+    first_attempt: dict[bytes, int] = {}
+    """By place: where the first attempt of a step with retries began."""
+    replayed: set[int] = set()
+    superseded: list[ChangeSet] = []
+    """The parts of replayed change sets that outside edits have replaced. An undo reports them as conflicts."""
+    entangled: Entangled | None = None
+    provisional: dict[bytes, FileChange] = {}
+    """By place: the replay of a step that may turn out not to have happened."""
+
+
+class ChangeTracker:
+    """One field of one agent."""
+
+    def __init__(self, copy: WorkingCopy) -> None:
+        self.copy = copy
+        self.name = copy.name
+        self._store = copy.store
+        self._committed = ""
+        self._run = _Run()
+        self._running: dict[bytes, Step] = {}
+
+    def in_use(self) -> list[str]:
+        """The trees that are needed, although neither the state nor the journal may name them."""
+        return [*self.copy.in_use(), *(tree for tree, _ in self._run.superseded)]
+
+    # --- turns --------------------------------------------------------------------------------------------------------
+
+    def begin(self, committed: str, turn: bytes, message: bytes, open_turns: Container[bytes], *, rests: bool) -> None:
+        """Bring the folder into line with the state, for a run of a turn or, without `turn`, for a read.
+
+        With `rests`, none of the agent's own code will run.
+        """
+        copy = self.copy
+        copy.attach(committed, open_turns)
+        self._committed = committed
+        changes = copy.journal.rollback(committed, turn).changes
+        is_restore = any(change.kind == COMMIT and change.turn != turn for change in changes)
+        is_open = copy.note.turn in open_turns and (copy.note.wait or any(map(journal.by_agent, changes)))
+        if is_open and not turn and not is_restore:
+            # The turn waits, perhaps for a decision about a step, and people must see what it has left.
+            copy.write_note(rests=True, wait=copy.note.wait or PARKED, durably=True)
+            return
+        resumes = copy.note.turn == turn and copy.note.rests and copy.note.wait != PARKED
+        copy.note = replace(copy.note, wait=b"")
+        if is_restore:
+            copy.roll_back(committed, turn, "a restore")
+        elif not copy.shared or any(change.place == _UNDO for change in changes):
+            copy.roll_back(committed, turn, "" if resumes else "an interrupted turn")
+        self._checkpoint(IN_LINE, committed, turn)
+        self._new_run()
+        copy.write_note(rests=rests, turn=turn, message=message, durably=True)
+
+    def _new_run(self) -> None:
+        self._run = _Run(start=self._store.count, section=self._store.count)
+
+    def _checkpoint(self, kind: str, committed: str, open_turn: bytes = b"") -> None:
+        checkpoint = self.copy.journal.checkpoint(committed, open_turn)
+        if checkpoint is None or checkpoint is not self.copy.journal.head:
+            self.copy.record(kind, token=committed)
+
+    def commit(self, assigned: str, *, last: bool) -> tuple[str, list[ChangeSet]]:
+        """Prepare a commit, and return the tree and the turn's change sets.
+
+        Args:
+            assigned: A tree that the handler has assigned to the field, if any.
+            last: The handler has ended.
+        """
+        copy = self.copy
+        self._end_section(b"")
+        if assigned and assigned != copy.tree:
+            copy.checkout(assigned, "an assignment to the field")
+        self._checkpoint(COMMIT, copy.tree)
+        if self._running and not last:
+            copy.write_note()
+        else:
+            copy.write_note(rests=last, steps=(), since=())
+        change_sets = [*self._run.superseded, *self.change_sets(copy.note.message, copy.note.turn)]
+        return copy.tree, merge.coalesce(change_sets)
+
+    def change_sets(self, message: bytes, turn: bytes) -> list[ChangeSet]:
+        """What a turn has changed, as far as it has not been reverted."""
+        changes = self.copy.journal.unreverted(message, turn)
+        return merge.coalesce((change.before, change.after) for change in changes)
+
+    def committed(self, tree: str, next_turn: bytes) -> None:
+        """The handler continues after `Context.commit`."""
+        self._committed = tree
+        self._new_run()
+        self.copy.write_note(turn=next_turn)
+
+    def abort(self) -> None:
+        """The turn has ended without a commit."""
+        copy = self.copy
+        copy.wait_for_programs()
+        self._end_section(b"")  # if this fails, the note still names the steps whose changes are not saved
+        turn = copy.note.turn
+        if not copy.shared or any(change.place == _UNDO for change in copy.journal.after(self._run.start)):
+            copy.roll_back(self._committed, turn, "a turn that did not commit")
+        self._checkpoint(IN_LINE, self._committed, turn)
+        copy.write_note(rests=True, steps=(), since=(), durably=True)
+
+    # --- waits --------------------------------------------------------------------------------------------------------
+
+    def rest(self, wait: bytes) -> None:
+        """The turn only waits from now on."""
+        if not self.copy.note.rests:
+            self._end_section(wait)
+        self.copy.write_note(rests=True, wait=wait)
+
+    def wake(self, ended: bytes = b"") -> None:
+        """The agent's code continues, perhaps because a wait has `ended`."""
+        copy = self.copy
+        self._run.passed.add(ended)
+        if copy.note.rests and copy.note.wait:
+            self._run.passed.add(copy.note.wait)
+            copy.save_outside_edits()
+            copy.write_note(rests=False, wait=b"", durably=True)
+
+    def save_outside_edits(self) -> None:
+        """Save the folder, if the turn waits."""
+        if self.copy.note.rests and self.copy.read_note() is not None:
+            self.copy.save_outside_edits()
+            self.copy.write_note()
+
+    def _end_section(self, place: bytes) -> None:
+        """Save what the handler has written, and take back what only repeats an earlier run over newer content."""
+        copy = self.copy
+        self.wake()
+        if copy.note.rests:
+            copy.save_outside_edits()
+        elif (change := copy.save_own_changes(place)) is not None:
+            with suppress(*LOST):
+                self._revert_repeated_writes(change)
+        self._run.section = self._store.count
+
+    def _revert_repeated_writes(self, change: FileChange) -> None:
+        copy = self.copy
+        get = self._store.get
+        newer = copy.journal.edited_ahead(get, change.message, change.turn, self._run.passed)
+        if copy.shared and change.place:
+            earlier = (old for old in copy.journal.unreverted(change.message, change.turn) if old.kind == HANDLER)
+            newer |= journal.paths_of(get, (old for old in earlier if old.place == change.place and old != change))
+        written = journal.paths_of(get, [change]) if newer else set()
+        if repeated := merge.overlapping(written, newer):
+            without = merge.revert(self._store, [(change.before, change.after)], copy.tree, keep=written - repeated)
+            copy.checkout(without.tree, "")
+            for earlier in copy.journal.by_message[change.message]:
+                if earlier.kind == HANDLER and earlier.place == change.place and not copy.shared:
+                    self._note_superseded((earlier.before, earlier.after), repeated)
+                    break
+
+    def _note_superseded(self, change_set: ChangeSet, paths: set[bytes]) -> None:
+        before, after = change_set
+        self._run.superseded.append((merge.apply(self._store, change_set, before, keep=paths).tree, after))
+
+    # --- calling steps ------------------------------------------------------------------------------------------------
+
+    def _beside(self, step: Step) -> list[Step]:
+        return [other for place, other in self._running.items() if place != step.place and place not in step.around]
+
+    def call(self, step: Step, *, has_retries: bool) -> None:
+        """The function of a step is about to be called."""
+        copy = self.copy
+        run = self._run
+        self.wake()
+        if copy.shared:
+            self._end_section(step.place)
+        elif (provisional := run.provisional.pop(step.place, None)) is not None:
+            self._revert([provisional], "a step that did not happen")
+            run.replayed.difference_update(provisional.copies)
+        elif step.place in run.first_attempt:
+            self._revert_failed_attempts(step)
+        if has_retries and step.place not in run.first_attempt and not copy.shared:
+            copy.save_own_changes()
+            run.first_attempt[step.place] = self._store.count
+        run.since.setdefault(step.place, run.section)
+        self._running[step.place] = step
+        copy.claim.running_steps = len(self._running)
+        if not copy.note.rests:
+            self._note_steps([*copy.note.steps, (step.place, children.ticks(), step.repeatable)])
+
+    def _note_steps(self, steps: Sequence[tuple[bytes, int, bool]]) -> None:
+        steps = steps[-STEPS_MAX:]
+        since = tuple(self._run.since.get(place, self._run.start) for place, _, _ in steps)
+        self.copy.write_note(steps=tuple(steps), since=since)
+
+    def _revert_failed_attempts(self, step: Step) -> None:
+        """Let a retry find what the first attempt has found, unless the work of other steps is mixed in."""
+        copy = self.copy
+        start = self._run.first_attempt[step.place]
+        others = (change for change in copy.journal.after(start) if change.place != step.place)
+        if self._beside(step) or any(change.kind in journal.STEP_ENDS or change.copies for change in others):
+            return
+        copy.wait_for_programs()
+        self._revert([*filter(journal.by_agent, copy.journal.after(start))], "a step's next attempt")
+
+    def _revert(self, changes: list[FileChange], why: str) -> None:
+        """Revert changes of a step that is about to be called again. It was not running since the last save."""
+        if self._running or self.copy.note.steps:
+            late = self.copy.save_own_changes()
+            if late is not None and not self._running:  # the program of a step that timed out has written on
+                changes = [*changes, late]
+        else:
+            self.copy.save_outside_edits()
+        change_sets = [(change.before, change.after) for change in changes]
+        self.copy.checkout(merge.revert(self._store, change_sets, self.copy.tree).tree, why)
+
+    def returned(self, step: Step, error: Exception | None, waiting: Container[bytes]) -> bool:
+        """The function has returned or raised. Returns whether the step has a change set.
+
+        Args:
+            step: The step.
+            error: What it has raised.
+            waiting: The places of running steps that write nothing, since they wait for something inside them.
+        """
+        copy = self.copy
+        self._stop(step)
+        beside = [other for other in self._beside(step) if other.place not in waiting and error is None]
+        has_changes = self._record_end(step, STEP if error is None else FAILED, beside)
+        self._run.passed.add(PARKED)
+        steps = list(copy.note.steps)
+        if not isinstance(error, TimeoutError):  # else what it has started may still run
+            # A server that this step has left running is no remnant of the steps around it.
+            now = children.ticks()
+            steps = [
+                (place, now if place in step.around else ticks, repeatable)
+                for place, ticks, repeatable in steps
+                if place != step.place
+            ]
+        self._note_steps(steps)
+        return has_changes
+
+    def given_up(self, step: Step) -> None:
+        """The wait for the function was cancelled."""
+        if step.place in self._running:
+            self._stop(step)
+            self.copy.wait_for_programs()
+            if not self.copy.note.rests:
+                self._record_end(step, INTERRUPTED, [])
+                self.copy.write_note()
+
+    def _stop(self, step: Step) -> None:
+        self._running.pop(step.place, None)
+        self.copy.claim.running_steps = len(self._running)
+
+    def _record_end(self, step: Step, kind: str, beside: list[Step]) -> bool:
+        copy = self.copy
+        self.wake()
+        if copy.note.rests:  # the step has outlived its turn, so no rollback is meant for it
+            copy.save_outside_edits()
+            return False
+        copy.save_own_changes()
+        since = self._run.since.get(step.place, self._run.start)
+        has_changes = any(map(journal.by_agent, copy.journal.after(since)))
+        # Even an empty change set must replace that of an earlier call.
+        is_needed = has_changes or bool(self.changes_of(step))
+        if is_needed:
+            copy.record(
+                kind,
+                place=step.place,
+                since=since,
+                token=step.token,
+                beside=tuple(other.place for other in beside if has_changes),
+                repeatable=all(other.repeatable for other in (step, *beside)),
+            )
+        self._run.section = self._store.count
+        return is_needed
+
+    # --- replaying steps ----------------------------------------------------------------------------------------------
+
+    def changes_of(self, step: Step) -> list[FileChange]:
+        """See `Journal.changes_of`."""
+        return self.copy.journal.changes_of(step.token, step.place)
+
+    def _entangled(self, step: Step, recorded: Container[bytes]) -> Entangled:
+        # It is decided once for each run, since the steps that are called again change the evidence.
+        if self._run.entangled is None:
+            self._run.entangled = self.copy.journal.entangled(step.message, recorded, self._run.start)
+        return self._run.entangled
+
+    def must_repeat(self, step: Step, recorded: Container[bytes]) -> bool:
+        """Whether a recorded step's change set may include the half-done work of an interrupted step."""
+        return not self.copy.shared and step.place in self._entangled(step, recorded).repeat
+
+    def reach(self, step: Step, recorded: Container[bytes], *, may_repeat: bool) -> bool:
+        """A replay has come to a step without a recorded result. Returns whether its files put it in doubt."""
+        copy = self.copy
+        if copy.shared:
+            return False
+        entangled = self._entangled(step, recorded)
+        in_doubt = step.place in entangled.in_doubt
+        with suppress(*LOST):  # the steps of these changes meet it again
+            # What has ended beside its earlier call comes first, whichever step the replay reaches first.
+            for other in copy.journal.step_ends(step.message):
+                if step.place in other.beside and other.place in recorded and other.place not in entangled.repeat:
+                    self._apply(step, copy.journal.changes_of("", other.place), force=False)
+            changes = self.changes_of(step)
+            if changes and (in_doubt or not may_repeat):
+                # Resolvers and people decide by what the step has left.
+                section = self._run.section
+                self._apply(step, changes, force=True)
+                for change in copy.journal.after(section):
+                    if changes[-1].number in change.copies:
+                        self._run.provisional[step.place] = change
+                self._run.since.setdefault(step.place, section)
+        return in_doubt
+
+    def replay(self, step: Step, changes: list[FileChange], *, force: bool) -> bool:
+        """Apply the change set of a recorded step. Raises one of `LOST`.
+
+        Returns False, and applies nothing, if its paths have changed since. With `force`, it replaces the agent's
+        own later changes instead.
+        """
+        if self._run.provisional.pop(step.place, None) is not None:
+            self._run.passed.add(PARKED)
+            self.copy.save_outside_edits()
+        return self._apply(step, changes, force=force)
+
+    def _apply(self, step: Step, changes: list[FileChange], *, force: bool) -> bool:
+        copy = self.copy
+        run = self._run
+        self.wake()
+        changes = [change for change in changes if self._is_missing(change)]
+        if self._beside(step) and not changes:
+            return True
+        if copy.shared:
+            self._end_section(step.place)
+        else:
+            copy.save_own_changes()
+        target = copy.tree
+        if not self._beside(step):
+            repeated = filter(journal.by_agent, copy.journal.after(run.section))
+            target = merge.revert(self._store, [(change.before, change.after) for change in repeated], target).tree
+        why = ""
+        for change in changes:
+            change_set = self._change_set(change)
+            keep = copy.journal.superseded(self._store.get, change) if change.before != change.after else set()
+            merged = merge.apply(self._store, change_set, target, keep=keep)
+            if merged.conflicts and not force:
+                copy.write_note()
+                return False
+            if merged.conflicts:
+                why = "a step from before other turns"
+                merged = self._force(change, target, merged.conflicts, keep)
+            if keep:
+                self._note_superseded(change_set, keep)
+            target = merged.tree
+        copies = {number for change in changes for number in (change.number, *change.copies)}
+        if copies or target != copy.tree:
+            copy.checkout(target, why, copies=tuple(sorted(copies)))
+        run.replayed |= copies
+        run.section = self._store.count
+        copy.write_note()
+        return True
+
+    def _is_missing(self, change: FileChange) -> bool:
+        if self._run.replayed.issuperset(change.copies or [change.number]):
+            return False
+        return not (self.copy.shared and self.copy.journal.is_applied(change))
+
+    def _change_set(self, change: FileChange) -> ChangeSet:
+        if not change.kind:
+            # In data format 4, the change of a step includes those that were recorded while it ran.
+            included = [other for other in self.copy.journal.after(change.since) if other.number < change.number]
+            if included:
+                return included[-1].after, change.after
+        return change.before, change.after
+
+    def _force(self, change: FileChange, tree: str, conflicts: list[bytes], keep: set[bytes]) -> Merged:
+        edits = (later for later in self.copy.journal.after(change.number) if journal.kind_of(later) == OUTSIDE)
+        edited = merge.overlapping(conflicts, journal.paths_of(self._store.get, edits))
+        merged = merge.apply(self._store, self._change_set(change), tree, overwrite=True, keep=keep | edited)
+        if left := edited.union(merged.conflicts):
+            self.copy.notices.append(f"Later changes stay in place of a recorded step's: {shown_paths(left)}.")
+        return merged
+
+    # --- undo, redo and copy ------------------------------------------------------------------------------------------
+
+    def earlier_undos(self) -> list[FileChange]:
+        """The checkouts that earlier runs of this turn have made in `undo`."""
+        changes = self.copy.journal.by_message.get(self.copy.note.message, ())
+        return [change for change in changes if change.place == _UNDO]
+
+    def undo(self, change_sets: Sequence[ChangeSet], why: str, *, overwrite: bool) -> tuple[ChangeSet, list[bytes]]:
+        """Revert change sets, and prepare the commit. Returns the change that this has made, and the conflicts."""
+        copy = self.copy
+        copy.save_outside_edits()
+        # After a restore the command runs again, but permission to overwrite was given only for what was there.
+        keep = {path for undo in self.earlier_undos() for path in copy.journal.superseded(self._store.get, undo)}
+        before = copy.tree
+        target, conflicts = merge.revert(self._store, change_sets, before, overwrite=overwrite, keep=keep)
+        conflicts += copy.checkout(target, why, CHECKOUT, place=_UNDO)
+        copy.record(COMMIT, token=target)
+        copy.write_note()
+        return (before, target), conflicts

@@ -1,0 +1,378 @@
+"""Keeps a folder, its note and its journal (`protocol.trees.journal`) in agreement.
+
+It blocks, and is used inside `TreeStore.opened`. A kill may come anywhere, so the order of writes is always: the
+journal, the files, the note. A note that is behind the journal thus means that files are still to be written. That one
+rule finishes an interrupted checkout, fills the folder on a new worker, and updates the folder that an agent returns to.
+"""
+
+from __future__ import annotations
+
+import shlex
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
+
+from participant.runtime.workspaces import attribution, children
+from participant.runtime.workspaces.folder import Save
+from participant.runtime.workspaces.note import UNSAVED_MAX, Note, down_since, read_note, write_note
+from participant.runtime.workspaces.tree_store import LOST
+from participant.state.warn_once import warn_once
+from protocol.epochs.manifest import FileChange, Replaced
+from protocol.errors import ConfigError
+from protocol.trees import merge
+from protocol.trees.diff import as_text
+from protocol.trees.journal import CHECKOUT, HANDLER, IN_LINE, INTERRUPTED, OUTSIDE, ROLLBACK
+from protocol.trees.nodes import EMPTY
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Container
+
+    from participant.runtime.workspaces.claims import Claim
+    from participant.runtime.workspaces.folder import Folder
+    from participant.runtime.workspaces.note import Heartbeat
+    from participant.runtime.workspaces.tree_store import TreeStore
+    from protocol.trees.journal import Journal
+
+_PATHS_SHOWN: Final = 10
+
+
+def shown_paths(paths: Collection[bytes]) -> str:
+    """Some paths, for a message."""
+    text = ", ".join(as_text(path) for path in sorted(paths)[:_PATHS_SHOWN])
+    return f"{text} and {len(paths) - _PATHS_SHOWN:,} more" if len(paths) > _PATHS_SHOWN else text
+
+
+class WorkingCopy:
+    """The folder of one field of one agent. `owner` is a note with the cluster, the agent and the process."""
+
+    def __init__(
+        self, name: str, folder: Folder, store: TreeStore, claim: Claim, owner: Note, heartbeat: Heartbeat
+    ) -> None:
+        self.name = name
+        self.folder = folder
+        self.store = store
+        self.claim = claim
+        self.shared = claim.shared
+        self.note = self._owner = owner
+        self._heartbeat = heartbeat
+        self._recorded = Save("")
+        self._scanned = Save("")
+        self._synced = ""
+        self.notices: list[str] = []
+        """For the task's history. The caller takes them out."""
+
+    @property
+    def journal(self) -> Journal:
+        return self.store.journal(self.name)
+
+    @property
+    def tree(self) -> str:
+        """The folder's content according to the journal."""
+        return self._recorded.tree
+
+    def in_use(self) -> list[str]:
+        """The trees on whose blobs the next save relies."""
+        return [self.tree, self._scanned.tree]
+
+    def release(self) -> None:
+        """Give the folder up."""
+        self._heartbeat.stop(self.folder.path)
+        self.claim.release()
+
+    # --- saving -------------------------------------------------------------------------------------------------------
+
+    def scan(self) -> str:
+        """Store the folder's content, without a journal entry."""
+        began = attribution.file_clock()
+        try:
+            self._scanned = Save(self.folder.save(), began, self.folder.unsaved())
+        except Exception:
+            self.folder.forget()  # it would rely on blobs that belong to no tree
+            raise
+        for path, why in list(self.folder.skipped.items())[:_PATHS_SHOWN]:
+            warn_once(f"workspace {self.name} of an agent {self.store.agent.partition('/')[0]}: {path}: {why}")
+        return self._scanned.tree
+
+    def record(self, kind: str, after: str = "", place: bytes = b"", **details: Any) -> FileChange:  # noqa: ANN401
+        """Append a change from `tree` to `after`. The `details` are fields of `FileChange`."""
+        change = FileChange(
+            self.name, self.note.message, self.tree, after or self.tree, place, turn=self.note.turn, kind=kind
+        )
+        self._recorded = self._recorded._replace(tree=change.after)
+        return self.store.record(replace(change, **details))
+
+    def save_outside_edits(self) -> None:
+        """Record all that has changed as somebody else's work."""
+        self.scan()
+        self._record_outside()
+
+    def _record_outside(self) -> None:
+        if self._scanned.tree != self.tree:
+            self.record(OUTSIDE, self._scanned.tree, self.note.wait)
+        self._recorded = self._scanned
+
+    def save_own_changes(self, place: bytes = b"") -> FileChange | None:
+        """Record all that has changed as the agent's work."""
+        self.scan()
+        return self._record_own(place)
+
+    def _record_own(self, place: bytes = b"", outside: Collection[bytes] = ()) -> FileChange | None:
+        present = self._scanned.tree
+        if present != self.tree:
+            exempt = attribution.not_by_agent(self.store.get, self.folder.path, self._recorded, self._scanned)
+            if exempt:
+                self.notices.append(f"Will not be reverted, since unsaved files are involved: {shown_paths(exempt)}.")
+            if exempt or outside:
+                without = merge.revert(self.store, [(self.tree, present)], present, keep={*exempt, *outside})
+                self.record(OUTSIDE, without.tree)
+        change = self.record(HANDLER, present, place) if present != self.tree else None
+        self._recorded = self._scanned
+        return change
+
+    def write_note(self, *, durably: bool = False, **changes: Any) -> None:  # noqa: ANN401 - fields of the note
+        """Make the journal durable, and note that the folder has all of it."""
+        head = self.journal.head
+        tree, saved_at, unsaved = self._recorded
+        number = head.number if head else 0
+        note = replace(self.note, tree=tree, saved_at=saved_at, unsaved=unsaved[:UNSAVED_MAX], number=number, **changes)
+        if note.rests and not self.note.rests:
+            with suppress(*LOST):
+                self.folder.sync_changes(self._synced, tree)
+        if note.rests or self.note.rests:
+            self._synced = tree
+        self._write(note, durably=durably)
+
+    def _write(self, note: Note, *, durably: bool) -> None:
+        self.store.flush()
+        path = self.folder.path
+        other = read_note(path) if self.shared else None
+        if other is None or other.cluster != note.cluster:
+            write_note(path, note, durably=durably)
+        elif other.agent == note.agent or not other.begun_from:  # else its agent needs it to finish a checkout
+            fetched = max(note.fetched, other.fetched, key=lambda found: found[1] if found else -1)
+            number = note.number if note.begun_from else max(note.number, other.number)
+            write_note(path, replace(note, number=number, fetched=fetched), durably=durably)
+        self.note = note
+        if note.rests or self.shared:
+            self._heartbeat.stop(path)
+        else:
+            self._heartbeat.start(path)
+
+    # --- writing files ------------------------------------------------------------------------------------------------
+
+    def checkout(self, target: str, why: str, kind: str = CHECKOUT, **details: Any) -> list[bytes]:  # noqa: ANN401
+        """Record a change to `target`, and make it. The folder must just have been saved.
+
+        Returns the paths that were left alone. Without `why`, the history is not told what is displaced.
+        """
+        if target == self.tree:
+            self.record(kind, **details)
+            return []
+        self.store.secure(target)
+        self.write_note(begun_from=(self.tree,), durably=True)
+        self._keep_displaced(target, why)
+        self.record(kind, target, **details)
+        self.store.flush()
+        try:
+            left = self.folder.checkout(target)
+        except Exception:
+            # The journal must say how far it has come, so that a rollback can take exactly that back.
+            self.record(CHECKOUT, self.scan())
+            self.write_note(begun_from=(), durably=True)
+            raise
+        if self.claim.running_steps:
+            self.save_own_changes()
+        else:
+            self.save_outside_edits()
+        self.write_note(begun_from=())
+        return left
+
+    def _keep_displaced(self, target: str, why: str) -> None:
+        present = self._scanned.tree
+        displaced = [path for path, old, _ in merge.changed_entries(self.store.get, present, target) if old]
+        if displaced:
+            command = self._set_aside(present, why or "a replay")
+            if why:
+                self.notices.append(f"Files were replaced because of {why}. {command}: {shown_paths(displaced)}.")
+
+    def _set_aside(self, tree: str, why: str) -> str:
+        """Keep a tree for as long as epochs are kept, and say how to get it."""
+        self.store.set_aside(Replaced(self.name, tree, time.time_ns(), why))
+        options = f"{shlex.quote(self.store.agent)} --field {self.name} --tree {tree[3:15]}"
+        return f"After the next epoch, `cleancut files get {options} --out FOLDER` retrieves them"
+
+    def roll_back(self, committed: str, open_turn: bytes, why: str) -> None:
+        """Revert the agent's changes that the state `committed` does not include."""
+        rollback = self.journal.rollback(committed, open_turn)
+        if not rollback.change_sets:
+            return
+        target = self.tree
+        conflicts: set[bytes] = set()
+        unknown = False
+        for before, after in reversed(rollback.change_sets):
+            is_gap = (before, after) in rollback.gaps
+            if is_gap and self.shared:
+                unknown = True
+                continue
+            try:
+                changed = merge.file_changes_only(self.store, before, after) if is_gap else after
+                target, found = merge.revert(self.store, [(before, changed)], target)
+                conflicts.update(found)
+            except LOST:
+                unknown = True
+        conflicts.update(self.checkout(target, why, ROLLBACK, since=rollback.since))
+        if unknown:
+            command = self._set_aside(committed or EMPTY, "changes of unknown origin")
+            self.notices.append(f"Changes of unknown origin stay, so the saved files may differ. {command}.")
+        if conflicts and why:
+            self.notices.append(f"Not reverted, because somebody else has changed them: {shown_paths(conflicts)}.")
+
+    def wait_for_programs(self) -> None:
+        """End or wait for the programs that interrupted steps have left running."""
+        note = self.note
+        # The programs of a step that still runs, perhaps for another agent, would look the same.
+        if note.steps and not note.rests and not self.claim.folder_has_running_steps():
+            since = min(ticks for _, ticks, _ in note.steps)
+            repeatable = all(repeatable for _, _, repeatable in note.steps)
+            children.outlast(self.folder.path, note.process, since, end=repeatable)
+
+    # --- attaching ----------------------------------------------------------------------------------------------------
+
+    def read_note(self) -> Note | None:
+        """The folder's note, if it is of this cluster. Raises `ConfigError` if the folder is another agent's."""
+        found = read_note(self.folder.path)
+        if found is None or found.cluster != self._owner.cluster:
+            return None
+        if found.agent != self._owner.agent and not self.shared:
+            raise ConfigError(
+                "workspace",
+                f"{self.store.agent} cannot have {str(self.folder.path)!r}, which is the workspace of {found.agent}: "
+                "put {kind} and {name} into the pattern, declare it with shared=True, or move that folder away",
+            )
+        return found
+
+    def attach(self, committed: str, open_turns: Container[bytes]) -> None:
+        """Reconcile the journal with whatever has happened to the folder since the agent last used it."""
+        found = self.read_note()
+        own_number = self.note.number
+        if found is not None and found.agent == self._owner.agent:
+            self.note = found
+            self.wait_for_programs()
+        present = self.scan()
+        if found is None:
+            self.note = replace(self._owner, first=present, tree=present, rests=True, saved_at=self._scanned.at)
+        elif found.agent != self._owner.agent:
+            number = max(own_number, found.number)
+            self.note = replace(
+                self._owner, first=found.first, tree=found.tree, number=number, fetched=found.fetched, rests=True
+            )
+        head = self.journal.head
+        is_behind = head is not None and head.number > self.note.number
+        self.store.count = max(self.store.count, self.note.number)
+        head = head or self._start_journal(committed, open_turns)
+        self._recorded = Save(head.after)
+        self.store.keep_nodes(head)
+        if found is None and present != EMPTY:
+            self._adopt()
+        elif found is None or is_behind:
+            self._catch_up(self.note.tree, head)
+        elif self.shared and found.fetched and found.fetched[1] < head.number < found.fetched[2]:
+            # Another agent has brought the folder to this worker, from an older save.
+            self._catch_up(found.fetched[0], head)
+        elif self.shared:
+            self._record_outside()
+        else:
+            self._attribute_by_note()
+        self._synced = self.tree
+        self.note = replace(self.note, process=self._owner.process, steps=(), since=(), begun_from=())
+
+    def _start_journal(self, committed: str, open_turns: Container[bytes]) -> FileChange:
+        tree = committed or (self._scanned.tree if self.shared else self.note.first)
+        if not (committed or self._has(tree)):
+            tree = self._scanned.tree
+        # Data format 4 has no checkpoints, but has the outside edits that open turns have seen. An empty one says
+        # that its turn has failed, and left those before it in the folder.
+        edits: list[FileChange] = []
+        for change in self.journal.after(0):
+            if change.turn in open_turns:
+                edits = [*edits, change] if change.before != change.after else []
+        for edit in edits:
+            with suppress(*LOST):
+                tree = merge.apply(self.store, (edit.before, edit.after), tree, overwrite=True).tree
+        self._recorded = Save(tree)
+        return self.record(IN_LINE, token=committed)
+
+    def _adopt(self) -> None:
+        """Nothing is known about the folder's content, so all of it stays."""
+        if self.tree not in {EMPTY, self._scanned.tree}:
+            command = self._set_aside(self.tree, "an adopted folder")
+            self.notices.append(f"{self.folder.path} was adopted as it is, in place of the saved files. {command}.")
+        self._record_outside()
+
+    def _catch_up(self, base: str, head: FileChange) -> None:
+        """Write what the journal has, and the folder does not."""
+        note = self.note
+        present = self._scanned.tree
+        self.store.secure(self.tree)
+        try:
+            if note.steps and not (note.rests or note.begun_from or self.shared):
+                # The step that was interrupted here has been dealt with elsewhere.
+                before = Save(base, note.saved_at, note.unsaved)
+                keep = attribution.not_by_agent(self.store.get, self.folder.path, before, self._scanned)
+                changed = merge.file_changes_only(self.store, base, present)
+                present = merge.revert(self.store, [(base, changed)], present, keep=keep).tree
+            target, conflicts = merge.apply(self.store, (base, self.tree), present, resume=bool(note.begun_from))
+        except LOST:
+            self._adopt()
+            return
+        if conflicts:
+            command = self._set_aside(self.tree, "outside edits")
+            self.notices.append(f"Outside edits stay in place of saved files. {command}: {shown_paths(conflicts)}.")
+        if target != self._scanned.tree or note.begun_from:
+            self._keep_displaced(target, "" if note.begun_from else "the agent's work on another worker")
+            begun_from = (*note.begun_from[:1], *note.begun_from[1:][-2:], self._scanned.tree)
+            self._write(replace(note, begun_from=begun_from), durably=True)
+            self.folder.checkout(target, [tree for tree in note.begun_from if self._has(tree)])
+            self.scan()
+        if not note.message:
+            self.note = replace(self.note, message=head.message, turn=head.turn)
+        if self.shared:
+            arrival = self.record(OUTSIDE)
+            first_here = note.fetched[2] if note.fetched and note.fetched[0] == base else arrival.number
+            self.note = replace(self.note, fetched=(head.after, head.number, first_here))
+        self._record_outside()
+
+    def _attribute_by_note(self) -> None:
+        note = self.note
+        present = self._scanned.tree
+        if note.tree != self.tree:
+            try:
+                merge.changed_paths(self.store.get, note.tree, present)
+            except LOST:
+                self._adopt()
+                return
+            # The entries that lead to the note's tree are on another worker. This one makes the gap visible.
+            self._recorded = Save(note.tree)
+            self.record(OUTSIDE)
+        self._recorded = Save(note.tree, note.saved_at, note.unsaved)
+        count = self.store.count
+        if note.rests:
+            self._record_outside()
+        elif not note.saved_at:
+            self.record(HANDLER, merge.file_changes_only(self.store, self.tree, present))
+            self._record_outside()
+        elif note.steps:
+            self._record_own()
+        else:
+            paths = merge.changed_paths(self.store.get, self.tree, present)
+            self._record_own(outside=attribution.changed_after(self.folder.path, paths, down_since(self.folder.path)))
+        for (place, _, _), since in zip(note.steps, note.since or [count] * len(note.steps), strict=True):
+            self.record(INTERRUPTED, place=place, since=since)
+
+    def _has(self, tree: str) -> bool:
+        with suppress(*LOST):
+            self.store.secure(tree)
+            return True
+        return False

@@ -1,0 +1,208 @@
+"""The journal of a workspace: who has changed the folder, in order. Pure.
+
+Each `FileChange` leads from the tree of the previous one to the next, and is either the agent's or an outside edit.
+*Checkpoints* tie the journal to the agent's state. To bring the folder into line with any state, the agent's changes
+since that state's checkpoint are reverted. A revert is a change of the agent too, so the journal only grows, and a
+restore can also go forward again.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from protocol.trees.merge import ChangeSet, changed_paths, overlapping
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Iterable, Iterator
+
+    from protocol.epochs.manifest import FileChange
+    from protocol.trees.nodes import Get
+
+COMMIT: Final = "commit"
+"""A checkpoint: a turn is about to commit `FileChange.token` as the field's value."""
+IN_LINE: Final = "in-line"
+"""A checkpoint: nothing in the folder has to be reverted if the field's value is `FileChange.token`."""
+OUTSIDE: Final = "outside"
+"""Somebody else's edit. `FileChange.place` is the wait during which it was made, if any."""
+HANDLER: Final = "handler"
+"""What the agent's code has written before the wait, step or commit at `FileChange.place`."""
+STEP: Final = "step"
+FAILED: Final = "failed"
+INTERRUPTED: Final = "interrupted"
+"""These three end a step's call. Its change set is all of the agent's changes after `FileChange.since`."""
+CHECKOUT: Final = "checkout"
+"""Cleancut has written files for the agent. In a replay, `FileChange.copies` names the original changes."""
+ROLLBACK: Final = "rollback"
+"""Cleancut has reverted the agent's changes after `FileChange.since`."""
+
+CHECKPOINTS: Final = frozenset({COMMIT, IN_LINE})
+STEP_ENDS: Final = frozenset({STEP, FAILED, INTERRUPTED})
+
+
+def kind_of(change: FileChange) -> str:
+    """Data format 4 has no kinds. It has only steps, and outside edits, which name a turn."""
+    return change.kind or (OUTSIDE if change.turn else STEP)
+
+
+def by_agent(change: FileChange) -> bool:
+    """Whether a rollback reverts this change."""
+    return kind_of(change) != OUTSIDE and change.kind not in CHECKPOINTS
+
+
+class Rollback(NamedTuple):
+    """What separates a folder from a state."""
+
+    since: int
+    changes: list[FileChange]
+    """All journal entries after the state's checkpoint."""
+    change_sets: list[ChangeSet]
+    """What to revert, oldest first."""
+    gaps: set[ChangeSet]
+    """Those of them of which the journal knows nothing, because they were made on another worker."""
+
+
+class Entangled(NamedTuple):
+    """What to do about steps whose change sets may include the half-done work of an interrupted parallel step."""
+
+    repeat: set[bytes]
+    """The places of finished steps that are called again, instead of having their changes replayed."""
+    in_doubt: set[bytes]
+    """The places of interrupted steps whose work cannot be separated in this way."""
+
+
+class Journal:
+    """The known changes of one workspace, ordered by number. Old ones and those of other workers may be missing."""
+
+    def __init__(self) -> None:
+        self._changes: list[FileChange] = []
+        self._step_ends: dict[str | bytes, FileChange] = {}
+        self.by_message: dict[bytes, list[FileChange]] = {}
+
+    def append(self, change: FileChange) -> None:
+        """Add the newest change."""
+        self._changes.append(change)
+        self.by_message.setdefault(change.message, []).append(change)
+        if kind_of(change) in STEP_ENDS:
+            self._step_ends[change.place] = self._step_ends[change.token or change.place] = change
+
+    @property
+    def head(self) -> FileChange | None:
+        """The newest change. Those of data format 4 form no chain, and do not count."""
+        return self._changes[-1] if self._changes and self._changes[-1].kind else None
+
+    def after(self, number: int) -> list[FileChange]:
+        """The changes with higher numbers."""
+        return self._changes[bisect_right(self._changes, number, key=lambda change: change.number) :]
+
+    def checkpoint(self, committed: str, open_turn: bytes = b"") -> FileChange | None:
+        """The newest checkpoint of a state. One that an `open_turn` has prepared was never committed."""
+        for change in reversed(self._changes):
+            is_void = change.kind == COMMIT and change.turn == open_turn
+            if change.kind in CHECKPOINTS and change.token == committed and not is_void:
+                return change
+        return None
+
+    def rollback(self, committed: str, open_turn: bytes = b"") -> Rollback:
+        """The agent's changes that the state `committed` does not include."""
+        checkpoint = self.checkpoint(committed, open_turn)
+        since = checkpoint.number if checkpoint else 0
+        tree = checkpoint.after if checkpoint else committed
+        found = Rollback(since, [change for change in self.after(since) if change.kind], [], set())
+        for change in found.changes:
+            if tree and change.before != tree:
+                found.change_sets.append((tree, change.before))
+                found.gaps.add((tree, change.before))
+            if by_agent(change):
+                found.change_sets.append((change.before, change.after))
+            tree = change.after
+        return found
+
+    def unreverted(self, message: bytes, turn: bytes) -> list[FileChange]:
+        """The changes of a turn, from all of its runs, that no rollback has reverted."""
+        own = (change for change in self.by_message.get(message, ()) if change.turn == turn and by_agent(change))
+        return [change for change in own if change.kind != ROLLBACK and not self._is_reverted(change)]
+
+    def _is_reverted(self, change: FileChange) -> bool:
+        return any(_reverts(later, change) for later in self.after(change.number))
+
+    def changes_of(self, token: str, place: bytes) -> list[FileChange]:
+        """The change set of a step's newest call, with what steps inside and beside it have written meanwhile.
+
+        It is empty only if the step has never changed a file.
+        """
+        by_token = self._step_ends.get(token)
+        end = self._step_ends.get(by_token.place if by_token else place)
+        if end is None:
+            return []
+        candidates = self.by_message[end.message]
+        return [change for change in candidates if end.since < change.number <= end.number and by_agent(change)]
+
+    def _applications(self, change: FileChange) -> list[FileChange]:
+        return [change, *(later for later in self.after(change.number) if change.number in later.copies)]
+
+    def is_applied(self, change: FileChange) -> bool:
+        """Whether the folder still has a change, from its original call or from a replay."""
+        return not all(map(self._is_reverted, self._applications(change)))
+
+    def superseded(self, get: Get, change: FileChange) -> set[bytes]:
+        """The paths that others have edited while the folder had this change. A replay must not touch them."""
+        edits = (edit for applied in self._applications(change) for edit in self._edits_on_top(applied))
+        return paths_of(get, edits)
+
+    def _edits_on_top(self, change: FileChange) -> Iterator[FileChange]:
+        for later in self.after(change.number):
+            if _reverts(later, change):
+                return
+            if kind_of(later) == OUTSIDE:
+                yield later
+
+    def edited_ahead(self, get: Get, message: bytes, turn: bytes, passed: Container[bytes]) -> set[bytes]:
+        """The paths that others have edited at a point which the replay of a turn has not reached yet.
+
+        A handler that writes a draft and asks a person to edit it writes that draft again in each replay.
+        """
+        paths: set[bytes] = set()
+        written = []
+        for change in self.by_message.get(message, ()):
+            if change.turn != turn:
+                continue
+            if by_agent(change):
+                written.append(change)
+            elif change.kind == COMMIT:
+                paths |= self.superseded(get, change)
+            elif kind_of(change) == OUTSIDE and change.place and change.place not in passed:
+                edited = paths_of(get, [change])
+                # Data format 4 has not recorded what handlers wrote.
+                paths |= overlapping(edited, paths_of(get, written)) if change.kind else edited
+        return paths
+
+    def step_ends(self, message: bytes) -> list[FileChange]:
+        """The newest end of each step of a message."""
+        return [change for change in self.by_message.get(message, ()) if change is self._step_ends.get(change.place)]
+
+    def entangled(self, message: bytes, recorded: Container[bytes], until: int) -> Entangled:
+        """Decide for the steps that ended up to a number. `recorded` has the places of those with a result."""
+        witnesses: dict[bytes, list[FileChange]] = {}
+        for end in self.step_ends(message):
+            for place in end.beside if end.kind and end.number <= until else ():
+                other = self._step_ends.get(place)
+                same_call = other is not None and other.since < end.number < other.number
+                if not (other and same_call and (other.kind == FAILED or place in recorded)):
+                    witnesses.setdefault(place, []).append(end)
+        found = Entangled(set(), set())
+        for place, ends in witnesses.items():
+            if all(end.repeatable for end in ends):
+                found.repeat.update(end.place for end in ends)
+            else:
+                found.in_doubt.add(place)
+        return found
+
+
+def paths_of(get: Get, changes: Iterable[FileChange]) -> set[bytes]:
+    """All paths that these changes touch."""
+    return {path for change in changes for path in changed_paths(get, change.before, change.after)}
+
+
+def _reverts(later: FileChange, change: FileChange) -> bool:
+    return later.kind == ROLLBACK and (later.since < change.number or not change.kind)

@@ -1,0 +1,465 @@
+"""Cleancut reverts a file only if the agent has changed it, and nobody has changed it since."""
+
+# ruff: noqa: ASYNC240 - small files
+
+import asyncio
+import errno
+import json
+import random
+import re
+import shlex
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from cleancut import (
+    Agent,
+    CallFailed,
+    Context,
+    DeadLetter,
+    DidNotHappen,
+    Happened,
+    Participant,
+    Refused,
+    Rejected,
+    handler,
+    workspace,
+)
+from cleancut.adapters import model_step
+from cleancut.testing import Cluster
+from coordinator.cli.root import run
+from participant.runtime.workspaces import attribution, note
+from participant.runtime.workspaces.checkout import Checkout
+from participant.runtime.workspaces.folder import Folder
+from protocol.storage.listing import list_sizes
+from tests.folders import read, shell, write
+from tests.prerequisites import program
+from tests.waiting import until
+
+ANN = "coder/ann"
+REPOSITORY = "git init -qb main --template=; echo old > a; git add .; git commit -qm first"
+
+
+@dataclass
+class Script:
+    lines: list[str]
+
+
+async def pause() -> None:
+    """Returns at once, except for the first call. That lasts until the test creates the file ``continue``."""
+    if not Path("paused").exists():
+        Path("paused").touch()
+        await until(Path("continue").exists)
+
+
+async def tool(command: str, folder: Path) -> str:
+    output = shell(command, folder)
+    if command.endswith("# pause"):
+        await pause()
+    return output
+
+
+class Coder(Agent, kind="coder", undo=50):
+    files = workspace("./projects/{name}")
+    failure = DeadLetter()
+
+    @handler
+    async def on_script(self, ctx: Context, script: Script) -> str:
+        return [await self.run_line(ctx, line) for line in script.lines][-1] or ""
+
+    async def run_line(self, ctx: Context, line: str) -> str | None:
+        if " ||| " in line:
+            first, second = line.split(" ||| ")
+            slow = asyncio.create_task(self.run_line(ctx, first))
+            await until(Path("paused").exists)
+            await self.run_line(ctx, second)
+            Path("second has ended").touch()
+            return await slow
+        match line.partition(":"):
+            case "reject", _, _:
+                raise Rejected("as told")
+            case "ask", _, _:
+                return await ctx.ask("ready?", answer=str)
+            case "model", _, _:
+                return await model_step(pause)
+            case "handler", _, command:
+                return await tool(command, self.files.path)
+            case "once", _, command:
+                return await ctx.step(tool, command, self.files.path)
+        return await ctx.step(tool, line, self.files.path, repeatable=True)
+
+
+class Shared(Coder, kind="coder", undo=50):
+    files = workspace("./projects/ann", shared=True)
+
+
+both_kinds = pytest.mark.parametrize("kind", [Coder, Shared])
+
+
+@pytest.fixture
+def ann(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "projects/ann").mkdir(parents=True)
+    return tmp_path / "projects/ann"
+
+
+@pytest.fixture
+def repository(ann):
+    program("git")
+    shell(REPOSITORY, ann)
+    return ann
+
+
+def start(kind=Coder, **settings):
+    return Cluster(hosts=[kind], local="local", durability="turn", **settings)
+
+
+async def do(team, *lines, agent=ANN, **options):
+    return await team.call(agent, Script([*lines]), **options)
+
+
+async def until_paused(team, *lines):
+    await team.send(ANN, Script([*lines]))
+    await until(Path("paused").exists)
+
+
+async def restart(team):
+    await team.crash("p1")
+    await team.resume()
+    await team.idle()
+
+
+def parked(team):
+    return [host.parked.token for host in team.participants["p1"]._driver.roster.hosts if host.parked]
+
+
+def conflicts(report):
+    return [conflict.path for change in report.agents for conflict in change.conflicts]
+
+
+# --- undo -------------------------------------------------------------------------------------------------------------
+
+
+@both_kinds
+async def test_undo_reports_conflicts_and_overwrites_only_when_told(ann, kind):
+    async with start(kind) as team:
+        await do(team, "echo 1 | tee a b")
+        write(ann, {"b": b"edited", "c": b"added"})
+        everything = read(ann)
+        assert "conflict b" in str(await team.undo(ANN, check=True))
+        assert conflicts(await team.undo(ANN, check=True, overwrite=True)) == []
+        assert conflicts(await team.undo(ANN)) == ["b"]
+        assert read(ann) == {"b": b"edited", "c": b"added"}
+        await team.redo(ANN)
+        await team.undo(ANN, overwrite=True)
+        assert read(ann) == {"c": b"added"}
+        write(ann, {"a": b"new"})
+        assert conflicts(await team.redo(ANN)) == ["a"]
+        assert read(ann) == everything | {"a": b"new"}
+
+
+@both_kinds
+@pytest.mark.parametrize("writer", ["", "handler:"])
+async def test_an_edit_during_a_question_survives_a_replay_and_an_undo(ann, kind, writer):
+    async with start(kind) as team:
+        await team.send(ANN, Script([f"{writer}echo draft > a; echo 1 >> b", "ask", "cp a c"]))
+        await team.idle()
+        write(ann, {"a": b"edited"})
+        await restart(team)
+        await team.answer(team.questions()[0].token, "yes")
+        await team.idle()
+        assert read(ann) == {"a": b"edited", "b": b"1\n", "c": b"edited"}
+        assert conflicts(await team.undo(ANN)) == ["a"]
+        assert read(ann) == {"a": b"edited"}
+
+
+@pytest.mark.parametrize("failing", ["save", "second write"])
+async def test_an_undo_that_cannot_be_done_is_refused_and_never_retried(ann, monkeypatch, failing):
+    def full_disk(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    def fail_at_b(self, folder, entry, old, original=Checkout._write):
+        (full_disk if entry.name == b"b" else original)(self, folder, entry, old)
+
+    write(ann, {"a": b"old", "b": b"old"})
+    async with start() as team:
+        await do(team, "echo 1 | tee a b")
+        with monkeypatch.context() as patch:
+            patch.setattr(*{"save": (Folder, "save", full_disk)}.get(failing, (Checkout, "_write", fail_at_b)))
+            with pytest.raises(Refused, match="No space left"):
+                await team.undo(ANN)
+        assert read(ann) == {"a": b"1\n", "b": b"1\n"}
+        await do(team, "touch c")
+        await team.advance(600)
+        assert sorted(read(ann)) == ["a", "b", "c"]
+
+
+async def test_permissions_are_restored_and_a_persons_chmod_stays(ann):
+    shell("mkdir -m 700 keys; touch keys/a b c; chmod 600 keys/a; chmod 664 b", ann)
+    async with start() as team:
+        await do(team, "rm -r keys; chmod 400 b; echo 1 > c")
+        (ann / "c").chmod(0o640)
+        assert conflicts(await team.undo(ANN)) == []
+    modes = [(ann / name).stat().st_mode & 0o777 for name in ("keys", "keys/a", "b", "c")]
+    assert modes == [0o700, 0o600, 0o664, 0o640]
+
+
+@pytest.mark.parametrize("ending", ["undo", "crash"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "mv .env saved; echo more >> saved",
+        "cp .env saved && rm .env",
+        "mv data/results .",
+        "mv -f .env a",
+        "mv data datasets",
+        "rm .gitignore; echo more >> .env",
+        "git add -f .env data",
+    ],
+)
+async def test_the_only_copy_of_an_ignored_file_is_never_lost(repository, command, ending):
+    write(repository, {".gitignore": b".env\n/data", ".env": b"precious 1", "data/results": b"precious 2"})
+    await until(lambda: attribution.file_clock() > (repository / "data/results").stat().st_ctime_ns)
+    async with start() as team:
+        if ending == "undo":
+            await do(team, command)
+        else:
+            await until_paused(team, f"test -e ../../paused || {{ {command}; }} # pause")
+            await restart(team)
+        await team.undo(ANN)
+    assert len(shell("grep -rl precious .", repository).split()) == 2
+
+
+# --- failures and crashes ---------------------------------------------------------------------------------------------
+
+
+async def test_an_edit_during_a_model_request_survives_the_failure_of_the_turn(ann):
+    async with start() as team:
+        await until_paused(team, "touch a", "model", "reject")
+        write(ann, {"mine": b"1"})
+        Path("continue").touch()
+        await team.idle()
+        assert read(ann) == {"mine": b"1"}
+
+
+async def test_after_a_crash_in_a_handler_its_writes_are_reverted_and_later_edits_stay(ann):
+    async with start() as team:
+        await until_paused(team, "handler:echo 1 >> a # pause")
+        await team.crash("p1")
+        await until(lambda: attribution.file_clock() > note.down_since(ann))
+        write(ann, {"mine": b"1"})
+        await team.resume()
+        await team.idle()
+        assert read(ann) == {"a": b"1\n", "mine": b"1"}
+
+
+@pytest.mark.parametrize("decision", [Happened(""), DidNotHappen()])
+async def test_a_step_in_doubt_keeps_its_files_until_it_is_settled(ann, decision):
+    async with start() as team:
+        await until_paused(team, "echo 1 >> a", "handler:echo 2 >> a", "once:echo 3 >> a # pause")
+        for _ in range(2):
+            await restart(team)
+            assert read(ann) == {"a": b"1\n2\n3\n"}
+        write(ann, {"mine": b"1"})
+        await team.settle(*parked(team), decision)
+        await team.idle()
+        assert read(ann) == {"a": b"1\n2\n3\n", "mine": b"1"}
+
+
+@pytest.mark.parametrize("beside", ["", "once:"])
+async def test_an_interrupted_edit_beside_another_step_happens_once_or_is_in_doubt(ann, beside):
+    async with start() as team:
+        await until_paused(team, f"echo 1 >> a # pause ||| {beside}echo 2 >> b")
+        await until(Path("second has ended").exists)
+        await restart(team)
+        assert len(parked(team)) == bool(beside)
+        for token in parked(team):
+            await team.settle(token, Happened(""))
+        assert await do(team, "cat a b") == "1\n2\n"
+
+
+@both_kinds
+async def test_a_restore_keeps_edits_that_later_turns_have_seen(ann, kind):
+    async with start(kind) as team:
+        await do(team, "true")
+        epoch = await team.epoch()
+        await do(team, "echo 1 | tee -a a b")
+        write(ann, {"b": b"edited", "c": b"added"})
+        await do(team, "echo 2 >> c")
+        await team.restore(epoch)
+        assert await do(team, "cat a b c") == "1\neditedadded2\n"
+
+
+# --- shared folders ---------------------------------------------------------------------------------------------------
+
+
+async def test_in_a_shared_folder_only_an_undo_reverts_a_turn_that_did_not_commit(ann):
+    async with start(Shared) as team:
+        with pytest.raises(Rejected):
+            await do(team, "touch a", "reject", token="first")
+        await until_paused(team, "touch b # pause")
+        await team.participant_of(ANN).cancel(ANN)
+        assert await do(team, "ls") == "a\nb\n"
+        write(ann, {"mine": b"1"})
+        await team.undo(ANN, "first")
+        assert read(ann) == {"mine": b"1"}
+
+
+async def test_in_a_shared_folder_a_crash_reverts_nothing(ann):
+    async with start(Shared) as team:
+        await until_paused(team, "echo 1 >> a", "echo 2 >> a # pause")
+        write(ann, {"mine": b"1"})
+        await restart(team)
+        assert read(ann) == {"a": b"1\n2\n2\n", "mine": b"1"}
+
+
+async def test_conversations_share_a_folder_also_on_a_new_disk_and_each_undoes_its_own_work(ann):
+    async with start(Shared) as team:
+        await do(team, "echo 1 | tee a both", token="first")
+        await do(team, "echo 2 | tee b both", agent="coder/bob")
+        await team.crash("p1")
+        shutil.rmtree(ann)
+        await team.resume()
+        await do(team, "true")
+        assert await do(team, "cat a b both", agent="coder/bob") == "1\n2\n2\n"
+        await team.copy(ANN, "coder/third", before="first")
+        assert conflicts(await team.undo(ANN, "first")) == ["both"]
+        assert read(ann) == {"b": b"2\n", "both": b"2\n"}
+
+
+async def test_a_refused_agent_holds_no_lock(ann):
+    class Private(Coder, kind="coder"):
+        files = workspace("./projects/ann")
+
+    async with start(Private) as team:
+        await do(team, "touch a")
+        await restart(team)
+        with pytest.raises(CallFailed, match="shared=True"):
+            await do(team, "true", agent="coder/bob")
+        assert await do(team, "ls") == "a\n"
+
+
+# --- unknown folders --------------------------------------------------------------------------------------------------
+
+
+async def test_an_unknown_folder_is_adopted_and_is_refused_as_the_target_of_a_copy(ann):
+    async with start() as team:
+        await do(team, "touch a")
+        shell("rm -r ann; mkdir ann shop; touch ann/clone shop/work", ann.parent)
+        assert await do(team, "ls") == "clone\n"
+        with pytest.raises(Refused, match="is not empty"):
+            await team.copy(ANN, "coder/shop")
+        (ann.parent / "shop/work").unlink()
+        await team.copy(ANN, "coder/shop")
+        assert read(ann.parent / "shop") == {"clone": b""}
+
+
+async def test_an_agent_that_returns_to_an_old_folder_brings_its_work_and_keeps_edits(ann):
+    async with start() as team:
+        await do(team, "echo 1 > a")
+        shell("mv ann old", ann.parent)
+        await do(team, "echo 2 >> a")
+        shell("rm -r ann; mv old ann; echo 3 > ann/mine", ann.parent)
+        assert await do(team, "cat a mine") == "1\n2\n3\n"
+
+
+# --- git --------------------------------------------------------------------------------------------------------------
+
+
+async def test_a_commit_is_undone_after_git_status_and_is_in_a_copy(repository):
+    async with start() as team:
+        await do(team, "echo new > a; git commit -qam second")
+        await team.copy(ANN, "coder/copy")
+        shell("touch -t 200001010000 a; git status", repository)
+        assert conflicts(await team.undo(ANN)) == []
+        check = "git fsck && git status -s && git log --format=%s"
+        assert await do(team, check) == "first\n"
+        assert await do(team, check, agent="coder/copy") == "second\nfirst\n"
+
+
+async def test_undo_never_loses_a_persons_commit(repository):
+    async with start() as team:
+        await do(team, "echo new > a; git commit -qam second")
+        shell("touch b; git add b; git commit -qm mine", repository)
+        assert conflicts(await team.undo(ANN, overwrite=True)) == [".git"]
+        assert await do(team, "git log --format=%s; cat a b") == "mine\nsecond\nfirst\nold\n"
+
+
+async def test_after_a_crash_in_git_the_files_and_the_repository_agree(repository):
+    async with start() as team:
+        await do(team, "echo work > a; git stash")
+        await until_paused(team, "git stash pop; test -e ../../paused || touch .git/index.lock # pause")
+        await restart(team)
+        assert await do(team, "git add a && git stash list && cat a") == "work\n"
+
+
+async def test_a_linked_worktree_is_not_copied(repository):
+    shell("git worktree add ../linked", repository)
+    async with start() as team:
+        await do(team, "true", agent="coder/linked")
+        with pytest.raises(Refused, match="git clone"):
+            await team.copy("coder/linked", "coder/copy")
+
+
+# --- storage ----------------------------------------------------------------------------------------------------------
+
+
+async def test_the_edits_in_a_sleeping_agents_folder_are_in_a_triggered_epoch(ann):
+    async with start(idle_after=1) as team:
+        await do(team, "echo 1 > a")
+        await team.advance(10)
+        await team.epoch()
+        await team.advance(10)
+        await until(lambda: team.statistics()["agents_asleep"])
+        write(ann, {"mine": b"2"})
+        epoch = await team.epoch()
+        await team.crash("p1")
+        shutil.rmtree(ann)
+        shutil.rmtree("local/p1/workspaces")
+        await team.restore(epoch)
+        assert await do(team, "cat a mine") == "1\n2"
+
+
+async def test_savepoints_and_shutdowns_save_edits_and_the_history_says_how_to_retrieve_displaced_files(ann, capsys):
+    async def command(line):
+        assert await asyncio.to_thread(run, [*shlex.split(line), "--dir=data"]) == 0
+        return capsys.readouterr().out
+
+    async with Participant(hosts=[Coder], folder="data") as team:
+        for number in range(18):
+            with pytest.raises(Rejected):
+                await do(team, f"echo {number} > a", "reject", token=f"m{number}")
+        await do(team, "echo 1 > b")
+        write(ann, {"b": b"edited"})
+        assert "conflict b" in await command(f"agent undo {ANN} --check")
+        assert "removed file b" in await command(f"agent undo {ANN} --check --overwrite")
+        await command("epoch trigger --name saved")
+        assert await command(f"files show {ANN} b --epoch saved") == "edited"
+        write(ann, {"b": b"edited again"})
+    assert await command(f"files show {ANN} b") == "edited again"
+    turns = json.loads(await command("task show m0 --json"))["turns"]
+    [notice] = [turn["reason"] for turn in turns if turn["outcome"] == "files"]
+    await command(re.search("`cleancut (.*)`", notice)[1])
+    assert read(Path("FOLDER")) == {"a": b"0\n"}
+
+
+async def test_equal_content_is_stored_once_within_an_epoch_and_after_a_restart(ann):
+    project = {str(number): random.Random(number).randbytes(50_000) for number in range(20)}
+    async with start() as team:
+        for names in (["a", "b"], ["c"]):
+            for name in names:
+                write(ann.parent / name, project | {"own": name.encode()})
+                await do(team, "true", agent=f"coder/{name}")
+            epoch = await team.epoch()
+            await team.crash("p1")
+            await team.restore(epoch)
+        assert sum(size for _, size in list_sizes(team.store, "packs/")) < 1_200_000
+        assert sum(page.stat().st_size for page in Path("local/p1/workspaces").iterdir()) < 1_200_000
+        await team.crash("p1")
+        shutil.rmtree("local/p1/workspaces")
+        shutil.rmtree(ann.parent / "c")
+        await team.restore(epoch)
+        await do(team, "true", agent="coder/c")
+        assert read(ann.parent / "c") == project | {"own": b"c"}
