@@ -20,10 +20,11 @@ from simulations.real.bench.running import python_program, run_to_end
 NAME = "workspace"
 
 
-async def run(settings: Settings) -> list[Row]:
-    """A usual folder beside git; then one with many files, and one with a large file."""
+async def _beside_git(settings: Settings, *, repository: bool) -> list[Row]:
     count, rounds, cycles = settings.pick((20, 1, 1), (10_000, 15, 1), (10_000, 15, 5))
-    lives = [await _life(count, 10_500, rounds, git=bool(shutil.which("git"))) for _ in range(cycles)]
+    has_git = bool(shutil.which("git"))
+    lives = [await _life(count, 10_500, rounds, git=has_git, repository=repository) for _ in range(cycles)]
+    prefix = "with its own .git: " if repository else ""
     rows = []
     for case, what, which, bar in (
         (f"CPU of the first save of {count:,} files with {count * 0.0105:.0f} MB", "turn", slice(1), 0.5),
@@ -34,15 +35,23 @@ async def run(settings: Settings) -> list[Row]:
         ours, theirs = ([1000 * each for life in lives for each in life[name][which]] for name in (what, "git"))
         if theirs:
             pairs = list(zip(ours, theirs, strict=True))
-            rows.append(row_of(NAME, case, "Cleancut / git", pairs, bar=bar, against="git", unit="ms"))
+            rows.append(row_of(NAME, prefix + case, "Cleancut / git", pairs, bar=bar, against="git", unit="ms"))
         else:
             rows.append(row_alone(NAME, case, "ms", ours))
+    return rows
+
+
+async def run(settings: Settings) -> list[Row]:
+    """A usual folder beside git, also as a repository; then one with many files, and one with a large file."""
+    rows = await _beside_git(settings, repository=False)
+    if shutil.which("git"):
+        rows += await _beside_git(settings, repository=True)
     many, large = settings.pick((30, 2 * 10**6), (100_000, 10**9), (100_000, 10**9))
     for case, count, size in (
         (f"{many:,} files of 1 kB", many, 1000),
         (f"one file of {large // 10**6:,} MB", 1, large),
     ):
-        life = await _life(count, size, min(3, rounds), git=False)
+        life = await _life(count, size, settings.pick(1, 3, 3), git=False)
         rows += [
             row_alone(NAME, f"{case}: CPU of a step", "s", life["step"][1:]),
             row_alone(NAME, f"{case}: its epoch's packs", "kB", [each / 1000 for each in life["stored"][1:]]),
@@ -51,6 +60,7 @@ async def run(settings: Settings) -> list[Row]:
     return rows
 
 
-async def _life(count: int, size: int, rounds: int, *, git: bool) -> dict[str, Any]:
+async def _life(count: int, size: int, rounds: int, *, git: bool, repository: bool = False) -> dict[str, Any]:
     with scratch_folder() as folder:
-        return dict(json.loads(await run_to_end(python_program("coder", count, size, rounds, int(git)), folder)))
+        program = python_program("coder", count, size, rounds, int(git), int(repository))
+        return dict(json.loads(await run_to_end(program, folder)))

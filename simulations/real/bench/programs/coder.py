@@ -1,4 +1,6 @@
-"""An agent with the workspace ``./work``, beside a hidden git repository. Arguments: files, their mean size, rounds, and 1 for git.
+"""An agent with the workspace ``./work``, beside a hidden git repository. 
+
+Arguments: files, their mean size, rounds, 1 for git, and 1 to make the workspace a repository itself.
 
 It prints JSON: seconds of CPU of the saves and of git, the bytes that each round's epoch adds to the store, and its peak of memory.
 """
@@ -82,7 +84,7 @@ def stored() -> dict[Path, int]:
     return {path: path.stat().st_size for path in Path("data/store").glob("**/packs/*/*")}
 
 
-async def main(count: int, size: int, rounds: int, with_git: int) -> dict[str, Any]:
+async def main(count: int, size: int, rounds: int, with_git: int, is_repository: int) -> dict[str, Any]:
     """The first round takes the files in."""
     found: dict[str, Any] = {"step": [], "turn": [], "epoch": [], "stored": [], "git": []}
     async with Participant(hosts=[Coder], folder="data") as host:
@@ -90,6 +92,10 @@ async def main(count: int, size: int, rounds: int, with_git: int) -> dict[str, A
         await asyncio.to_thread(api.call, "PUT", "policy", body={"kind": "manual", "pause_ms": 0})
         await host.call("coder/one", Edit(()), answer=float)
         paths = await asyncio.to_thread(fill, count, size)
+        if is_repository:
+            # Packed, as after a clone.
+            commands = ("init -q", "add -A", "commit -q -m x", "repack -adq --window=0")
+            await asyncio.to_thread(git, *(f"--git-dir=work/.git {command}" for command in commands))
         if with_git:
             git("init -q")
         for number in range(1 + rounds):
