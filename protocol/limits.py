@@ -497,6 +497,8 @@ WORKSPACE_BYTES_MAX: Final = 2048 * MIB
 """Files of one workspace that are not ignored. An agent that comes to another host waits until all of them are there."""
 WORKSPACE_FILES_MAX: Final = 500_000
 """Its files, links and folders. Each save looks at all of them, and each takes memory while the agent is awake."""
+EDITED_PATHS_MAX: Final = 1_000
+"""Paths with outside edits in an agent's record. Beyond that, their folders stand for them."""
 SHARED_BLOBS_MAX: Final = 500_000
 """Blobs beside the log that a participant remembers, so that its agents store equal content once. About 50 MB."""
 SHARING_AGENTS_MAX: Final = 32

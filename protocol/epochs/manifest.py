@@ -134,6 +134,15 @@ class FileChange(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The numbers of the changes that this one replays."""
 
 
+class EditedPath(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The newest outside edit of a path, or below it. The empty path stands for the whole workspace."""
+
+    field: Text
+    path: bytes
+    number: Count
+    """Of its `FileChange`."""
+
+
 class Files(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
     """The workspaces of an agent."""
 
@@ -148,6 +157,8 @@ class Files(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=T
     """The journals since the checkpoints of `trees`, and the entries of messages that have not committed."""
     replaced: tuple[Replaced, ...] = ()
     """The oldest first."""
+    edits: tuple[EditedPath, ...] = ()
+    """For a restore on a worker that lacks the journal between the two epochs."""
     behind: bool = False
     """Never stored: this is as the last epoch has it, and the rest is beside the log."""
 

@@ -72,7 +72,7 @@ class EncryptedStore:
         self._path = keyring
         self._keys = read_keyring(keyring)
         self._headers: dict[str, _Header] = {}
-        if (current := self._current()) not in self._keys:
+        if (current := self.current_key()) not in self._keys:
             raise ConfigError("keyring", f"{inner.url} {self._lacks(current)}")
 
     def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - what only some stores have, such as `list_sizes`
@@ -142,7 +142,8 @@ class EncryptedStore:
         header = self._header(key)
         return "" if header is None else header.key_id
 
-    def _current(self) -> str:
+    def current_key(self) -> str:
+        """The id of the key with which new objects are encrypted."""
         try:
             return msgspec.json.decode(self.inner.get(FORMAT_KEY, size_max=4 * KIB), type=_Format).key
         except (msgspec.MsgspecError, ValueError):
@@ -178,7 +179,7 @@ class EncryptedStore:
 
     def encrypt(self, key: str, data: bytes) -> bytes:
         """The stored form of an object with this name."""
-        key_id = self._current()
+        key_id = self.current_key()
         secret = self._key(key_id, "put", key)
         fields = _FIELDS.pack(ENCRYPTED, bytes.fromhex(key_id), secrets.token_bytes(16), len(data))
         header = fields + blake3(fields).digest(_CHECK_BYTES)

@@ -11,12 +11,15 @@ from __future__ import annotations
 from bisect import bisect_right
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from msgspec.structs import replace
+
+from protocol.limits import EDITED_PATHS_MAX
 from protocol.trees.merge import ChangeSet, changed_paths, overlapping
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator
 
-    from protocol.epochs.manifest import FileChange
+    from protocol.epochs.manifest import EditedPath, FileChange
     from protocol.trees.nodes import Get
 
 COMMIT: Final = "commit"
@@ -202,6 +205,15 @@ class Journal:
 def paths_of(get: Get, changes: Iterable[FileChange]) -> set[bytes]:
     """All paths that these changes touch."""
     return {path for change in changes for path in changed_paths(get, change.before, change.after)}
+
+
+def newest_edits(edits: Iterable[EditedPath]) -> list[EditedPath]:
+    """One for each path. If they are too many, the deepest are replaced by their folders."""
+    newest = {(edit.field, edit.path): edit for edit in sorted(edits, key=lambda edit: edit.number)}
+    if len(newest) <= EDITED_PATHS_MAX:
+        return list(newest.values())
+    depth = max(path.count(b"/") for _, path in newest)
+    return newest_edits(replace(edit, path=b"/".join(edit.path.split(b"/")[:depth])) for edit in newest.values())
 
 
 def _reverts(later: FileChange, change: FileChange) -> bool:

@@ -96,6 +96,7 @@ class Exchange:
         """The settings of the step. Its lane is one with a name, since frameworks start their tasks in any order."""
         self._steps += 1
         vars(function)["__cleancut_shown__"] = shown_request(without_keys(self._request.asked, self._keys))
+        vars(function)["__cleancut_no_files__"] = True
         with self._ctx.lane(_LANE):
             yield {"name": self._name, "repeatable": True, "digest": self._request.timeless}
 

@@ -52,6 +52,8 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     """What the folder held when a checkout began that has not finished."""
     number: int = 0
     """The newest journal entry that the folder has."""
+    last_edit: int = 0
+    """The number of the newest outside edit among them."""
     since: tuple[int, ...] = ()
     """`FileChange.since` for each of the `steps`."""
     saved_at: int = 0

@@ -21,7 +21,7 @@ import msgspec
 from blake3 import blake3
 
 from participant.runtime.disk.folder import store_error
-from protocol.epochs.manifest import FileChange, Replaced
+from protocol.epochs.manifest import EditedPath, FileChange, Replaced
 from protocol.epochs.shelves import listed
 from protocol.errors import ObjectCorrupt
 from protocol.limits import DECOMPRESSED_BYTES_MAX, KIB, SHARED_BLOBS_MAX
@@ -87,6 +87,9 @@ class Head(msgspec.Struct, omit_defaults=True):
     """See `protocol.epochs.shelves.listed`."""
     changes: list[FileChange] = []
     replaced: list[Replaced] = []
+    edits: list[EditedPath] = []
+    key: str = ""
+    """For a content page, the id of its encryption key. A page with an old key gets no new links, so it expires."""
 
 
 class Pages:
@@ -128,7 +131,7 @@ class Pages:
                 for content, index in self._share(rest):
                     link = self._create(_owner(head.agent), Head(head.agent), b"", str(content))
                     added[link] = Head(head.agent, index)
-        if rest or head.changes or head.replaced:
+        if rest or head.changes or head.replaced or head.edits:
             head.blobs = list(rest)
             added[self._create(_owner(head.agent), head, b"".join(rest.values()))] = head
         return added
@@ -136,21 +139,24 @@ class Pages:
     def _share(self, rest: dict[tuple[bytes, int], bytes]) -> Iterator[tuple[Page, list[tuple[bytes, int]]]]:
         """Find or write content pages, and take their blobs out of `rest`. Yields each page with its index."""
         known = self._content_index()
+        key = self._cipher.current_key() if self._cipher else ""
         overlaps: Counter[Page] = Counter()
         for name, size in rest:
             if name in known:
                 overlaps[known[name]] += size
         for page, overlap in overlaps.items():
+            if overlap < _SHARED_BYTES_MIN:
+                continue
             with suppress(ObjectCorrupt):
+                head = self.head(page)
                 # A link keeps the whole page. Reading it also proves that it is intact.
-                if overlap >= _SHARED_BYTES_MIN and 8 * overlap >= len(self.blobs(page)):
-                    index = self.head(page).blobs
-                    for blob in index:
+                if head.key == key and 8 * overlap >= len(self.blobs(page)):
+                    for blob in head.blobs:
                         rest.pop(blob, None)
-                    yield page, index
+                    yield page, head.blobs
         if sum(size for _, size in rest) >= _SHARED_BYTES_MIN:
             index = list(rest)
-            page = self._create(_NO_OWNER, Head("", index), b"".join(rest.values()))
+            page = self._create(_NO_OWNER, Head("", index, key=key), b"".join(rest.values()))
             _remember(known, page, index)
             rest.clear()
             yield page, index

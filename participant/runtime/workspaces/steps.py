@@ -136,7 +136,7 @@ class StepHooks:
                 call.intent = intent_digest(declared)
 
     def _may_write(self, call: StepCall) -> bool:
-        asks_a_model = hasattr(getattr(call.function, "__self__", None), "__cleancut_no_files__")
+        asks_a_model = hasattr(getattr(call.function, "__self__", call.function), "__cleancut_no_files__")
         return not (asks_a_model or self._folders.files.host.migrating)
 
     def claims(self, call: StepCall) -> None:

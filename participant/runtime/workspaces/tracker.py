@@ -91,7 +91,8 @@ class ChangeTracker:
         copy.attach(committed, open_turns)
         self._committed = committed
         changes = copy.journal.rollback(committed, turn).changes
-        is_restore = any(change.kind == COMMIT and change.turn != turn for change in changes)
+        checkpoints = (change for change in changes if change.kind in journal.CHECKPOINTS)
+        is_restore = any(change.kind == IN_LINE or change.turn != turn for change in checkpoints)
         is_open = copy.note.turn in open_turns and (copy.note.wait or any(map(journal.by_agent, changes)))
         if is_open and not turn and not is_restore:
             # The turn waits, perhaps for a decision about a step, and people must see what it has left.

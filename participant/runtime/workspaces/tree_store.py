@@ -18,13 +18,13 @@ from msgspec.structs import replace
 
 from participant.runtime.workspaces.pages import Head
 from participant.snapshots.shelving import staying
-from protocol.epochs.manifest import Files
+from protocol.epochs.manifest import EditedPath, Files
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.shelves import Shelves, spans
 from protocol.errors import ObjectCorrupt, ObjectMissing
 from protocol.ids import Digest
 from protocol.limits import MIB
-from protocol.trees.journal import OUTSIDE, Journal
+from protocol.trees.journal import OUTSIDE, Journal, newest_edits, paths_of
 from protocol.trees.merge import revert
 from protocol.trees.nodes import blobs, is_node, nodes
 
@@ -63,6 +63,9 @@ class TreeStore:
         self.stored = Files()
         """The agent's part of its last epoch. Any thread may set it."""
         self._journals: dict[str, Journal] = {}
+        self.edits: list[EditedPath] = []
+        """Unlike the journals, this summary of outside edits follows the agent from worker to worker."""
+        self._has_copied = False
         self.count = 0
         """The highest `FileChange.number`."""
         self._site = site
@@ -96,6 +99,7 @@ class TreeStore:
     def reload(self) -> None:
         """`stored` is of an epoch that was loaded, or some of it has turned out to be damaged."""
         self._safe = None
+        self._has_copied = False
         self._list_changes()
 
     def drop(self, pages: Iterable[Page]) -> None:
@@ -128,6 +132,7 @@ class TreeStore:
         found = dict.fromkeys(change for each in sources for change in each.changes)
         for change in sorted(found, key=lambda change: change.number):
             self._know(change)
+        self.edits = newest_edits([*self.edits, *(edit for source in sources for edit in source.edits)])
         for replaced in sorted((old for source in sources for old in source.replaced), key=lambda old: old.at):
             known = self._replaced.get((replaced.field, replaced.tree))
             if known is None or known.at < replaced.at:
@@ -211,15 +216,24 @@ class TreeStore:
         except LOST:
             self.secure(tree, get)
 
-    def keep_nodes(self, head: FileChange) -> None:
-        """Copy the newest journal entry's nodes into a page, if only an epoch has them.
+    def copy_from_epoch(self, head: FileChange) -> None:
+        """Copy the journals, the `edits` and the nodes of the newest tree into a page, if only an epoch has them.
 
-        They are needed to tell what has changed in the folder, even after a restore of an older epoch.
+        They are needed to tell who has changed what in the folder, even after a restore of an older epoch.
         """
+        if not self._has_copied:
+            self._has_copied = True
+            in_pages = {edit for page in (self._heads or {}).values() for edit in page.edits}
+            self._next.edits += [edit for edit in self._restorable_edits() if edit not in in_pages]
+            known = {change for page in (self._heads or {}).values() for change in page.changes}
+            self._next.changes += [change for change in self.stored.changes if change not in known]
         if head.after not in self._places and head.after not in self._new:
             with suppress(*LOST):
                 for name in nodes(self.get, Digest(head.after)):
                     self._add(name, self.get(name))
+
+    def _restorable_edits(self) -> list[EditedPath]:
+        return [edit for edit in self.edits if edit.number >> _NUMBER_BITS >= self._site.horizon()]
 
     def record(self, change: FileChange) -> FileChange:
         """Keep a change, and give it its number."""
@@ -227,6 +241,13 @@ class TreeStore:
         change = replace(change, number=max(self.count + 1, (epoch + incarnation) << _NUMBER_BITS))
         self._next.changes.append(change)
         self._know(change)
+        if change.kind == OUTSIDE and change.before != change.after:
+            paths = {b""}
+            with suppress(*LOST):
+                paths = paths_of(self.get, [change])
+            edits = newest_edits(EditedPath(change.field, path, change.number) for path in sorted(paths))
+            self._next.edits += edits
+            self.edits = newest_edits([*self.edits, *edits])
         return change
 
     def set_aside(self, replaced: Replaced) -> None:
@@ -238,7 +259,7 @@ class TreeStore:
     def flush(self) -> None:
         """Make all durable that was given so far."""
         head = self._next
-        if self._new or head.changes or head.replaced:
+        if self._new or head.changes or head.replaced or head.edits:
             assert self._heads is not None, "it is open"
             self._writing()
             for page, written in self._pages.add(head, self._new).items():
@@ -276,6 +297,7 @@ class TreeStore:
         return Files(
             trees=wanted.trees,
             edited={field: tree for field, tree in edited.items() if tree in trees},
+            edits=tuple(self._restorable_edits()),
             kept=tuple(sorted(trees)),
             shelves=shelves,
             changes=tuple(each for each in changes if trees >= {each.before, each.after}),

@@ -137,12 +137,16 @@ class WorkingCopy:
         tree, saved_at, unsaved = self._recorded
         number = head.number if head else 0
         note = replace(self.note, tree=tree, saved_at=saved_at, unsaved=unsaved[:UNSAVED_MAX], number=number, **changes)
+        note = replace(note, last_edit=self._last_edit())
         if note.rests and not self.note.rests:
             with suppress(*LOST):
                 self.folder.sync_changes(self._synced, tree)
         if note.rests or self.note.rests:
             self._synced = tree
         self._write(note, durably=durably)
+
+    def _last_edit(self) -> int:
+        return max((edit.number for edit in self.store.edits if edit.field == self.name), default=0)
 
     def _write(self, note: Note, *, durably: bool) -> None:
         self.store.flush()
@@ -211,15 +215,20 @@ class WorkingCopy:
         target = self.tree
         conflicts: set[bytes] = set()
         unknown = False
+        # For a gap in the journal, only the paths of outside edits are known. Data format 4 has not even these.
+        edited = {edit.path for edit in self.store.edits if edit.field == self.name and edit.number > rollback.since}
         for before, after in reversed(rollback.change_sets):
-            is_gap = (before, after) in rollback.gaps
-            if is_gap and self.shared:
-                unknown = True
-                continue
             try:
-                changed = merge.file_changes_only(self.store, before, after) if is_gap else after
-                target, found = merge.revert(self.store, [(before, changed)], target)
-                conflicts.update(found)
+                if (before, after) not in rollback.gaps:
+                    target, found = merge.revert(self.store, [(before, after)], target)
+                    conflicts.update(found)
+                elif b"" in edited or (self.shared and not rollback.since):
+                    unknown = True
+                else:
+                    changed = merge.file_changes_only(self.store, before, after)
+                    target, found = merge.revert(self.store, [(before, changed)], target, keep=edited)
+                    paths = merge.changed_paths(self.store.get, before, changed)
+                    conflicts.update(found, merge.overlapping(paths, edited))
             except LOST:
                 unknown = True
         conflicts.update(self.checkout(target, why, ROLLBACK, since=rollback.since))
@@ -273,7 +282,7 @@ class WorkingCopy:
         self.store.count = max(self.store.count, self.note.number)
         head = head or self._start_journal(committed, open_turns)
         self._recorded = Save(head.after)
-        self.store.keep_nodes(head)
+        self.store.copy_from_epoch(head)
         if found is None and present != EMPTY:
             self._adopt()
         elif found is None or is_behind:
@@ -348,9 +357,7 @@ class WorkingCopy:
         note = self.note
         present = self._scanned.tree
         if note.tree != self.tree:
-            try:
-                merge.changed_paths(self.store.get, note.tree, present)
-            except LOST:
+            if not self._can_bridge_gap():
                 self._adopt()
                 return
             # The entries that lead to the note's tree are on another worker. This one makes the gap visible.
@@ -370,6 +377,16 @@ class WorkingCopy:
             self._record_own(outside=attribution.changed_after(self.folder.path, paths, down_since(self.folder.path)))
         for (place, _, _), since in zip(note.steps, note.since or [count] * len(note.steps), strict=True):
             self.record(INTERRUPTED, place=place, since=since)
+
+    def _can_bridge_gap(self) -> bool:
+        """Whether the agent's changes can be identified in a folder that is ahead of the journal."""
+        head = self.journal.head
+        if self.note.last_edit > max(self._last_edit(), head.number if head else 0):
+            return False
+        with suppress(*LOST):
+            merge.changed_paths(self.store.get, self.note.tree, self._scanned.tree)
+            return True
+        return False
 
     def _has(self, tree: str) -> bool:
         with suppress(*LOST):

@@ -292,6 +292,28 @@ async def test_a_restore_keeps_edits_that_later_turns_have_seen(ann, kind):
         assert await do(team, "cat a b c") == "1\neditedadded2\n"
 
 
+@both_kinds
+@pytest.mark.parametrize("worker_has_used_it", [True, False])
+async def test_a_restore_keeps_edits_that_were_made_on_the_previous_worker(ann, kind, worker_has_used_it):
+    async with start(kind) as team:
+        await do(team, "true")
+        old = await team.epoch()
+        await do(team, "test -e ../../moved || touch a")
+        write(ann, {"mine": b"1"})
+        await do(team, "true")
+        new = await team.epoch()
+        await team.crash("p1")
+        shutil.rmtree("local/p1/workspaces")
+        Path("moved").touch()
+        if worker_has_used_it:
+            shutil.rmtree(ann)
+            await team.restore(new)
+            await do(team, "true")
+            await team.crash("p1")
+        await team.restore(old)
+        assert await do(team, "ls") == ("mine\n" if worker_has_used_it else "a\nmine\n")
+
+
 # --- shared folders ---------------------------------------------------------------------------------------------------
 
 

@@ -1,4 +1,4 @@
-"""An agent with the workspace ``./work``, beside a hidden git repository. 
+"""An agent with the workspace ``./work``, beside a hidden git repository.
 
 Arguments: files, their mean size, rounds, 1 for git, and 1 to make the workspace a repository itself.
 
