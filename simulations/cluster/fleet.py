@@ -102,7 +102,7 @@ class Fleet:
         """Let participants reach the database in memory, and stand-ins have simulated resources."""
         self.server.apply(stack)
         stack.callback(setattr, StandIns, "run", StandIns.run)
-        StandIns.run = lambda _, order, **how: self._stand_in(order, **how)  # type: ignore[assignment, method-assign]
+        StandIns.run = lambda _, order, **how: self._stand_in(order, **how)  # type: ignore[method-assign]
 
     async def _stand_in(self, order: StandIn, *, use_classes: bool = True) -> None:
         life = StandInLife(cast("ParticipantLife", self._cluster.acting), order, use_classes=use_classes)
