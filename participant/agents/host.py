@@ -308,7 +308,7 @@ class AgentHost:
 
             self.undo, self.may_step = keeper.Keeper(self), True
         self._timer_ordinal = 0
-        self._dispatch: dict[tuple[str, int], tuple[Callable[[bytes], Any], Handler]] = dict(
+        self._dispatch: dict[tuple[str, int], tuple[Callable[..., Any], Handler]] = dict(
             _hooks(type(agent).on_start, type(agent).on_restored)
         )
         self._wants_restored = type(agent).on_restored is not Agent.on_restored
@@ -541,7 +541,10 @@ class AgentHost:
             body = envelope.body
             if body.startswith(JSON_PREFIX):
                 body = self.registry.converted(envelope.type, abs(envelope.version), body)
-            message = decode(body)
+            if envelope.type in self.registry.fields_elsewhere and handler is not _TICK:
+                message = decode(body, self.registry.fields_elsewhere[envelope.type])
+            else:
+                message = decode(body)
         except Exception as error:  # noqa: BLE001 - a message class's own __post_init__ or validation may raise anything
             reason = f"message {envelope.type!r} version {abs(envelope.version)} cannot be decoded: {describe(error)}"
             return self._unhandled(reason, envelope, data, now)

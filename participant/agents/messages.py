@@ -105,6 +105,9 @@ class MessageRegistry:
         """Classes that were sent and are not generic. An instance of a generic one does not always tell its arguments."""
         self.sent: dict[tuple[str, int], MessageType] = {}
         """Types that are only sent here, by name and version. They never decide what an agent here gets."""
+        self.fields_elsewhere: dict[str, set[str]] = {}
+        """By message name, the fields that other versions of the code have. Ignoring one needs no warning, because a
+        message reaches its handler only if such a field has its default (`participant.agents.versions.policy`)."""
         self.hasher: Final = blake3()
         """Used again for the id of each message, since making one is slow. Only the participant's event loop may use
         it."""

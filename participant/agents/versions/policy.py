@@ -25,11 +25,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from participant.agents.message_types import nearest
+from participant.agents.message_types import RESERVED_PREFIX, nearest
 from participant.agents.messages import json_body, json_in
 from participant.agents.versions.catalog import decode_catalog, encode_catalog, shape_of
 from participant.agents.versions.shapes import fields_read, is_default
 from participant.state.encoding.unknown_fields import listed
+from protocol.calls import UNDO_PREFIX
 from protocol.epochs.contents import decode_value
 from protocol.errors import ObjectCorrupt
 from protocol.limits import ROLLOUT_GRACE_NS
@@ -119,16 +120,20 @@ class MessageVersions:
     def expire(self, now: int) -> None:
         """End the grace periods that are over, and find the shapes that matter now."""
         self._grace_ends = {catalog: end for catalog, end in self._grace_ends.items() if end > now}
+        for _, name, _ in self._others:
+            self._registry.fields_elsewhere.pop(name, None)
         self._others = {}
         own = decode_catalog(self.catalog) if self._catalogs else {}
         for catalog, shapes in self._catalogs.items():
             kinds = self._kinds.intersection(catalog.kinds)
             for key, shape in shapes.items():
-                if key[0] not in kinds or shape == own.get(key):
+                if key[0] not in kinds or key[1].startswith((RESERVED_PREFIX, UNDO_PREFIX)) or shape == own.get(key):
                     continue
                 if catalog in self._live or self._is_newer(key, shape, own.get(key)):
                     others = self._others.setdefault(key, {})
                     others[shape] = others.get(shape) or catalog in self._live or catalog in self._grace_ends
+                    names = self._registry.fields_elsewhere.setdefault(key[1], set())
+                    names.update(name for node in shape for field in node.fields for name in field.names)
 
     def _is_newer(self, key: MessageKey, shape: Shape, own: Shape | None) -> bool:
         history = [shapes.get(key) for catalog, shapes in self._catalogs.items() if key[0] in catalog.kinds]

@@ -266,7 +266,8 @@ class Reads(Part):
         known = registry.find(name, version) or registry.generic_among(agent.__cleancut_handlers__, name, version)
         assert known is not None, "it has a handler"
         asked = _Asked(request, self._scheduler.calls.time_of_day)
-        value = entry.function(agent, asked, known.schema.read(registry.converted(name, version, request.body)))
+        body = registry.converted(name, version, request.body)
+        value = entry.function(agent, asked, known.schema.read(body, registry.fields_elsewhere.get(name, ())))
         if inspect.iscoroutine(value):
             limit = asyncio.timeout(READ_SECONDS)
             before = self._program.hooks.bind(agent.id, f"{type(agent).__name__}.{entry.name}")

@@ -54,7 +54,7 @@ from protocol.limits import NESTING_MAX, VALUE_BYTES_MAX
 from protocol.values import arrays, moments
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Container, Iterator, Sequence
 
 _T = TypeVar("_T")
 
@@ -279,15 +279,17 @@ class Schema:
             raise UnknownFieldsError(f"{lost[0].sentence}: raise state_version, with a migration")
         return value
 
-    def read(self, data: bytes) -> Any:  # noqa: ANN401 - a value of the declared type
+    def read(self, data: bytes, expected: Container[str] = ()) -> Any:  # noqa: ANN401 - a value of the declared type
         """As `decode`, for a message, an answer or a step's result. Other code may have written it, with other fields.
 
-        These are only warned of, since a program may take a field out on purpose.
+        These are only warned of, since a program may take a field out on purpose. Fields named in `expected` are not.
         """
         decode = self.decode  # called as an attribute, it would be looked for as a method first
         value = decode(data)
-        if data[0] != self._full_header and (lost := self.unknown_fields(data, value)):
-            names = list(dict.fromkeys(each.name[:60] for each in lost))
+        if data[0] == self._full_header or not (lost := self.unknown_fields(data, value)):
+            return value
+        names = list(dict.fromkeys(field.name[:60] for field in lost if field.name not in expected))
+        if names:
             warn_once(
                 f"a {self.shown} that was sent or recorded earlier has fields that its class does not have now, and their "
                 f"values are dropped: {listed(names)}. If you have renamed a field, keep the old one beside the new one until "

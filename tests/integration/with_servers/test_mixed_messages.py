@@ -40,6 +40,7 @@ def test_new_messages_from_every_source_wait_for_the_new_release_and_new_state_s
         block_until(lambda: held(workers) == {sent, called, posted, voucher})
         assert client.call(free, PartialRefund("default")) == 900
         assert not read.done()
+        assert "values are dropped" not in old.log.read_text()
 
         assert old.stop() == 0
         assert (call.result(), read.result()) == (6, [900])
