@@ -526,6 +526,8 @@ UNDO_AGENTS_MAX: Final = 200
 """Agents that go back together. Each of them waits for all behind it."""
 UNDO_ROWS_MAX: Final = 200
 """Rows of each list in a preview. The others are counted."""
+UNDO_RESULTS_BYTES_MAX: Final = 256 * KIB
+"""Step results in the undo record of one turn, which is in memory. Further ones are read from the effect ledger."""
 UNDO_LOOK_SECONDS: Final = 10
 """An agent that does not say within this time what it keeps cannot go along."""
 UNDO_PAUSES: Final = (0.05, 0.25, 0.7, 2.0)

@@ -7,11 +7,12 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
+import json
 import logging
 import re
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from importlib import import_module
@@ -50,6 +51,8 @@ UNKNOWN: Final = "The call was interrupted. It may or may not have taken effect:
 _RAISED_BY: Final = "raised by the tool "
 _ADAPTERS: Final = {"agents.run_config": "openai_agents", "pydantic_ai": "pydantic_ai", "langgraph.pregel": "langgraph"}
 """By a module of their frameworks."""
+ANSWERS: Final[ContextVar[tuple[object, ...]]] = ContextVar("cleancut answers of a tool call", default=())
+"""What people have answered a tool that restarts after each question. With other answers it is another call."""
 _RULES: Final[ContextVar[ToolRules | None]] = ContextVar("cleancut rules of tools", default=None)
 
 
@@ -141,6 +144,14 @@ def _settings(name: str, cut_off: CutOff, unknown: object, codec: Codec | None) 
     return {"name": f"tool {ascii(name)[1:-1][:100]}", "codec": codec, "timeout": None, **rules[_checked(cut_off)]}
 
 
+def _parsed(arguments: object) -> object:
+    """Arguments that come as JSON text are equal whatever their spacing and the order of their keys."""
+    if isinstance(arguments, str):
+        with suppress(ValueError, RecursionError):
+            return json.dumps(json.loads(arguments), sort_keys=True)
+    return arguments
+
+
 class _Call(Work):
     """The function of a tool's step."""
 
@@ -150,6 +161,7 @@ class _Call(Work):
         self, name: str, arguments: object, run: Callable[[], Any], cut_off: CutOff, rules: ToolRules | None
     ) -> None:
         super().__init__(run, shown=f"({shown_arguments(arguments)})")
+        self.__cleancut_equal_by__ = (_parsed(arguments), *ANSWERS.get())
         self._name, self._cut_off, self._rules = name, cut_off, rules or _RULES.get() or ToolRules()
         self._stretch = Stretch(name, getattr(cut_off, "reading", None))
         _load_adapters()

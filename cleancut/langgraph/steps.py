@@ -46,7 +46,7 @@ from cleancut.adapters import Approval, Line, calling, show_results, tool_step, 
 from cleancut.adapters.inputs import Naming, input_of
 from cleancut.adapters.models import in_client
 from cleancut.adapters.second_call import record, record_blocking, run_has_ended, run_has_ended_blocking
-from cleancut.adapters.tools import is_plain
+from cleancut.adapters.tools import ANSWERS, is_plain
 from cleancut.adapters.turns import Work, setting
 from cleancut.langgraph import shown
 from cleancut.langgraph.harmless import function_of, rule_of, shared_by
@@ -374,8 +374,9 @@ async def _tool(way: _Way, inner: Callable[..., Any], tool: Any, tool_input: Any
             live[:] = result[_OUTCOME], outcome
             return result
 
+        answers = tuple(given[_PAD].resume) if given else ()
         try:
-            with calling(noted, tool.name, text) as call:
+            with calling(noted, tool.name, text) as call, setting(ANSWERS, answers):
                 result = await way.wait(step(tool.name, f"{lane} {number}", arguments, way.function(work)))
         except Exception as error:
             written = detached(error)
@@ -388,6 +389,8 @@ async def _tool(way: _Way, inner: Callable[..., Any], tool: Any, tool_input: Any
         write_again(None if live else result.get("writes"))
         how, what = live[1] if live[:1] == [result[_OUTCOME]] else loaded(way.whole, result[_OUTCOME])
         call.begun = how in {"value", "parent"}
+        if call_id and call.begun and not live:
+            _address_to(call_id, what)
         return how, what
 
     asked = adapters.current_transcript().find(noted)
@@ -405,6 +408,19 @@ async def _tool(way: _Way, inner: Callable[..., Any], tool: Any, tool_input: Any
     if isinstance(what, ToolMessage):
         show(Line("result", str(what.text), tool.name))
     return what
+
+
+def _address_to(call_id: str, outcome: Any) -> None:
+    """Make a recorded outcome answer this call. One that is reused after an undo has the id of the undone call."""
+    found: list[Any] = []
+    for part in outcome if isinstance(outcome, list) else [outcome]:
+        values = [value for _, value in part._update_as_tuples()] if isinstance(part, Command) else [part]
+        for value in values:
+            found += value if isinstance(value, list) else [value]
+    results = [vars(item) if isinstance(item, ToolMessage) else item for item in found]
+    results = [fields for fields in results if isinstance(fields, dict) and "tool_call_id" in fields]
+    if results and all(fields["tool_call_id"] != call_id for fields in results):
+        results[-1]["tool_call_id"] = call_id
 
 
 class _Words(BaseCallbackHandler):

@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from participant.agents.steps.objects import Fixtures
     from participant.agents.steps.rules import Steps
     from participant.agents.streaming import Streamer, TurnSource
+    from participant.agents.trail import Made
     from participant.state.in_step import HandlerAtRest
     from protocol.epochs.journal import Position
     from protocol.headers import Headers
@@ -168,6 +169,10 @@ class TurnRun(Protocol):
 
     def inside_any_step(self) -> set[str]:
         """The names of the turn's recorded steps and questions that lie inside other steps. Any thread may ask."""
+        ...
+
+    def calls_made(self) -> list[Made]:
+        """The calls of all runs of its turn that the journal may still lack, including those inside steps."""
         ...
 
     def mishaps(self, *, over: bool) -> dict[Position, Step]:

@@ -77,6 +77,8 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     """The code version that first made this call (`participant.agents.code_digest`); 0: it was not recorded."""
     recovers: bool = False
     """After an interruption its turn repeats it or asks its resolver, without a person."""
+    equal_by: bytes = b""
+    """Digest of what was declared to identify it after an undo: ``intent=``, or a tool call without its id."""
 
 
 class Made(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -340,6 +342,15 @@ class Trail:
         written.sights, written.calls, written.times, written.reads = self._lengths()
         mishaps, written.mishaps, written.stale = list(written.mishaps.items()), {}, False
         return encode(Page(self.pages, self.failures, self._past, first, *new, reads, mishaps))
+
+
+def calls_in(journal: Iterable[FinishedStep]) -> list[Made]:
+    """The calls in the trails of a turn's journal, including those inside steps."""
+    pages = (entry.result for entry in journal if entry.kind == TRAIL and entry.result)
+    try:
+        return [made for page in pages for made in decode_page(page).calls]
+    except msgspec.DecodeError:
+        return []  # the run that reads this trail has warned
 
 
 def mishaps_in(journal: Iterable[FinishedStep]) -> dict[Position, Step]:

@@ -336,10 +336,19 @@ class BlockingClient:
         )
 
     def copy(
-        self, agent: str, to: str, *, before: str | None = None, token: str = "", timeout: float | None = 60
+        self,
+        agent: str,
+        to: str,
+        *,
+        before: str | None = None,
+        timers: bool = True,
+        token: str = "",
+        timeout: float | None = 60,
     ) -> UndoReport:
         """See `Client.copy`."""
-        return self._thread().run(self._client.copy(agent, to, before=before, token=token, timeout=timeout))
+        return self._thread().run(
+            self._client.copy(agent, to, before=before, timers=timers, token=token, timeout=timeout)
+        )
 
     def questions(self, agent: str = "", *, partial: bool = False, timeout: float | None = 30) -> tuple[Question, ...]:
         """See `Client.questions`."""

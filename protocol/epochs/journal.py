@@ -28,6 +28,8 @@ ROUND: Final = "round of "
 """The kind of a failed entry begins so once it is to be done anew (`participant.agents.failures.failed_steps`)."""
 USED: Final = "used "
 INCLUDES: Final = "with the steps in step "
+WROTE: Final = "wrote "
+REUSED: Final = "result of the undone step "
 ANSWERED_BY: Final = "answered by "
 """How some of the notes begin that a step or question has in place of a reason once it is done, each on a line."""
 

@@ -26,12 +26,13 @@ class Redo(msgspec.Struct, frozen=True):
     overwrite: bool = False
 
 
-class Copy(msgspec.Struct, frozen=True):
+class Copy(msgspec.Struct, frozen=True, omit_defaults=True):
     """From outside, to the new agent."""
 
     __cleancut_message__ = (UNDO_PREFIX + "copy", 1, ())
     source: str
-    before: str = ""
+    before: str = msgspec.field(default_factory=str)  # always encoded, so that a repeated token has the same body
+    timers: bool = True
 
 
 class Place(msgspec.Struct, frozen=True):
@@ -43,13 +44,15 @@ class Place(msgspec.Struct, frozen=True):
     """The oldest record to undo; None: redo."""
 
 
-class Move(msgspec.Struct, frozen=True):
+class Move(msgspec.Struct, frozen=True, omit_defaults=True):
     """From each agent of `places` to the next one."""
 
     __cleancut_message__ = (MOVE_TYPE, 1, ())
     order: bytes
     places: list[Place]
     overwrite: bool | msgspec.UnsetType = msgspec.UNSET
+    timer_tasks: list[str] = []
+    """The tasks whose timers had fired at the first agent, and will fire again."""
 
 
 class Look(msgspec.Struct, frozen=True):

@@ -18,6 +18,10 @@ REDO: Final = "redo "
 """With a number: a `Way`."""
 HOOK: Final = "hook "
 """With a number: the `Changes` of an ``on_restored`` since the last undo or redo."""
+UNDONE: Final = "undone"
+"""A list of `UndoneTask`."""
+UNATTRIBUTED: Final = "beside other steps"
+"""In `Effect.files`: files changed while the step ran, and another step may have written them."""
 
 Changes: TypeAlias = dict[str, dict[bytes, tuple[int, bytes]]]
 """Field -> encoded key, empty for a single value -> how to get the other value from the present one."""
@@ -78,6 +82,48 @@ class Handled(msgspec.Struct, array_like=True):
     """Of the timers that it has set or ended."""
 
 
+class Effect(msgspec.Struct, array_like=True):
+    """A step that must not be repeated. `participant.agents.trail.Traits` describes the parts that are compared."""
+
+    token: str
+    name: str
+    intent: bytes
+    owner: str
+    holds: bytes
+    objects: bytes
+    declared: bool
+    """The intent was declared, and leaves out some arguments."""
+    result: bytes | None = None
+    """None: only the effect ledger knows how it ended."""
+    files: str = ""
+    """The step's note of what its function wrote in workspaces. See `written_trees`."""
+    done: bool = False
+    """Its turn saw it succeed."""
+    started: bool = True
+    """False: its last run never started it, so it happened only if the effect ledger has it."""
+
+
+def written_trees(note: str) -> dict[str, tuple[str, str]]:
+    """Decode `Effect.files`: workspace -> its trees before and after the step's function."""
+    if note in {"", UNATTRIBUTED}:
+        return {}
+    return msgspec.json.decode(note, type=dict[str, tuple[str, str]])
+
+
+class UndoneTask(msgspec.Struct, array_like=True):
+    """The steps of an undone task, whose results later turns may take (`participant.agents.undo.effects`)."""
+
+    effects: list[Effect]
+    sender: str
+    """The source of its first message; empty if that message was not undone."""
+    openings: int
+    """How many more tasks from that sender count as replacements."""
+    heirs: list[str]
+    """The tokens of the tasks that may take the results."""
+    at: int
+    """The record number of the undo, or of the newest replacement."""
+
+
 class Record(msgspec.Struct, omit_defaults=True):
     """The way back behind one turn."""
 
@@ -86,6 +132,7 @@ class Record(msgspec.Struct, omit_defaults=True):
     changes: Changes = {}
     timers: Timers = {}
     world: list[InTheWorld] = []
+    effects: list[Effect] = []
 
 
 class Trees(msgspec.Struct):
@@ -120,3 +167,5 @@ class Way(msgspec.Struct):
     """The workspaces before the undo."""
     undone_trees: dict[str, str] | None = None
     """And after it. None in data format 4, where they were as the oldest undone message had found them."""
+    timer_tasks: list[str] = []
+    """See `protocol.undo.orders.Move`."""

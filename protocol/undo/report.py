@@ -57,7 +57,7 @@ class AgentChange(msgspec.Struct):
     state: list[dict[str, Any]] = []
     """Only in a preview: each difference with ``change``, ``path``, ``before`` (now) and ``after``."""
     timers: list[dict[str, str]] = []
-    """Only in a preview: each with ``change``, ``key`` and ``type``."""
+    """In a preview, and the timers that a copy has duplicated: each with ``change``, ``key`` and ``type``."""
     files: dict[str, dict[str, Any]] = {}
     """Only in a preview: how the files of each workspace would change."""
     more: int = 0

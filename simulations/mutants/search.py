@@ -292,6 +292,8 @@ MEANT_FOR: Final = {
     "undo-takes-others-work": "I63",
     "undo-loses-messages": "I63",
     "undo-leaves-timers": "I63",
+    "undo-pays-again": "I63",
+    "undo-timer-pays-again": "I63",
     "undo-misses-hooks": "I63",
     "answer-overslept": "I62",
     "answer-stays-closed": "I62",

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from participant.agents.undo import handlers
+from participant.agents.undo.effects import UndoneTasks
 from participant.agents.undo.keeper import Keeper
-from participant.agents.undo.past import Past
+from participant.agents.undo.past import Goal, Past
 from protocol.undo.domino import Domino
 
 if TYPE_CHECKING:
@@ -41,6 +42,11 @@ BUGS = {
     ),
     "undo-loses-messages": ("a message is undone whose sender stays", _instead(Domino, "_tie_senders", _nothing)),
     "undo-leaves-timers": ("the timer of an undone input fires", _instead(Keeper, "timers", lambda *_: {})),
+    "undo-pays-again": (
+        "the input that replaces an undone one pays again",
+        _instead(UndoneTasks, "task_begins", _nothing),
+    ),
+    "undo-timer-pays-again": ("a timer that comes back pays again", _instead(Goal, "timer_tasks", lambda _: [])),
     "undo-misses-hooks": ("what on_restored changes gets no record", _instead(Past, "add_hook", _nothing)),
 }
 """Each has its words and its patch."""

@@ -16,6 +16,7 @@ from protocol.errors import SnapshotError
 from protocol.undo.orders import Copy, Redo, Undo
 from simulations.oracles.recovery.undo import ALARM, PASSED, RANG, UndoJudge
 from simulations.workloads.awaited import WorkloadWithoutTotal
+from simulations.workloads.undo_payments import Bill, Payer, Payments
 from simulations.world.event_queue import SECOND
 from simulations.world.prng import log_uniform, stream
 from simulations.world.topologies import names_of
@@ -80,15 +81,17 @@ class Desk(Agent, kind="desk", undo=4):
 class Undoing(WorkloadWithoutTotal):
     """The workload: at each participant a user, two desks, and one for copies."""
 
-    messages: ClassVar[tuple[type, ...]] = (Job,)
+    messages: ClassVar[tuple[type, ...]] = (Job, Bill)
     outside_world: ClassVar[bool] = True
-    kinds: ClassVar[tuple[type[Agent], ...]] = (Desk,)
+    kinds: ClassVar[tuple[type[Agent], ...]] = (Desk, Payer)
 
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
         self._random = stream(options.seed, "undo users")
         self.forms = self._judge = UndoJudge(cancels=bool(self._random.chance(1, 4)))
         self._given: dict[str, list[str]] = {}
+        self._payments = Payments(options.seed) if options.seed % 4 == 3 else None
+        """Every fourth world has payers in place of desks."""
         self._count = 0
         self.brief = not options.history
         self._undid: dict[str, bool] = {}
@@ -98,6 +101,8 @@ class Undoing(WorkloadWithoutTotal):
         self._judge.probes = cluster.probes
 
     def agents(self, participant: str) -> list[Agent]:
+        if self._payments is not None:
+            return [Payer(participant, self._payments)]
         return [Desk(participant + end, self._judge) for end in ("", "-aide", "-copy")]
 
     def begin(self, life: ParticipantLife) -> None:
@@ -109,6 +114,10 @@ class Undoing(WorkloadWithoutTotal):
         assert life.driver is not None, "it is a member"
         self._asking.add(life)
         while life.now < self.options.faults_ns and not life.driver.lifetime.ended.is_set():
+            if self._payments is not None:
+                await self._payments.converse(life)
+                await asyncio.sleep(0.05)
+                continue
             self._count += 1
             agent, message, token = self._draw(f"desk/{life.name}", f"m{self._count}")
             cancels = self._judge.cancels and self._random.chance(1, 2)
@@ -150,4 +159,7 @@ class Undoing(WorkloadWithoutTotal):
 
         if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not at_work() and cluster.idle()):
             raise LivenessViolation("I63", f"turns of {at_work()} do not end")
+        if self._payments is not None:
+            self._payments.check_end()
+            return
         self._judge.check_end([host.agent for life in cluster.lives.values() for host in life.hosts])

@@ -75,7 +75,9 @@ async def test_two_processes_go_back_together_though_each_is_killed(tmp_path, pr
             with BlockingClient(**way) as blocking:
                 await asyncio.to_thread(blocking.redo, ANN)
             assert (await made.get("/v1/tasks/m2"))["state"] == "done"
-            assert (await cleancut(made, made.c1, "agent", "copy", ANN, "coder/bob-2", "--before", "m2"))[0] == 0
+            assert (
+                await cleancut(made, made.c1, "agent", "copy", ANN, "coder/bob-2", "--before", "m2", "--no-timers")
+            )[0] == 0
             assert texts() == ["b", "a", "b"]
             await web.undo(ANN, "m2")
             assert await team.call(ANN, Write("c")) == ["a", "c"] * 2

@@ -34,3 +34,9 @@ def test_nobody_follows_an_order_that_was_given_up_in_a_circle_of_calls():
 def test_a_timer_that_comes_back_does_not_wait_for_a_clock_that_was_set_back():
     outcome = run(drawn(24442, workload="undo"))
     assert outcome.ok, outcome.text
+
+
+@pytest.mark.parametrize("seed", [3, 7, 11])
+def test_no_bill_is_paid_twice_around_an_undo(seed):
+    outcome = run(drawn(seed, workload="undo"))
+    assert outcome.ok, outcome.text

@@ -8,7 +8,7 @@ import click
 
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.kinds import AGENT
-from coordinator.cli.output import print_json, safe, say
+from coordinator.cli.output import note, print_json, safe, say
 from coordinator.cli.settings import looks_at_cluster
 
 if TYPE_CHECKING:
@@ -60,9 +60,12 @@ def redo(session: Session, *, name: str, **body: object) -> None:
 @click.argument("name", type=AGENT, metavar="AGENT")
 @click.argument("to", type=AGENT, metavar="NEW")
 @click.option("--before", metavar="TOKEN", help="Copy it as it was before this input.")
+@click.option("--no-timers", is_flag=True, help="Leave out its timers, which otherwise fire at both agents.")
 @looks_at_cluster
-def copy(session: Session, *, name: str, **body: object) -> None:
+def copy(session: Session, *, name: str, no_timers: bool, **body: object) -> None:
     """Give the agent NEW the fields, timers and files of AGENT, which works on. Their kind needs undo=."""
+    if no_timers:
+        body["timers"] = False
     _order(session, name, "copy", body, f"copied from {name}")
 
 
@@ -89,6 +92,8 @@ def _order(session: Session, agent: str, verb: str, given: dict[str, Any], done:
         say(done if report.done else "this is a preview; nothing has changed")
         if not given.get("overwrite") and any(change.conflicts for change in report.agents):
             say("with --overwrite, conflicting files are reverted too")
+        if verb == "copy" and report.agents[0].timers:
+            note("warning: these timers now fire at both agents; --no-timers leaves them out")
     if report.ties:
         hint = f"with --alone, only {agent} goes"
         raise Failure(Exit.REFUSED, f"the {verb} would be refused", hint, code="tied", shown=session.as_json)

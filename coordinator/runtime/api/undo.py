@@ -79,15 +79,16 @@ class UndoRequests:
         Body:
             to: An agent of the same kind that has handled no message. Required.
             before: Copy it as it was before the input with this token.
+            timers: false: leave out its timers, which otherwise fire at both agents.
             token: As for an undo.
 
         Returns:
             `UndoReport`.
         """
-        body = await read_object(request, {"to": str, "before": str, "token": str})
+        body = await read_object(request, {"to": str, "before": str, "timers": bool, "token": str})
         if "to" not in body:
             raise ApiError(400, "bad-value", "to is needed: the id of the new agent")
-        order = Copy(checked_agent(request.match_info["agent"]), body.get("before", ""))
+        order = Copy(checked_agent(request.match_info["agent"]), body.get("before", ""), body.get("timers", True))
         return await self._answer(request, body["to"], order, body)
 
     async def _answer(

@@ -204,6 +204,13 @@ def step_call(
     shown = None if holder is None else getattr(holder, "__cleancut_shown__", None)
     if type(shown) is not str:
         shown = shown_arguments((*arguments, *keywords.values()) if intent is EVERYTHING else intent)
+    equal_by = b""
+    if not repeats and (holder is not None or intent is not EVERYTHING):
+        parts = getattr(holder, "__cleancut_equal_by__", None)
+        if type(parts) is tuple:
+            equal_by = intent_digest(encoded_intent(agent, shown_name, parts))
+        elif intent is not EVERYTHING and tells(declared):
+            equal_by = intent_digest(declared)
     return StepCall(
         name=shown_name,
         ordinal=calls.place(Kind.STEP, shown_name, known_by),
@@ -229,6 +236,7 @@ def step_call(
         objects=digests.objects,
         owner=signature.owner if name is None else "",
         named="" if name is None else _function_behind(function, signature),
+        equal_by=equal_by,
         repeatable=repeats,
         harmless=repeats or (idempotent and not wants_token),
         tells=bool(arguments or keywords) if intent is EVERYTHING else tells(declared),

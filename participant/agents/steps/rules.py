@@ -360,7 +360,7 @@ class Call(msgspec.Struct, kw_only=True):
     begun_by: FencingToken | None = None
     """The life in which its turn ran, from then on. A step may run on after a rollback, too."""
     holds: bytes = b""
-    """This and the next seven: see `Traits`."""
+    """This and the next eight: see `Traits`."""
     owner: str = ""
     lane: str = ""
     repeatable: bool = False
@@ -368,6 +368,7 @@ class Call(msgspec.Struct, kw_only=True):
     named: str = ""
     harmless: bool = False
     slot: int | None = None
+    equal_by: bytes = b""
     by_input: bool = False
     any_lane: bool = False
     """This and the one before: see `participant.agents.steps.inputs`."""
@@ -451,6 +452,10 @@ class Steps(Protocol):
 
     def step(self, context: Context, calls: TurnSteps, call: Call) -> Awaitable[Any]:
         """Do a step or ask a question, or return its recorded end."""
+        ...
+
+    def token_of(self, lineage: str, turn_id: bytes, position: Position, number: int) -> str:
+        """The token of a position in an agent's turn, for a round."""
         ...
 
     def turn_over(self, context: Context, calls: TurnSteps, *, done: bool) -> None:

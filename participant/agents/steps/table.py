@@ -18,6 +18,7 @@ keyed otherwise        New code has given ``charge`` a key, and the journal has 
 left over              ``charge`` is new, and the turn has not come to ``pay``, which it has done.  `Park` or `Copy`
 cancelled and new      The turn is cancelled, and a person has said that ``charge`` is not ``pay``. `Need`
 name is taken          ``Refunds.create`` has a key that ``Charges.create`` has had.                `Move`
+undone by a user       A user has undone an equal ``charge``, and this turn replaces that one.      `Copy` or in doubt
 cannot be known        The agent's former effect ledger cannot be asked here, or a gap is open.     `Do`, in doubt
 new                    Nothing says that ``charge`` was begun.                                      `Do`
 =====================  ===========================================================================  ====================
@@ -66,6 +67,14 @@ class Spelling(msgspec.Struct, frozen=True):
     intent: bytes
 
 
+class Reuse(msgspec.Struct, frozen=True):
+    """What became of an equal step that a user has undone. With neither a result nor a doubt, the new call is made."""
+
+    result: bytes | None = None
+    notes: str = ""
+    doubt: str = ""
+
+
 def _no_token(position: Position, _round: int) -> str:
     raise AssertionError(f"no row needs the token of {position} once a claim is known that has no end")
 
@@ -108,6 +117,10 @@ class Facts(msgspec.Struct, kw_only=True):
     """An end in the journal of an equal call, which had a key if this one has none, or the other way round."""
     left_over: list[Entry] | None = None
     """The steps that the turn does not come to, and that were or may have been done; None: not read."""
+    undone: str = ""
+    """The token of a step that a user has undone, and that this call may repeat."""
+    reuse: Reuse | None = None
+    """What became of that step; None: not read."""
     entries: dict[str, Entry | None] = {}
     """What was read of the effect ledger, by token."""
     claimed: Known | None = None
@@ -180,10 +193,11 @@ class Park(msgspec.Struct, frozen=True):
 
 
 class Copy(msgspec.Struct, frozen=True):
-    """A person has said that the call is a step that is left over. Record this result under the token."""
+    """The call is a step that was undone, or that is left over. Record this result under the token."""
 
     token: str
     result: bytes
+    notes: str = ""
 
 
 class Move(msgspec.Struct, frozen=True):
@@ -201,6 +215,8 @@ class Source(Enum):
     TOKEN = "token"  # noqa: S105 - no secret
     """`Facts.token`, with `unclear` and `alike`."""
     LEFT_OVER = "left over"
+    UNDONE = "undone"
+    """`Facts.reuse`."""
     CANCELLATION = "cancellation"
     """Wait. The call goes on only if the turn cannot end without it."""
 
@@ -249,7 +265,7 @@ def _claimed_before(call: Call, facts: Facts) -> Verdict | None:
     if entry.ended:
         return None
     if entry.claim_id == COPYING:
-        return Copy(entry.token, entry.result)
+        return Copy(entry.token, entry.result, entry.reason)
     if entry.reason:
         return Park(_unclear(facts.agent, call, entry))
     asks_first = call.resolve is not None and not call.idempotent
@@ -340,6 +356,20 @@ def _name_is_taken(call: Call, facts: Facts) -> Verdict | None:
     return None if facts.was_begun(facts.token) else Move(longer, call.key)
 
 
+def _undone_by_a_user(call: Call, facts: Facts) -> Verdict | None:
+    if not facts.undone or not isinstance(call, StepCall) or facts.entry(facts.token) is not None:
+        return None
+    if facts.reuse is None:
+        return Need(Source.UNDONE)
+    if facts.reuse.result is not None:
+        return Copy(facts.token, facts.reuse.result, facts.reuse.notes)
+    if not facts.reuse.doubt:
+        return None
+    # The other side knows the old call by the old token, so a resolver would look for the wrong one.
+    doubt = f"may have been done in a turn that was undone ({facts.undone}), and {facts.reuse.doubt}"
+    return Do(facts.token, doubt, for_a_person=call.wants_token or call.resolve is None)
+
+
 def _cannot_be_known(call: Call, facts: Facts) -> Verdict | None:
     if not isinstance(call, StepCall):
         return None  # to ask a question twice does no harm
@@ -373,6 +403,7 @@ ROWS: Final[tuple[Callable[[Call, Facts], Verdict | None], ...]] = (
     _left_over,
     _cancelled_and_new,
     _name_is_taken,
+    _undone_by_a_user,
     _cannot_be_known,
     _new,
 )

@@ -6,6 +6,7 @@ agent handles nothing else while it calls, and calls outlast crashes. So all go 
 
 from __future__ import annotations
 
+import logging
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -18,14 +19,14 @@ from participant.agents.calls.errors import CallFailed
 from participant.agents.cancelling import MARK
 from participant.agents.files import FileResult
 from participant.agents.schedules import CANCEL_TIMER_TYPE
-from participant.agents.undo.looks import add_conflicts, summary, without_declared
+from participant.agents.undo.looks import add_conflicts, summary, timer_rows, without_declared
 from participant.agents.undo.past import messages_in
 from participant.agents.undo.values import OtherState
 from protocol.calls import encode
 from protocol.envelope import OUTSIDE, Timer
 from protocol.errors import Refused, describe
 from protocol.history.records import REDONE, UNDONE
-from protocol.limits import UNDO_LOOK_SECONDS, UNDO_PAUSES
+from protocol.limits import UNDO_LOOK_SECONDS, UNDO_PAUSES, UNDO_ROWS_MAX
 from protocol.undo.domino import Domino, demand_undo
 from protocol.undo.orders import Copy, Look, Move, Redo, Undo, Whole, read_answer, refusal
 from protocol.undo.report import AgentChange, UndoReport
@@ -37,6 +38,8 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.agents.undo.keeper import Keeper
     from protocol.undo.records import Timers
+
+log = logging.getLogger("cleancut.participant.turns")
 
 _ORDERS: Final = {cls.__cleancut_message__[0]: cls for cls in (Undo, Redo, Copy, Move)}
 _OUTDATED: Final = "outdated"
@@ -113,6 +116,8 @@ class _Order:
             if files is not None:
                 why = "an undo" if is_undo else "a redo"
                 reverted = await files.manager.undo.revert(goal.files, why, overwrite=bool(move.overwrite))
+        if at == 0:
+            move = replace(move, timer_tasks=goal.timer_tasks())
         others = await self._pass_on(move, at + 1)
         outcome = UNDONE if is_undo else REDONE
         past.go(goal, move, self._keeper.timers(goal.timers), reverted)
@@ -150,7 +155,16 @@ class _Order:
         await self._ctx.sleep(0)  # it records the look, so this turn copies the same after a rollback
         self._become(writes, dict.fromkeys(without_declared(self._keeper.timers())) | whole.timers, copied)
         self._keeper.moved = self._ctx, None, "", ()
-        return [AgentChange(host.id)]
+        timers = [*timer_rows(dict.fromkeys(whole.timers), whole.timers)]
+        if timers:
+            log.warning(
+                "%s has copies of the timers of %s (%s), so both agents will do that work, even in steps with key=. "
+                "To leave timers out, copy with timers=False",
+                host.id,
+                order.source,
+                ", ".join(sorted({row["type"] for row in timers})),
+            )
+        return [AgentChange(host.id, timers=timers[:UNDO_ROWS_MAX], more=len(timers[UNDO_ROWS_MAX:]))]
 
     @contextmanager
     def _or_refused(self) -> Iterator[None]:

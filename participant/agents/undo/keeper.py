@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -11,14 +12,16 @@ from participant.agents import timers as timing
 from participant.agents.history import redactor_of
 from participant.agents.logged_state import committed_state
 from participant.agents.message_types import RESERVED_PREFIX
-from participant.agents.trail import mishaps_in
+from participant.agents.trail import Made, calls_in, mishaps_in
+from participant.agents.undo.effects import best_match, effect_of, effects_of, is_effect, is_same
 from participant.agents.undo.past import Past
 from participant.agents.undo.values import way_back
 from protocol.calls import CALL, MOVE_TYPE, UNDO_PREFIX, decode_note, encode
 from protocol.envelope import MIGRATION_TYPE, START_TYPE, Envelope, Timer
 from protocol.epochs.journal import ROUND
 from protocol.ids import AgentId
-from protocol.undo.records import Handled, Record, Sent, Timers, Trees
+from protocol.limits import UNDO_RESULTS_BYTES_MAX
+from protocol.undo.records import Effect, Handled, Record, Sent, Timers, Trees
 from protocol.undo.report import InTheWorld
 
 if TYPE_CHECKING:
@@ -26,6 +29,7 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.host import AgentHost
+    from participant.agents.steps.rules import Call
     from participant.agents.turn import Turn, TurnResult
     from protocol.epochs.journal import FinishedStep, Position
     from protocol.history.records import Step
@@ -49,6 +53,21 @@ def _is_own(message: Envelope) -> bool:
     )
 
 
+class _Offers:
+    """Assigns undone steps to the calls of one run of a turn, each to one call."""
+
+    def __init__(self, run: object, offered: list[Effect]) -> None:
+        self.run = run
+        self.free = offered
+        self.assigned: dict[Position, Effect | None] = {}
+
+    def assign(self, made: Made) -> Effect | None:
+        if self.free and is_effect(made) and made.position not in self.assigned:
+            old = self.assigned[made.position] = best_match(self.free, effect_of(made, ""))
+            self.free = [effect for effect in self.free if effect is not old]
+        return self.assigned.get(made.position)
+
+
 class Keeper:
     """Of one host."""
 
@@ -58,6 +77,8 @@ class Keeper:
         self.moved: tuple[Context, Past | None, str, Sequence[Handled]] | None = None
         """An order has changed the state: its turn, its draft (None for a copy), and what the history is to say of which messages."""
         self._closing: dict[Position, Step] = {}
+        self._closing_calls: list[Made] = []
+        self._offers: _Offers | None = None
         self._files: tuple[set[str], set[bytes]] = set(), set()
         self._files_version: object = None
         if host.files is not None:
@@ -106,6 +127,57 @@ class Keeper:
     def closing(self, context: Context) -> None:
         """A turn is about to end as cancelled or rejected."""
         self._closing = {} if context.run is None else context.run.mishaps(over=False)
+        # The journal that `ends` gets has lost its trails.
+        self._closing_calls = calls_in(self._host.journals.get(context.turn_id, {}).values())
+        if context.run is not None:
+            self._closing_calls += context.run.calls_made()
+
+    def undone_step(self, call: Call) -> tuple[Effect, bool] | None:
+        """The undone step that a call of the running turn repeats, and whether the two are certainly equal."""
+        turn = self._host.turn
+        if turn is None or call.traits is None or call.harmless or turn.envelope.type.startswith(RESERVED_PREFIX):
+            return None
+        message = turn.envelope
+        if self._offers is None or self._offers.run is not turn.context.run:
+            follows = bool(message.commits or timing.key_of(message))
+            offered = self.past().offered_to(message.source, message.origin, follows=follows)
+            self._offers = _Offers(turn.context.run, offered)
+            # A replay skips the calls inside finished steps, and those keep what they have taken.
+            journal = self._host.journals.get(message.turn_id, {})
+            for earlier in self._calls(message, journal.values()) if offered else ():
+                self._offers.assign(earlier)
+        made = Made(call.position, call.intent, call.traits)
+        old = self._offers.assign(made)
+        same = old is not None and is_same(old, effect_of(made, ""))
+        return None if old is None or same is False else (old, same is True)
+
+    def _calls(self, message: Envelope, journal: Iterable[FinishedStep], more: Iterable[Made] = ()) -> list[Made]:
+        """The calls of a turn, one for each position."""
+        calls = [*calls_in(journal), *more]
+        turn = self._host.turn
+        if turn is not None and turn.envelope.id == message.id and turn.context.run is not None:
+            calls += turn.context.run.calls_made()
+        return [*{made.position: made for made in calls}.values()]
+
+    def _effects(
+        self, message: Envelope, steps: Collection[FinishedStep], unended: dict[Position, Step], calls: Iterable[Made]
+    ) -> list[Effect]:
+        host = self._host
+        if host.steps is None or not (steps or unended):
+            return []
+        # Only a kind with a history records whether an abandoned step had started.
+        counted = host.history is not None
+        started = dict.fromkeys(unended, True)
+        for position, step in unended.items():
+            if counted and step.course is not None:
+                started[position] = bool(step.course.token or step.course.runs or not step.course.exact)
+        return effects_of(
+            self._calls(message, steps, calls),
+            {step.position: step for step in steps},
+            started,
+            partial(host.steps.token_of, host.lineage, message.turn_id),
+            UNDO_RESULTS_BYTES_MAX if self._tells else 0,  # results are not redacted
+        )
 
     def _unended(self, message: Envelope, journal: Collection[FinishedStep]) -> dict[Position, Step]:
         """Steps that have raised, were given up or still run are not in the journal, and may have happened."""
@@ -120,11 +192,13 @@ class Keeper:
         steps: Collection[FinishedStep],
         context: Context | None = None,
         unended: dict[Position, Step] | None = None,
+        calls: Iterable[Made] = (),
     ) -> Record:
         """Without a context the turn has not committed, so only its steps and calls have happened."""
         origin, key = message.origin, timing.key_of(message)
         handled = Handled(0, message.id, message.source, message.type, origin, self._wall(), False, key, [], [])  # noqa: FBT003 - `Past.add` decides
         record, unended = Record(handled), unended or self._unended(message, steps)
+        record.effects = self._effects(message, steps, unended, calls)
         for step in steps:
             unended.pop(step.position, None)
             if step.kind == CALL:
@@ -154,6 +228,7 @@ class Keeper:
         message: Envelope,
         steps: Collection[FinishedStep],
         unended: dict[Position, Step] | None = None,
+        calls: Iterable[Made] = (),
     ) -> None:
         """Add a turn that has not committed."""
         if message.type.startswith(UNDO_PREFIX):
@@ -161,7 +236,8 @@ class Keeper:
         elif not self._host.only_reads(message):
             ids = bytes(message.id), bytes(message.turn_id)
             trees = None if self._host.files is None else Trees("", 0, {}, {}, uncommitted=ids)
-            past.add(self._record(message, steps, unended=unended), goes_on=bool(message.commits), trees=trees)
+            record = self._record(message, steps, unended=unended, calls=calls)
+            past.add(record, goes_on=bool(message.commits), trees=trees)
 
     def commits(self, turn: Turn) -> None:
         """A turn is about to commit. Raises `Unsavable`."""
@@ -190,10 +266,15 @@ class Keeper:
             if idle and message.timer is not None and not (files and any(files.change_sets.values())):
                 return  # a schedule has found nothing to do
             past.add(record, goes_on=bool(message.commits), trees=trees)
+        if past.undone.tasks:
+            waiting = [pending for pending, _ in (*host.unhandled(), *context.sends)]
+            waiting += (timer[2] for timer in host.timers)
+            past.undone.expire(past.head.first, {message.origin, *(pending.origin for pending in waiting)})
         past.save()
 
     def committed(self, turn: Turn) -> None:
         """A turn has committed."""
+        self._offers = None
         host, moved, self.moved = self._host, self.moved, None
         if moved is None or moved[0] is not turn.context:
             return
@@ -210,7 +291,9 @@ class Keeper:
         """Commit the record of a cancelled or rejected message. Returns what the log of turns is to get."""
         host, state, unended, self._closing = self._host, self._host.state, self._closing, {}
         past = self.past()
-        self.add_unfinished(past, message, result.steps, unended)
+        self.add_unfinished(past, message, result.steps, unended, self._closing_calls)
+        self._closing_calls = []
+        self._offers = None
         made_on = committed_state(host.agent) if state.logged and not host.state_is_logged else b""
         state.begin()
         past.save()

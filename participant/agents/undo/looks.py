@@ -5,9 +5,13 @@ from __future__ import annotations
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec.structs import replace
+
 from participant.agents.cancelling import work_of
+from participant.agents.steps.interrupted import HARMLESS, MAY_ACT
 from participant.agents.undo.past import Goal, Past, messages_in
 from participant.agents.undo.values import OtherState, Slot
+from participant.effects.entries import plain_name
 from protocol.calls import encode
 from protocol.envelope import BY_CLASS, OUTSIDE
 from protocol.epochs.contents import decode_value
@@ -16,7 +20,7 @@ from protocol.limits import COPY_BYTES_MAX, UNDO_ROWS_MAX
 from protocol.offline.diff import ABSENT, Change, differences, shown_change
 from protocol.undo.domino import demand_undo, start_of
 from protocol.undo.orders import Copy, Look, Undo, View, Whole, refusal
-from protocol.undo.report import AgentChange, FileConflict, TakenBack
+from protocol.undo.report import AgentChange, FileConflict, InTheWorld, TakenBack
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -58,7 +62,7 @@ async def _found(host: AgentHost, look: Look) -> object:
     goal = past.goal(first)
     change, rows = summary(host, goal), _state_rows(host, goal.state)
     change.busy, change.state = bool(work), [*map(_shown, islice(rows, UNDO_ROWS_MAX))]
-    timers = [*_timer_rows(host.undo.timers(goal.timers), goal.timers)]
+    timers = [*timer_rows(host.undo.timers(goal.timers), goal.timers)]
     change.timers = timers[:UNDO_ROWS_MAX]
     change.more += sum(1 for _ in rows) + len(timers[UNDO_ROWS_MAX:])
     if host.files is not None and goal.files:
@@ -77,11 +81,19 @@ def add_conflicts(change: AgentChange, conflicts: list[FileConflict]) -> AgentCh
 
 def summary(host: AgentHost, goal: Goal) -> AgentChange:
     """Without the differences. An order's reply goes into the history of other agents, where no state belongs."""
-    messages, world = messages_in(goal.records), [each for record in goal.records for each in record.world]
+    messages = messages_in(goal.records)
+    rows = (replace(row, name=plain_name(row.name)) for record in goal.records for row in record.world)
+    world = [row for row in rows if not _is_scaffolding(row)]
     shown = [TakenBack(x.id.hex(), x.source, x.type, x.origin, x.at // 10**6) for x in messages[:UNDO_ROWS_MAX]]
     return AgentChange(
         host.id, shown, world[:UNDO_ROWS_MAX], more=len(messages[UNDO_ROWS_MAX:]) + len(world[UNDO_ROWS_MAX:])
     )
+
+
+def _is_scaffolding(row: InTheWorld) -> bool:
+    """Whether an adapter took this step only to structure its run: a graph's node, or a marker inside a tool."""
+    is_node = row.name.startswith("node ") and row.detail in {"", "()"}
+    return row.kind == "step" and (is_node or row.name in {HARMLESS, MAY_ACT})
 
 
 def _state_rows(host: AgentHost, other: OtherState) -> Iterator[Change]:
@@ -104,7 +116,8 @@ def _shown(change: Change) -> dict[str, Any]:
     return row
 
 
-def _timer_rows(now: Timers, then: Timers) -> Iterator[dict[str, str]]:
+def timer_rows(now: Timers, then: Timers) -> Iterator[dict[str, str]]:
+    """How the timers differ, as rows of a report."""
     for key, after in then.items():
         if timer := after or now[key]:
             how = "changed" if after and now[key] else "added" if after else "removed"
@@ -126,7 +139,8 @@ async def _whole(host: AgentHost, past: Past, copy: Copy) -> Whole:
     if copy.before:
         goal = past.goal(start_of(host.id, past.view(), Undo(copy.before)).first)
     values = [(*slot, data) for slot in goal.state.slots() if (data := goal.state.data(slot)) is not None]
-    whole = Whole(host.agent.state_version, values, without_declared(host.undo.timers() | goal.timers), {}, b"")
+    timers = without_declared(host.undo.timers() | goal.timers) if copy.timers else {}
+    whole = Whole(host.agent.state_version, values, timers, {}, b"")
     if (size := len(encode(whole))) > COPY_BYTES_MAX:
         raise Refused("too-large", f"the fields of {host.id} have {size} bytes; at most {COPY_BYTES_MAX} are copied")
     if host.files is not None:

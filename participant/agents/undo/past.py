@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 from blake3 import blake3
 
+from participant.agents.undo.effects import UndoneTasks
 from participant.agents.undo.values import OtherState
 from participant.state.history import DELETED
 from protocol.calls import UNDO_FIELD, encode
@@ -24,13 +25,17 @@ from protocol.undo.records import (
     REDO,
     TASK,
     TURN,
+    UNDONE,
     Changes,
+    Effect,
     Handled,
     Head,
     Record,
     Timers,
     Trees,
+    UndoneTask,
     Way,
+    written_trees,
 )
 
 if TYPE_CHECKING:
@@ -55,6 +60,11 @@ class Goal(msgspec.Struct):
     """The workspaces as they were at that point."""
     files: list[Trees] = []
     """What is to be reverted in them, the oldest first."""
+
+    def timer_tasks(self) -> list[str]:
+        """The tasks whose timers had fired, and are set again."""
+        fired = {record.handled.timer for record in self.records if record.handled}
+        return sorted({timer[2].origin for key, timer in self.timers.items() if timer and key in fired})
 
 
 def messages_in(records: Iterable[Record]) -> list[Handled]:
@@ -85,6 +95,7 @@ class Past:
     def __init__(self, state: AgentState, keeps: int) -> None:
         self._state, self._cell, self._keeps = state, state.cells[UNDO_FIELD], keeps
         self._draft: dict[str, Any] = {}
+        self.undone = UndoneTasks(self._get(UNDONE, list[UndoneTask]) if self._has(UNDONE) else [])
         self.is_new = not self._has(HEAD)
         self.head = Head() if self.is_new else self._get(HEAD, Head)
 
@@ -103,6 +114,10 @@ class Past:
 
     def save(self) -> None:
         """Have the open turn commit this."""
+        # Tasks that no replacement ever reaches would pile up otherwise.
+        undone = encode(self.undone.tasks[-UNDO_TURNS_MAX:]) if self.undone.tasks else None
+        if undone != self._cell.data.get(UNDONE):
+            self._draft[UNDONE] = undone or DELETED
         self._cell.writes.update(self._draft, **{HEAD: encode(self.head)})
         if not self._cell.touched:
             self._cell.touch()
@@ -121,8 +136,8 @@ class Past:
         # A plan names records by their numbers. After a rollback, those of `on_restored` may have shifted them.
         self.stamp(encode(head.end), handled.id, *(each.id for each in handled.sent))
         head.fresh, handled.number = False, head.end
-        known = handled.source != OUTSIDE and handled.origin and self._has(TASK + handled.origin)
-        handled.begins = not (goes_on or handled.timer or known)
+        handled.begins = self._enter(handled.source, handled.origin, follows=goes_on or bool(handled.timer))
+        self.undone.take(handled.origin, record.effects)
         if handled.begins:
             head.inputs += 1
             self._draft[TASK + handled.origin] = encode(head.end)
@@ -150,6 +165,22 @@ class Past:
         keys = (f"{FILES}{number}" for number in range(first, end))
         return [self._get(key, Trees) for key in keys if self._has(key)]
 
+    def _enter(self, source: str, origin: str, *, follows: bool) -> bool:
+        """Whether a turn is the first of its task here. It then replaces undone tasks."""
+        if follows or (source != OUTSIDE and origin and self._has(TASK + origin)):
+            return False
+        self.undone.task_begins(origin, source, self.head.end)
+        return True
+
+    def offered_to(self, source: str, origin: str, *, follows: bool) -> list[Effect]:
+        """The undone steps whose results the next turn may take. Do not save the draft afterwards.
+
+        `follows`: the turn handles a timer, or comes after a commit.
+        """
+        self._end_redos()
+        self._enter(source, origin, follows=follows)
+        return self.undone.offered_to(origin)
+
     def add_hook(self, changes: Changes) -> None:
         """Add what ``on_restored`` has changed. A restart must neither end a redo nor outdate a plan."""
         head = self.head
@@ -165,8 +196,12 @@ class Past:
 
     def _end_redos(self) -> None:
         head = self.head
-        ends = [self._pop(f"{REDO}{number}", Way).end for number in range(head.redos)]
-        for number in range(head.end, max(ends, default=0)):
+        ways = [self._pop(f"{REDO}{number}", Way) for number in range(head.redos)]
+        end = max((way.end for way in ways), default=0)
+        if ways:
+            timer_tasks = {task for way in ways for task in way.timer_tasks}
+            self.undone.add(self._records(head.end, end), timer_tasks, head.end)
+        for number in range(head.end, end):
             self._drop(number)
         for number in range(head.hooks):
             self._push(Record(changes=self._pop(f"{HOOK}{number}", Changes)))
@@ -229,7 +264,7 @@ class Past:
         head, inputs = self.head, sum(each.handled.begins for each in goal.records if each.handled)
         if goal.end < head.end:
             changes, agents = goal.state.way_to(self._without_hooks()), [each.agent for each in move.places]
-            way = Way(move.order, agents, head.end, changes, timers, files.before, files.after)
+            way = Way(move.order, agents, head.end, changes, timers, files.before, files.after, move.timer_tasks)
             self._draft[f"{REDO}{head.redos}"] = encode(way)
             head.redos, head.inputs = head.redos + 1, head.inputs - inputs
         else:
@@ -242,6 +277,7 @@ class Past:
         """The trees that the committed rows name, and the messages whose change sets only the journal has."""
         trees: set[str] = set()
         messages: set[bytes] = set()
+        effects = [effect for task in self.undone.tasks for effect in task.effects]
         for key in self._cell.data:
             if key.startswith(FILES):
                 row = self._get(key, Trees)
@@ -252,4 +288,8 @@ class Past:
             elif key.startswith(REDO):
                 way = self._get(key, Way)
                 trees.update(way.trees.values(), (way.undone_trees or {}).values())
+            elif key.startswith(TURN):
+                effects += self._get(key, Record).effects
+        for effect in effects:
+            trees.update(*written_trees(effect.files).values())
         return trees, messages

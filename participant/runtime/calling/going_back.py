@@ -74,7 +74,14 @@ class GoingBack:
         return await self._go(agent, Redo(bool(alone), bool(overwrite)), when_busy, token, timeout, check=check)
 
     async def copy(
-        self, agent: str, to: str, *, before: str | None = None, token: str = "", timeout: float | None = 60
+        self,
+        agent: str,
+        to: str,
+        *,
+        before: str | None = None,
+        timers: bool = True,
+        token: str = "",
+        timeout: float | None = 60,
     ) -> UndoReport:
         """Give a new agent the fields, timers and files of another one, which works on. Their kind needs ``undo=``.
 
@@ -82,6 +89,8 @@ class GoingBack:
             agent: ``kind/name``.
             to: An agent of the same kind that has handled no message.
             before: Copy it as it was before this input. Default: as it is after its last message.
+            timers: False leaves out its timers, except the schedules of its class. Otherwise they fire at both
+                agents, and the report lists them.
             token: As for `undo`.
             timeout: Seconds; None: no limit.
 
@@ -90,7 +99,7 @@ class GoingBack:
         """
         from protocol.undo.orders import Copy
 
-        order = Copy(agent_id(agent), "" if before is None else check_token(before))
+        order = Copy(agent_id(agent), "" if before is None else check_token(before), bool(timers))
         return await self._order(to, order, token=token, timeout=timeout)
 
     async def _order(self, agent: str, order: object, **settings: object) -> UndoReport:

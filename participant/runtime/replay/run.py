@@ -24,7 +24,7 @@ from participant.agents.steps.rules import (
     StepFailed,
     TurnSteps,
 )
-from participant.agents.trail import LIMIT, Made, Trail, Traits
+from participant.agents.trail import LIMIT, Made, Trail, Traits, decode_traits
 from participant.effects.entries import Kind, State, in_step, plain_name, step_around
 from participant.runtime.replay import mishaps
 from participant.runtime.replay.attempt import Attempt
@@ -595,6 +595,7 @@ class Run:
             objects=call.objects,
             named=call.named,
             slot=call.slot,
+            equal_by=call.equal_by,
             code=self._versions[call.named or call.owner] if earlier is None else earlier.traits.code,
             recovers=isinstance(call, StepCall) and (call.idempotent or call.resolve is not None),
         )
@@ -880,6 +881,18 @@ class Run:
 
     def ended_late(self, call: Call, task: asyncio.Task[Known]) -> None:
         mishaps.ended_late(self, call, task)
+
+    def calls_made(self) -> list[Made]:
+        found = [
+            Made((entry.kind.value, entry.name, entry.ordinal, entry.key), entry.intent, decode_traits(entry.traits))
+            for entry in self.inside
+            if entry.traits
+        ]
+        if self.order.trail is not None:
+            found += self.order.trail.calls
+        for inner in self.inner:
+            found += run_of(inner).calls_made()
+        return found
 
     def mishaps(self, *, over: bool) -> dict[Position, Step]:
         return mishaps.mishaps_of(self, over=over)

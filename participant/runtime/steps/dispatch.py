@@ -32,6 +32,7 @@ from participant.agents.steps.table import (
     Raised,
     Recorded,
     Resolve,
+    Reuse,
     Source,
     Spelling,
     before_commit,
@@ -65,6 +66,7 @@ if TYPE_CHECKING:
     from participant.runtime.steps.thread_slots import Slot
     from protocol.epochs.journal import FinishedStep, Position
     from protocol.ids import ClusterIdentity
+    from protocol.undo.records import Effect  # noqa: TC004 - `_Way` is never decoded, and few programs use undo
 
 _KINDS: Final = {kind.value: kind for kind in Kind}
 _NO_JOURNAL: Final[dict[Position, FinishedStep]] = {}
@@ -84,6 +86,8 @@ class _Way(msgspec.Struct):
     facts: Facts | None = None
     """None: it certainly has no past."""
     claimed: Known | None = None
+    undone: tuple[Effect, bool] | None = None
+    """See `participant.agents.undo.keeper.Keeper.undone_step`."""
 
 
 class Dispatcher:
@@ -118,7 +122,10 @@ class Dispatcher:
         way, position = _Way(host, context, calls, run, begun, call), call.position
         call.turn_id, call.begun_by = context.turn_id, self._ledger.fence()
         may_be_held = run.cancellation or (context.within and run.top.cancellation)
-        if run.has_past or call.key or host.undone or host.unheard or may_be_held or host.beginning or self.gaps.open:
+        if host.undo is not None:
+            way.undone = host.undo.undone_step(call)
+        may_be_known = run.has_past or call.key or host.undone or host.unheard or way.undone
+        if may_be_known or may_be_held or host.beginning or self.gaps.open:
             self._enter(way)
         else:
             way.token = call.place = self.token_at(host, context, position, 0)
@@ -203,6 +210,7 @@ class Dispatcher:
             beginning=host.beginning,
             unheard=[name for name in host.unheard if name not in self.gaps.closed],
             gap=self.gaps.open,
+            undone="" if way.undone is None else way.undone[0].token,
         )
 
     @staticmethod
@@ -228,6 +236,9 @@ class Dispatcher:
             way.token, facts.unclear = await self._places.token(host, context, call)
             way.calls.come_to(call.place, way.token)
             facts.token, facts.alike = way.token, run.keyed_otherwise(call)
+        elif what is Source.UNDONE:
+            facts.reuse = await self._reuse(way)
+            await run.keep(durable=False)  # the copied result rests on the trail, as a claim does
         elif what is Source.LEFT_OVER:
             await run.stall(way.begun, lambda: not run.passes_steps(call))
             facts.left_over = await self._left_over(host, context, call, list(run.left_over(call)))
@@ -237,6 +248,13 @@ class Dispatcher:
         else:
             await run.hold(way.begun)
             facts.entries.clear()
+
+    async def _reuse(self, way: _Way) -> Reuse:
+        from participant.runtime.steps.reuse import take_undone
+
+        assert way.undone is not None, "the table asks only then"
+        assert isinstance(way.call, StepCall), "questions are asked again"
+        return await take_undone(way.context, way.call, way.token, way.undone, self._ledger, self._running)
 
     async def _entry(self, token: str) -> Entry | None:
         entry = await self._ledger.ask(partial(self._ledger.backend.entry, token))
@@ -296,8 +314,9 @@ class Dispatcher:
             case Resolve(claim):
                 # The turn has joined a step that was begun with other arguments. Its own task is going to resolve it.
                 await self._do(way, Do(claim.token))
-            case Copy(token, result):
+            case Copy(token, result, notes):
                 entry = self._ledger.new_entry(way.host.id, way.context, call, token)
+                entry.reason = notes
                 way.claimed = Known(await self._put(entry, result))
             case Move():
                 self._move(way, verdict)
@@ -418,9 +437,8 @@ class Dispatcher:
         ledger, entry = self._ledger, msgspec.structs.replace(entry, claim_id=COPYING, result=result)
         found = await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence()))
         if isinstance(found, Claimed):
-            found = await ledger.ask(
-                lambda: ledger.backend.end(entry.token, ledger.fence(), entry.claim_id, State.DONE, result=result)
-            )
+            end = partial(ledger.backend.end, result=result, reason=entry.reason)
+            found = await ledger.ask(lambda: end(entry.token, ledger.fence(), entry.claim_id, State.DONE))
         return found.entry
 
     def _move(self, way: _Way, to: Move) -> None:

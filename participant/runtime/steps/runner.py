@@ -63,6 +63,7 @@ if TYPE_CHECKING:
     from participant.runtime.steps.places import Expected
     from participant.runtime.user_code.hooks import Hooks
     from participant.state.encoding.schema import Schema
+    from protocol.epochs.journal import Position
     from protocol.epochs.sleeping_turns import SleepingTurn
     from protocol.ids import ClusterIdentity
     from protocol.outputs.output import FencingToken
@@ -169,6 +170,10 @@ class StepRunner(Part):
             files.manager.steps.respell(call)
         begun = run.begin(call)
         return run.through(begun, functools.partial(self.dispatcher.lead, context, calls, run, begun, call))
+
+    def token_of(self, lineage: str, turn_id: bytes, position: Position, number: int) -> str:
+        kind, name, ordinal, key = position
+        return round_token(effect_token(self._cluster(), lineage, turn_id, Kind(kind), name, ordinal, key), number)
 
     def turn_over(self, context: Context, calls: TurnSteps, *, done: bool) -> None:
         self._waiting.pop(context, None)

@@ -21,9 +21,10 @@ from participant.runtime.base.threads import in_thread
 from participant.runtime.replay.run import run_of
 from participant.runtime.workspaces.tracker import ChangeTracker, Step
 from participant.runtime.workspaces.tree_store import LOST, TreeStore
-from protocol.epochs.journal import note_in
+from protocol.epochs.journal import WROTE, note_in
 from protocol.errors import RecoveryError, SnapshotError, StoreError, describe
 from protocol.limits import LEFT_PROGRAMS_SECONDS
+from protocol.undo.records import UNATTRIBUTED, written_trees
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -55,6 +56,8 @@ class StepHooks:
         self._threads: set[threading.Event] = set()
         self._calling: dict[Step, str] = {}
         """Steps whose functions run, each with its `StepCall.inside`."""
+        self._overlapped: set[Step] = set()
+        """Those among them beside which another step has run."""
         self._waits: dict[bytes, tuple[bytes, ...]] = {}
         """By place, each with the steps around it."""
 
@@ -177,10 +180,16 @@ class StepHooks:
         step = self._step(context, call, token)
         has_retries = call.repeatable and call.retry.attempts > 1
         call.files_in_doubt = False
+        beside = [other for other in self._calling if other.place not in step.around]
+        if beside:
+            self._overlapped.update([step, *beside])
         self._calling[step] = call.inside
+        before: dict[str, str] = {}
         try:
             try:
                 await self._folders.for_all(lambda tracker: tracker.call(step, has_retries=has_retries))
+                if self._folders.files.host.undo is not None and not (call.harmless or call.key):
+                    before = await self._folders.for_all(ChangeTracker.present_tree)
             except (SnapshotError, OSError) as error:
                 raise NotDone(f"its workspace is not ready: {describe(error)}") from error
             try:
@@ -189,13 +198,49 @@ class StepHooks:
                 await self._returned(call, step, error)
                 raise
             await self._returned(call, step, None)
+            if before:
+                await self._note_written(call, step, before)
         except (asyncio.CancelledError, NotDone):
             self._folders.submit_to_all(lambda tracker: tracker.given_up(step))
             raise
         finally:
             self._calling.pop(step, None)
+            self._overlapped.discard(step)
         await self._rest_if_waiting(context)
         return value
+
+    async def _note_written(self, call: StepCall, step: Step, before: dict[str, str]) -> None:
+        """Note what the function itself has written, for `write_again`. Its change set also has the handler's writes."""
+        after = await self._folders.for_all(lambda tracker: tracker.copy.tree)
+        written = {name: (before[name], tree) for name, tree in after.items() if tree != before[name]}
+        if written:
+            note = UNATTRIBUTED if step in self._overlapped else msgspec.json.encode(written).decode()
+            call.files += f"\n{WROTE}{note}"
+
+    async def write_again(self, context: Context, call: StepCall, token: str, note: str) -> bool | None:
+        """Make the changes of an undone step as those of `call`, without calling its function.
+
+        Returns False if the folders are not as that step found them, and None if its changes are unknown or lost.
+        """
+        if note == UNATTRIBUTED:
+            return None
+        written = written_trees(note)
+        present = await self._folders.for_all(ChangeTracker.present_tree)
+        # A shared folder still has the result if a crash has interrupted this method.
+        if any(present.get(name) not in trees for name, trees in written.items()):
+            return False
+
+        def write(tracker: ChangeTracker) -> None:
+            if tracker.name in written:
+                tracker.write(written[tracker.name])
+
+        try:
+            await self.call(context, call, token, call.function, lambda _: self._folders.for_all(write))
+        except LOST:
+            call.files = ""
+            return None
+        call.files = f"{call.files.splitlines()[0]}\n{WROTE}{note}"
+        return True
 
     def _in_thread(self, function: Callable[..., T], /, *arguments: object, **keywords: object) -> T:
         ended = threading.Event()

@@ -237,6 +237,17 @@ class ChangeTracker:
         if not copy.note.rests:
             self._note_steps([*copy.note.steps, (step.place, children.ticks(), step.repeatable)])
 
+    def present_tree(self) -> str:
+        """Save the folder in the middle of a turn, and return its tree."""
+        self.wake()
+        if not self.copy.note.rests:
+            self.copy.save_own_changes()
+        return self.copy.tree
+
+    def write(self, change_set: ChangeSet) -> None:
+        """Apply a change set as the work of the running step. Raises one of `LOST`."""
+        self.copy.checkout(merge.apply(self._store, change_set, self.present_tree()).tree, "")
+
     def _note_steps(self, steps: Sequence[tuple[bytes, int, bool]]) -> None:
         steps = steps[-STEPS_MAX:]
         since = tuple(self._run.since.get(place, self._run.start) for place, _, _ in steps)

@@ -43,7 +43,7 @@ class UndoJudge(AwaitingForms):
 
     def turn_begins(self, host: Any) -> None:
         super().turn_begins(host)
-        self._turns[host.agent] = host.mailbox[0][0], host.agent.seen
+        self._turns[host.agent] = host.mailbox[0][0], getattr(host.agent, "seen", [])
 
     def _check_fields(self, desk: Any) -> None:
         seen = desk.seen

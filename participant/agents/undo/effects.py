@@ -1,0 +1,157 @@
+"""Decides which later turns get the results of the steps that an undo has left standing (P7). Pure.
+
+An undo reverts state, but not a payment. So the steps of each undone task are kept, and offered to:
+
+* that task itself, if one of its timers fires again;
+* the tasks that replace it. If N tasks from one sender were undone, these are the sender's next N.
+
+Each result is given once. It then belongs to the record of the turn that took it, which may be undone in its turn.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from participant.agents.failures.failed_steps import DONE_BUT, round_of
+from participant.agents.steps.interrupted import resumable_tools
+from participant.agents.steps.owners import is_another
+from participant.effects.entries import UNKNOWN_ARGUMENTS, Kind, State, plain_name, same_objects
+from protocol.epochs.journal import WROTE, note_in
+from protocol.undo.records import Effect, UndoneTask
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable, Mapping
+
+    from participant.agents.trail import Made
+    from protocol.epochs.journal import FinishedStep, Position
+    from protocol.undo.records import Record
+
+
+def effect_of(made: Made, token: str) -> Effect:
+    """A step in the form in which it is compared, without its result."""
+    traits = made.traits
+    name = plain_name(made.position[1])
+    intent = traits.equal_by or made.intent
+    return Effect(token, name, intent, traits.owner, traits.holds, traits.objects, declared=bool(traits.equal_by))
+
+
+def is_effect(made: Made) -> bool:
+    """Whether a call must not be repeated after an undo. A step with a key finds its result without help."""
+    kind, _, _, key = made.position
+    return kind == Kind.STEP and not (key or made.traits.harmless or made.traits.repeatable)
+
+
+def effects_of(
+    calls: Collection[Made],
+    journal: Mapping[Position, FinishedStep],
+    unended: Mapping[Position, bool],
+    token_at: Callable[[Position, int], str],
+    bytes_max: int,
+) -> list[Effect]:
+    """The steps of a turn that have or may have taken effect, with as many results as fit into `bytes_max`.
+
+    `unended` has the calls that raised or were abandoned, each with `Effect.started`.
+    """
+    only_nested = resumable_tools(made.position[1] for made in calls)
+    found = []
+    for made in filter(is_effect, calls):
+        end = journal.get(made.position)
+        if end is None and made.position not in unended:
+            continue
+        if end is not None and end.state != State.DONE and not end.reason.startswith(DONE_BUT):
+            continue
+        effect = effect_of(made, token_at(made.position, round_of(journal, made.position)))
+        if effect.token in only_nested:
+            continue  # its inner steps stand for it
+        if end is None:
+            effect.started = unended[made.position]
+        elif end.state == State.DONE:
+            effect.done = True
+            effect.files = note_in(end.reason, WROTE)
+            if len(end.result) <= bytes_max:
+                bytes_max -= len(end.result)
+                effect.result = end.result
+        found.append(effect)
+    return found
+
+
+def is_same(old: Effect, new: Effect) -> bool | None:
+    """Whether two steps are equal. None: they have the same intent, and nobody can tell more (P14)."""
+    if (old.name, old.intent) != (new.name, new.intent) or is_another(old.owner, new.owner):
+        return False
+    objects = same_objects(old.objects, new.objects)
+    if objects is False:
+        return False
+    if UNKNOWN_ARGUMENTS in (old.holds, new.holds):
+        return None
+    if old.holds == new.holds:
+        return objects
+    # What ``intent=`` leaves out may be a random reference, or the amount that the user has just edited.
+    return None if new.declared else False
+
+
+def best_match(offered: Iterable[Effect], new: Effect) -> Effect | None:
+    """The oldest equal step, or else the oldest that may be equal. A success counts before a failed attempt."""
+    possible = [old for old in offered if is_same(old, new) is not False]
+    return min(possible, key=lambda old: (is_same(old, new) is None, not old.done, not old.started), default=None)
+
+
+class UndoneTasks:
+    """The undone tasks of one agent that have results left to give."""
+
+    def __init__(self, tasks: list[UndoneTask]) -> None:
+        self.tasks = tasks
+
+    def add(self, records: list[Record], timer_tasks: Collection[str], at: int) -> None:
+        """These records, from number `at` on, are undone for good. Timers of `timer_tasks` will fire again."""
+        inputs = [record.handled for record in records if record.handled and record.handled.begins]
+        senders = {handled.origin: handled.source for handled in inputs}
+        undone_from = Counter(handled.source for handled in inputs)
+        for task in self.tasks:
+            # A replacement that is undone is itself replaced, even if it has not used the results.
+            if task.openings or not senders.keys().isdisjoint(task.heirs):
+                task.openings += undone_from[task.sender]
+                task.heirs = [heir for heir in task.heirs if heir not in senders or heir in timer_tasks]
+        effects: dict[str, list[Effect]] = {}
+        for record in records:
+            if record.handled and record.effects:
+                effects.setdefault(record.handled.origin, []).extend(record.effects)
+        for origin, steps in effects.items():
+            sender = senders.get(origin, "")
+            heirs = [origin] if origin in timer_tasks else []
+            if sender or heirs:
+                self.tasks.append(UndoneTask(steps, sender, undone_from[sender], heirs, at))
+
+    def task_begins(self, origin: str, sender: str, at: int) -> None:
+        """A task reaches the agent with record number `at`."""
+        returning = [task for task in self.tasks if origin in task.heirs]
+        for task in returning:
+            task.openings = 0  # a timer has caused it again, so no other task replaces it
+        if returning:
+            return
+        for task in self.tasks:
+            if task.openings and task.sender == sender:
+                task.openings -= 1
+                task.heirs.append(origin)
+                task.at = at
+
+    def offered_to(self, origin: str) -> list[Effect]:
+        """The steps whose results the turns of a task may take."""
+        return [effect for task in self.tasks if origin in task.heirs for effect in task.effects]
+
+    def take(self, origin: str, effects: Iterable[Effect]) -> None:
+        """A turn has ended with these steps. Each success uses up one that was offered to it."""
+        for effect in effects:
+            taken = best_match(self.offered_to(origin), effect) if effect.done else None
+            for task in self.tasks:
+                task.effects = [other for other in task.effects if other is not taken]
+        self.tasks = [task for task in self.tasks if task.effects]
+
+    def expire(self, first: int, at_work: Collection[str]) -> None:
+        """Drop the tasks whose heirs are older than record `first`, and have no timer or message left."""
+        self.tasks = [
+            task
+            for task in self.tasks
+            if task.openings or task.at >= first or any(heir in at_work for heir in task.heirs)
+        ]
