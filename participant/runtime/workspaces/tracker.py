@@ -202,9 +202,9 @@ class ChangeTracker:
         if repeated := merge.overlapping(written, newer):
             without = merge.revert(self._store, [(change.before, change.after)], copy.tree, keep=written - repeated)
             copy.checkout(without.tree, "")
-            for earlier in copy.journal.by_message[change.message]:
-                if earlier.kind == HANDLER and earlier.place == change.place and not copy.shared:
-                    self._note_superseded((earlier.before, earlier.after), repeated)
+            for first in copy.journal.by_message[change.message]:
+                if first.kind == HANDLER and first.place == change.place and not copy.shared:
+                    self._note_superseded((first.before, first.after), repeated)
                     break
 
     def _note_superseded(self, change_set: ChangeSet, paths: set[bytes]) -> None:
