@@ -250,7 +250,7 @@ class StepRunner(Part):
             return {}
         entries = await self.search(lambda view: list(view.not_closed_before(None)))
         journals = {
-            (host.id, host.turn.context.turn_id): host.journals.get(host.turn.context.turn_id, {})
+            (str(host.id), host.turn.context.turn_id): host.journals.get(host.turn.context.turn_id, {})
             for host in hosts
             if host.turn is not None and (host.undone is None or host.undone.is_plain)
         }
