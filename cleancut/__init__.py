@@ -29,6 +29,7 @@ if TYPE_CHECKING:
         History as History,
         Line as Line,
         Say as Say,
+        SayWith as SayWith,
         as_tool as as_tool,
         once as once,
         record_model_calls as record_model_calls,
@@ -41,7 +42,16 @@ else:
     __getattr__, __dir__, __all__ = lazy_exports(
         __name__,
         {
-            "cleancut.adapters": ("Attachment", "History", "Line", "Say", "as_tool", "once", "record_model_calls"),
+            "cleancut.adapters": (
+                "Attachment",
+                "History",
+                "Line",
+                "Say",
+                "SayWith",
+                "as_tool",
+                "once",
+                "record_model_calls",
+            ),
             "cleancut.simulation": ("Cut", "Simulated", "simulate"),
             "participant": _participant.__all__,
             "participant.state": ("KeyedState",),

@@ -25,7 +25,13 @@ if TYPE_CHECKING:
         showing as showing,
     )
     from cleancut.adapters.edge import verdict as verdict
-    from cleancut.adapters.messages import Attachment as Attachment, History as History, Line as Line, Say as Say
+    from cleancut.adapters.messages import (
+        Attachment as Attachment,
+        History as History,
+        Line as Line,
+        Say as Say,
+        SayWith as SayWith,
+    )
     from cleancut.adapters.models import (
         model_step as model_step,
         model_step_blocking as model_step_blocking,
@@ -71,7 +77,7 @@ else:
                 "showing",
             ),
             "cleancut.adapters.edge": ("verdict",),
-            "cleancut.adapters.messages": ("Attachment", "History", "Line", "Say"),
+            "cleancut.adapters.messages": ("Attachment", "History", "Line", "Say", "SayWith"),
             "cleancut.adapters.models": ("model_step", "model_step_blocking", "refusal"),
             "cleancut.adapters.recording.clients": ("record_model_calls", "watch_model_calls"),
             "cleancut.adapters.tools": (

@@ -30,6 +30,10 @@ _OF_ACCOUNT: Final = re.compile(
 """OpenAI says so with 429, and Anthropic, Google and Bedrock with 400."""
 _OF_REQUEST: Final = re.compile(
     r"context_length_exceeded|exceeds the context window|invalid_request_error|invalid_prompt|[vV]alidationException"
+    # All other codes of OpenAI's ResponseError, except server_error, rate_limit_exceeded and vector_store_timeout.
+    r"|data_residency_mismatch|bio_policy|_policy_violation|invalid_(base64_)?image|unsupported_image_media_type"
+    r"|image_(too_large|too_small|parse_error|file_too_large|file_not_found)|empty_image_file|failed_to_download_image"
+    r"|response\.incomplete.*(max_output_tokens|content_filter)"
 )
 """Refusals that come inside a stream, and so have no status of their own."""
 
@@ -56,6 +60,9 @@ def failure_of(error: BaseException, *, of_model: bool = True) -> Failure:
     sort: Sort = "unknown"
     if status in {401, 402, 403} or (of_model and status in {0, 400, 429} and _OF_ACCOUNT.search(said)):
         sort = "account"
+    elif of_model and status in {0, 429} and "Request too large" in said:
+        # This request alone exceeds the account's tokens per minute, so waiting cannot help.
+        return Failure("refusal", 429)
     elif status in {408, 409, 424, 429} or status >= 500:
         sort = "account" if advice == "false" else "outage"
     elif status:

@@ -106,6 +106,24 @@ class Say:
         return [self.text, *self.parts] if self.text or not self.parts else [*self.parts]
 
 
+@dataclass(frozen=True, init=False)
+class SayWith(Say):
+    """A `Say` with settings for this message only, such as the user or the model.
+
+    Args:
+        text: As for `Say`.
+        parts: As for `Say`.
+        settings: Plain data for the ``configure=`` function of the conversation's kind. It is stored with the message.
+    """
+
+    # A field of `Say` itself would change the digest of every recorded step that took one.
+    settings: dict[str, Any] = field(kw_only=True)
+
+    def __init__(self, text: str | Sequence[Any], parts: Sequence[Any] = (), *, settings: Mapping[str, Any]) -> None:
+        super().__init__(text, parts)
+        object.__setattr__(self, "settings", dict(settings))
+
+
 @dataclass(frozen=True)
 class History:
     """Asks for the conversation as a ``list[Line]``. It is answered at once, also while a turn runs."""

@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from typing import Any, Final, TypeVar, cast
 
 import msgspec
@@ -13,6 +13,7 @@ import msgspec
 from cleancut.adapters.failures import Failure, failure_of
 from cleancut.adapters.inputs import Input
 from cleancut.adapters.keys import hide_keys
+from cleancut.adapters.recording.streams import complete_streams
 from cleancut.adapters.turns import Work, awaited, setting
 from cleancut.adapters.values import is_of_the_program
 from participant import Backoff, Codec, Context, Rejected, Restarted, Retry, current
@@ -132,13 +133,26 @@ class _Request(Work):
             raise own from own.__cause__
 
 
-def in_client(model: object) -> AbstractContextManager[None]:
-    """Goes around the call of a model, inside its step.
+@contextmanager
+def in_client(model: object) -> Iterator[None]:
+    """Wrap the call of a model, inside its step. A truncated or failed stream raises an error.
 
     A library's client starts tasks and timers for each connection, or even each word. No steps race in these, so a later run
     need not repeat their order, and they get no lanes.
     """
-    return setting(ONE_LANE, None if not hasattr(model, "__module__") or is_of_the_program(model) else INNER.get())
+    is_library = hasattr(model, "__module__") and not is_of_the_program(model)
+    # A program's own model may handle its client's error, and answer in another way.
+    with setting(ONE_LANE, INNER.get() if is_library else None), complete_streams(raise_ignored_errors=is_library):
+        yield
+
+
+def can_stream(model: object, whole: str, streamed: str) -> bool:
+    """Whether the method `streamed` may replace `whole`. It may not if only `whole` is overridden."""
+    for owner in (model, *type(model).__mro__):
+        defined = getattr(owner, "__dict__", {})
+        if whole in defined:
+            return streamed in defined
+    return False
 
 
 def _about(ctx: Context, about: object) -> object:

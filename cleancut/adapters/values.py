@@ -8,18 +8,25 @@ import sys
 from collections import deque
 from collections.abc import Mapping, MutableMapping
 from contextlib import suppress
-from itertools import chain, islice
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
+from participant import Context
 from participant.agents.calls.answer_types import schema_of
 from participant.agents.steps.results import encode_unannotated, read_result
+from participant.state.encoding.models import is_pydantic
+from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 from protocol.errors import Unsavable
 
-_OUTLINE_MAX: Final = 2000
+
+def stay_awake() -> None:
+    """Keep the current turn in memory while it waits. Outside a turn this does nothing."""
+    context = TURN_CONTEXT.get()
+    if isinstance(context, Context) and not context.outlived and context.host.turn is not None:
+        context.host.turn.stays_awake = True
 
 
 def packed(value: object) -> bytes | None:
@@ -43,24 +50,6 @@ def _parts(holder: Any) -> dict[Any, Any]:
     return found | getattr(holder, "__dict__", {})
 
 
-def _outline(value: object) -> list[object]:
-    """The objects that a value is made of, as far as the program's own classes and a bound reach.
-
-    A library's client changes with each use, and nobody wants that kept.
-    """
-    found, seen = [value], set()
-    for each in found:
-        if len(found) > _OUTLINE_MAX or id(each) in seen:
-            continue
-        seen.add(id(each))
-        if isinstance(each, list | tuple | set | frozenset | deque):
-            found.extend((len(each), *islice(each, _OUTLINE_MAX)))
-        elif isinstance(each, dict) or is_of_the_program(type(each)):
-            parts = each if isinstance(each, dict) else _parts(each)
-            found.extend((len(parts), *chain.from_iterable(islice(parts.items(), _OUTLINE_MAX))))
-    return found
-
-
 def is_of_the_program(cls: object) -> bool:
     """Whether a class, or an instance or a function, is no library's."""
     file = getattr(sys.modules.get(cls.__module__), "__file__", None) or ""
@@ -68,49 +57,65 @@ def is_of_the_program(cls: object) -> bool:
     return cls is SimpleNamespace or not is_library
 
 
-def _is_same(one: object, other: object) -> bool:
-    return one is other or (type(one) is type(other) and isinstance(one, str | int | float | bytes) and one == other)
+def _has_hidden_state(holder: object) -> bool:
+    """Whether an object has contents other than its `_parts` that may change."""
+    if isinstance(holder, list | set | deque | bytearray):
+        return True
+    if isinstance(holder, tuple):
+        return any(isinstance(item, Mapping) or _parts(item) or _has_hidden_state(item) for item in holder)
+    if holder is None or isinstance(holder, Mapping) or hasattr(holder, "__dict__") or _parts(holder):
+        return False
+    return packed(holder) is None
 
 
 class Changes:
-    """Watches the attributes of an object, or the keys of a dict. The log names a change that cannot be saved, once.
+    """Watches the attributes of an object, or the keys of a dict.
+
+    A replay cannot restore a part that cannot be saved. The log names such a part once, and the turn stays awake.
 
     Args:
         watched: What a framework gives to each tool.
         name: What the framework calls that.
+        shared: The object outlives the turn and is never restored, so its unsavable parts do not matter.
     """
 
-    def __init__(self, watched: Any, name: str = "context") -> None:
-        self._watched, self._name = watched, name
+    def __init__(self, watched: Any, name: str = "context", *, shared: bool = False) -> None:
+        self._watched = watched
+        self._name = name
+        self._shared = shared
         self._before = self._now()
 
-    def _now(self) -> dict[Any, bytes | list[object]]:
-        """Each part as it would be saved, or else in outline."""
-        watched = self._watched
-        if isinstance(watched, list | set | deque):
-            return {...: _outline(watched)}
-        return {key: (isinstance(key, str) and packed(part)) or _outline(part) for key, part in _parts(watched).items()}
+    def _now(self) -> dict[str, bytes | None]:
+        """Each part as it would be saved, or None if it cannot be."""
+        if _has_hidden_state(self._watched):
+            self._unsavable(self._name)
+        parts: dict[str, bytes | None] = {}
+        for key, part in _parts(self._watched).items():
+            if isinstance(key, str):
+                parts[key] = packed(part)
+            else:
+                self._unsavable(f"a non-string key in {self._name}")
+        if is_pydantic(type(self._watched)):
+            parts |= dict.fromkeys([*self._watched.__private_attributes__, *(self._watched.model_extra or ())])
+        for key, data in parts.items():
+            if data is None:
+                self._unsavable(f"{key} in {self._name}")
+        return parts
+
+    def _unsavable(self, what: str) -> None:
+        if self._shared:
+            return
+        stay_awake()
+        warn_once(
+            f"Cannot save {what} ({type(self._watched).__name__}). Its turn stays in memory while it waits, and changes "
+            "to it are lost in a crash and before the next message. That is harmless for a client or a connection. "
+            "Keep state in attributes or string keys that hold plain data, dataclasses or pydantic models."
+        )
 
     def found(self) -> dict[str, bytes]:
         """What has changed since the watch began. A part that is gone has no bytes."""
-        changes, now = {}, self._now()
-        for key, part in (dict.fromkeys(self._before, b"") | now).items():
-            before = self._before.get(key, b"")
-            if isinstance(part, bytes) and isinstance(key, str):
-                if part != before:
-                    changes[key] = part
-            elif isinstance(before, bytes) or len(before) != len(part) or not all(map(_is_same, before, part)):
-                what = (
-                    self._name
-                    if key is ...
-                    else f"{key if isinstance(key, str) else 'a key that is no text'} in {self._name}"
-                )
-                warn_once(
-                    f"a run has changed {what} ({type(self._watched).__name__}), and that cannot be saved. So the change "
-                    "is lost in a crash, and a conversation's next message does not find it. To keep it, use attributes or "
-                    "text keys that hold plain data, dataclasses or pydantic models"
-                )  # fmt: skip
-        return changes
+        now = dict.fromkeys(self._before, b"") | self._now()
+        return {key: data for key, data in now.items() if data is not None and data != self._before.get(key)}
 
     @staticmethod
     def apply(changes: Mapping[str, bytes], to: Any) -> None:

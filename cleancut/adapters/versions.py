@@ -1,10 +1,79 @@
-"""Names both versions when a framework is not as its adapter expects."""
+"""Checks that an installed framework has the hooks that its adapter needs."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import inspect
+import pkgutil
+import re
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cached_property
 from importlib import metadata
+
+from participant.state.warn_once import warn_once
+
+
+@dataclass(frozen=True)
+class Framework:
+    """What an adapter needs of its framework, and the range of versions that ``make test-frameworks`` has tested."""
+
+    package: str
+    oldest: str
+    newest: str
+    extra: str
+    """The extra of Cleancut that installs the package."""
+    hooks: Mapping[str, Collection[str]]
+    """For each name, written as ``module:Class.attribute``, the parameters that it must have."""
+
+    def check(self) -> None:
+        """Check the hooks, and warn once if the version is untested. Each ``kind()`` calls this."""
+        self.check_hooks()
+        if not _release(self.oldest) <= _release(self._installed or "") <= _release(self.newest):
+            warn_once(
+                f"{self.package} {self._installed or 'of unknown version'} is untested with this release of Cleancut, "
+                f"but has the hooks that the adapter needs. Tested versions: {self.oldest} to {self.newest}."
+            )
+
+    def check_hooks(self) -> None:
+        """Raise an `ImportError` that names the tested versions if a hook or one of its parameters is missing."""
+        for name, parameters in self.hooks.items():
+            try:
+                hook = pkgutil.resolve_name(name)
+            except (ImportError, AttributeError) as error:
+                raise self._incompatible(f"{name} is missing") from error
+            for parameter in parameters:
+                if parameter not in inspect.signature(hook).parameters:
+                    raise self._incompatible(f"{name} has no parameter {parameter!r}")
+
+    @contextmanager
+    def importing(self) -> Iterator[None]:
+        """Wrap an adapter's imports. The hooks are checked first, so an incompatible framework is never patched."""
+        self.check_hooks()
+        try:
+            yield
+        except (ImportError, AttributeError, TypeError) as error:
+            raise self._incompatible(f"{type(error).__name__}: {error}") from error
+
+    @cached_property
+    def _installed(self) -> str | None:
+        try:
+            return metadata.version(self.package)
+        except metadata.PackageNotFoundError:
+            return None
+
+    def _incompatible(self, reason: str) -> ImportError:
+        if self._installed is None:
+            return ImportError(f"this adapter needs {self.package}: pip install 'cleancut[{self.extra}]'")
+        return ImportError(
+            f"Cleancut's adapter does not work with {self.package} {self._installed}: {reason}. "
+            f"Tested versions: {self.oldest} to {self.newest}. "
+            f"Upgrade Cleancut, or pip install '{self.package}>={self.oldest},<={self.newest}'"
+        )
+
+
+def _release(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)[:3]]
 
 
 @contextmanager

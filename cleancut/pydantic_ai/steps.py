@@ -258,7 +258,9 @@ async def _tool(params: Any, body: Callable[[], Awaitable[Any]]) -> Any:
 
     async def recorded() -> Any:
         nonlocal ran
-        ran, watch, added = True, Changes(own if call.tool_name in watched else ctx.deps, "deps"), RunUsage()
+        ran = True
+        watch = Changes(own if call.tool_name in watched else ctx.deps, "deps", shared=own is None)
+        added = RunUsage()
         watched.add(call.tool_name)
         try:
             with setting(USED, (*USED.get(), (ctx.usage, added))), _thread_for(function):

@@ -104,6 +104,8 @@ class Turn(msgspec.Struct, eq=False):
     """The task in which the driver awaits the handler."""
     began: int = 0
     """Driver time."""
+    stays_awake: bool = False
+    """The turn must not sleep, because a replay would lose or repeat something that it does outside its steps."""
 
     @property
     def may_await(self) -> bool:

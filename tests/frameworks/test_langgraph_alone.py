@@ -519,7 +519,7 @@ async def test_a_value_that_grows_in_place_is_named_unless_it_is_returned(lg, ca
     graph = lg.chain(node, state=lg.TypedDict("State", {"lost": list, "kept": list}))
     async with Cluster([], hosts=[lg.kind("desk", graph)]) as cluster:
         await cluster.call("desk/ann", lg.Run({"lost": [], "kept": []}))
-    assert ("has changed lost in" in caplog.text, "has changed kept in" in caplog.text) == (True, False)
+    assert ("Cannot save lost in" in caplog.text, "Cannot save kept in" in caplog.text) == (True, False)
 
 
 @pytest.mark.parametrize("mode", ["messages", "custom", "events", "updates", "values"])

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
 import msgspec
+import pydantic
 import pytest
 
 from cleancut import Agent, Context, DidNotHappen, Happened, Participant, Say, current, handler, once
@@ -246,8 +247,10 @@ class Table:
 class Deps:
     count: int = 0
     tables: dict = field(default_factory=dict)
-    table: Table = field(default_factory=Table)
-    lock: object = field(default_factory=threading.Event)
+
+
+class WithPrivate(pydantic.BaseModel):
+    _seen: int = 0
 
 
 class Slots(msgspec.Struct):
@@ -258,12 +261,16 @@ class Slots(msgspec.Struct):
     ("make", "change", "named"),
     [
         (Deps, lambda deps: deps.tables.update(t1=Table()), "tables in deps (Deps)"),
-        (Deps, lambda deps: deps.table.rows.append(1), "table in deps (Deps)"),
-        (Deps, lambda deps: deps.lock.set(), None),
+        (lambda: {"table": Table()}, lambda deps: deps["table"].rows.append(1), "table in deps (dict)"),
+        (lambda: {"lock": threading.Event()}, lambda deps: deps["lock"].set(), "lock in deps (dict)"),
+        (WithPrivate, lambda deps: setattr(deps, "_seen", 1), "_seen in deps (WithPrivate)"),
+        (threading.Lock, lambda deps: deps.acquire(), "deps (lock)"),
+        (lambda: (1, []), lambda deps: deps[1].append(1), "deps (tuple)"),
+        (lambda: (1, "ann"), len, None),
         (Deps, lambda deps: setattr(deps, "count", 1), None),
         (Slots, lambda deps: setattr(deps, "count", 1), None),
         (lambda: {"gone": 1}, lambda deps: deps.clear(), None),
-        (dict, lambda deps: deps.update({7: "x"}), "a key that is no text in deps (dict)"),
+        (dict, lambda deps: deps.update({7: "x"}), "a non-string key in deps (dict)"),
         (list, lambda deps: deps.append(1), "deps (list)"),
     ],
 )
@@ -275,6 +282,6 @@ def test_a_change_is_kept_or_named(caplog, make, change, named):
     with caplog.at_level(logging.WARNING):
         Changes.apply(watch.found(), other)
         watch.found()
-    assert [each.split(", and")[0] for each in caplog.messages] == ([f"a run has changed {named}"] if named else [])
+    assert [line.split(". ")[0] for line in caplog.messages] == ([f"Cannot save {named}"] if named else [])
     if not named:
         assert other.count == changed.count if make is Deps else other == changed

@@ -20,7 +20,7 @@ PACKAGES = (
     "simulations",
 )
 ONLY_IN_FRONT = {
-    "cleancut": ("Attachment", "History", "Line", "Say", "as_tool", "once", "record_model_calls"),
+    "cleancut": ("Attachment", "History", "Line", "Say", "SayWith", "as_tool", "once", "record_model_calls"),
     "cleancut.testing": ("ModelCall", "StandInModel"),
 }
 """Names for frameworks, which no package behind has."""

@@ -8,6 +8,7 @@ import base64
 import json
 import re
 import struct
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
@@ -72,6 +73,23 @@ def read(content_type: str, body: bytes) -> Reading:
     if "prompt_tokens" in figures:  # Some who speak Chat Completions have the thoughts only in the total.
         written = max(written, figures.get("total_tokens", 0) - read)
     return Reading(whole, read, written)
+
+
+def reported_error(content_type: str, body: bytes) -> object:
+    """The failure that an event of a stream reports, or None."""
+    for event in events(content_type, body) or ():
+        if isinstance(event, dict) and event is not _CUT and _fails(event):
+            # The Responses API repeats the whole request beside the error.
+            response = event.get("response")
+            if isinstance(response, dict):
+                return response.get("error") or event.get("type")
+            return event.get("error") or event
+    return None
+
+
+def is_truncated(content_type: str, body: bytes) -> bool:
+    """Whether a stream has ended with neither its last event nor an error."""
+    return not read(content_type, body).whole and reported_error(content_type, body) is None
 
 
 def events(content_type: str, body: bytes) -> list[Any] | None:
@@ -168,3 +186,9 @@ def _count(part: dict[str, Any], figures: dict[str, int], depth: int = 3) -> Non
             figures[name] = each
         elif depth and name in _HAS_USAGE and isinstance(each, dict):
             _count(each, figures, depth - 1)
+        elif depth and name == "iterations":
+            # Anthropic's top-level figures leave out some iterations, such as compaction.
+            totals: Counter[str] = Counter()
+            for iteration in _choices(part, name):
+                totals.update({key: tokens for key, tokens in iteration.items() if type(tokens) is int})
+            _count(totals, figures, 0)

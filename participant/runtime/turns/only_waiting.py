@@ -6,6 +6,7 @@ It may if running it again loses nothing and repeats nothing that must happen on
     * Such a step may be repeated under any token. Another one would be in doubt afterwards.
     * No other step of it runs, and no task or thread does work of its own.
     * No timer of asyncio and no time limit of a step runs, since these would begin anew.
+    * No adapter has asked that it stay awake.
     * It has come as far as its earlier runs, and none of the agent's messages is cancelled.
 """
 
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
 
 def may_be_put_away(host: AgentHost) -> bool:
     """Whether an agent runs a turn, its kind asks for this, and it could sleep afterwards."""
-    if host.turn is None or not (host.on_demand and host.agent.__cleancut_sleeps__):
+    if host.turn is None or host.turn.stays_awake or not (host.on_demand and host.agent.__cleancut_sleeps__):
         return False
     # With a `capture` of its own, nothing keeps a handler's `finally` from changing the state after its turn.
     stays = host.whole is not None or host.beginning or host.letters or host.retries

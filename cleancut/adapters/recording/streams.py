@@ -1,0 +1,109 @@
+"""Checks the streams that a model's client reads, so that a part of an answer never passes for all of it.
+
+A gateway that loses its upstream may end the HTTP body normally. Clients then return what they have received, and
+some frameworks add a finish reason of their own. Only the response's bytes show what happened.
+"""
+
+# ruff: noqa: ANN401 - httpx and httpx2 have the same interface, and either may be missing
+
+from __future__ import annotations
+
+import functools
+import importlib
+from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing, closing, contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from importlib.util import find_spec
+from typing import Any, Final
+
+from cleancut.adapters.recording import answers
+from cleancut.adapters.turns import setting
+
+_TRUNCATED: Final = (
+    "The model's stream ended before the answer was complete. If this server never marks the end of its streams, "
+    "pass stream=False to the adapter."
+)
+
+
+class ResponseError(Exception):
+    """A model's stream reported a failure, which its client ignored."""
+
+
+@dataclass
+class _Response:
+    content_type: str
+    body: bytearray = field(default_factory=bytearray)
+
+
+_RESPONSES: Final[ContextVar[list[_Response] | None]] = ContextVar("model responses", default=None)
+
+
+@contextmanager
+def complete_streams(*, raise_ignored_errors: bool) -> Iterator[None]:
+    """In this block, httpx and httpx2 report a truncated model stream as they report a broken connection.
+
+    Args:
+        raise_ignored_errors: Raise `ResponseError` if the block succeeds although its last response was a stream that
+            reported a failure.
+    """
+    _install()
+    responses: list[_Response] = []
+    with setting(_RESPONSES, responses):
+        yield
+    if raise_ignored_errors and responses:
+        error = answers.reported_error(responses[-1].content_type, bytes(responses[-1].body))
+        if error is not None:
+            raise ResponseError(f"The model's stream reported a failure: {error}")
+
+
+def _watch(response: Any) -> _Response | None:
+    """Register a response that is about to be read. Returns None unless it is a stream that must be checked."""
+    responses = _RESPONSES.get()
+    if responses is None:
+        return None
+    watched = _Response(response.headers.get("content-type", ""))
+    responses.append(watched)
+    if response.status_code == 200 and answers.STREAMS.search(watched.content_type):
+        return watched
+    return None
+
+
+@functools.cache
+def _install() -> None:
+    for name in ("httpx", "httpx2"):
+        if find_spec(name) is not None:
+            _patch(importlib.import_module(name))
+
+
+def _patch(httpx: Any) -> None:
+    def check_end(watched: _Response) -> None:
+        if answers.is_truncated(watched.content_type, bytes(watched.body)):
+            raise httpx.RemoteProtocolError(_TRUNCATED)
+
+    def checked(chunks: Any, watched: _Response) -> Iterator[bytes]:
+        with closing(chunks):
+            for chunk in chunks:
+                watched.body += chunk
+                yield chunk
+        check_end(watched)
+
+    async def checked_async(chunks: Any, watched: _Response) -> AsyncIterator[bytes]:
+        async with aclosing(chunks):
+            async for chunk in chunks:
+                watched.body += chunk
+                yield chunk
+        check_end(watched)
+
+    def wrap(original: Any, check: Any) -> Any:
+        @functools.wraps(original)
+        def read(response: Any, *arguments: Any, **keywords: Any) -> Any:
+            chunks = original(response, *arguments, **keywords)
+            watched = _watch(response)
+            return chunks if watched is None else check(chunks, watched)
+
+        return read
+
+    # Reading a response as text or as lines also goes through these two methods.
+    httpx.Response.iter_bytes = wrap(httpx.Response.iter_bytes, checked)
+    httpx.Response.aiter_bytes = wrap(httpx.Response.aiter_bytes, checked_async)
