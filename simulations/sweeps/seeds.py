@@ -42,7 +42,7 @@ FAILURES_KEPT: Final = 20
 _DIGESTS: Final = 1 << 128
 LOST: Final = "ProcessLost"
 """Stands for an invariant if the process that ran the seed has died."""
-AMONG_ALL: Final = ("same-way", "long-turns", "cancels", "fleet", "rules", "rota")
+AMONG_ALL: Final = ("same-way", "long-turns", "cancels", "fleet", "rules", "rota", "routine")
 """The workloads that `--workload all` runs beside the worlds that seeds draw by themselves."""
 WITHOUT_RECOVERY_ONE_OF: Final = 6
 """One of so many worlds without recovery keeps its place there."""
