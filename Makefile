@@ -96,6 +96,11 @@ test-lowest: $(STAMP) ## the README's example and a cluster, with the lowest ver
 	  tests/unit/participant/agents/test_messages.py tests/unit/participant/state/encoding/test_models.py \
 	  "tests/e2e/test_docs.py::test_the_commands_of_a_page_do_what_it_shows[README.md]"
 
+# Its result depends on what the package index has today, so .ci/run leaves it out.
+.PHONY: test-frameworks
+test-frameworks: $(STAMP) ## the adapters with the oldest and the newest version of each framework (FRAMEWORKS_ARGS=--help)
+	@$(PY) -m tests.frameworks.versions $(VENV)/frameworks $(if $(WITH_UV),--with-uv) $(FRAMEWORKS_ARGS)
+
 # A seed that fails is printed with the command that runs it again; what it found is then kept in tests/simulation/regress.
 SWEEP := $(VENV)/bin/cleancut simulate sweep --workload all
 

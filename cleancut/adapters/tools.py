@@ -282,7 +282,9 @@ class Approval:
     """Of a refusal. The model reads it."""
 
 
-async def approval(name: str, call_id: str, arguments: object, *, reason: object = None) -> Approval:
+async def approval(
+    name: str, call_id: str, arguments: object, *, reason: object = None, metadata: object = None
+) -> Approval:
     """Ask a person whether a tool call may be made. The question is ``{"tool": name, "arguments": arguments}``.
 
     Args:
@@ -290,19 +292,25 @@ async def approval(name: str, call_id: str, arguments: object, *, reason: object
         call_id: As for `tool_step`.
         arguments: As for `tool_step`. If they are too long for a question, it has their beginning and end as a text.
         reason: Why the call needs an approval, as plain data. The question has it as ``"reason"``.
+        metadata: What else the framework says about the call, as plain data. The question has it as ``"metadata"``.
     """
-    ctx, question = current(), {"tool": name, "arguments": arguments}
-    # An answer counts for the call, whatever is said of it.
+    call = {"tool": name, "arguments": arguments}
+    answer = await ask_about(call_id, call, bool | Approval, reason=reason, metadata=metadata)
+    return answer if isinstance(answer, Approval) else Approval(answer)
+
+
+async def ask_about(call_id: str, call: Mapping[str, object], answer: object, **details: object) -> Any:
+    """Ask a question about a tool call. `call` identifies the question, so its `details` may differ in a replay."""
+    ctx = current()
+    question = dict(call)
     intent = msgspec.Raw(PLAIN.encode(question, ctx.self_id, "question"))
-    if reason:
-        question["reason"] = reason
-    for key in sorted(question, key=lambda each: -len(msgspec.msgpack.encode(question[each]))):
+    question.update({key: detail for key, detail in details.items() if detail})
+    for key in sorted(question, key=lambda name: -len(msgspec.msgpack.encode(question[name]))):
         if len(msgspec.msgpack.encode(question)) > QUESTION_BYTES_MAX:
             question[key] = shortened(msgspec.json.encode(question[key]).decode(), QUESTION_BYTES_MAX // 10)
-    settings = {} if question == {"tool": name, "arguments": arguments} else {"intent": intent}
+    settings = {} if question == call else {"intent": intent}
     with ctx.lane(call_id):
-        answer = await awaited(ctx.ask, question, answer=bool | Approval, **settings)
-    return answer if isinstance(answer, Approval) else Approval(answer)
+        return await awaited(ctx.ask, question, answer=answer, **settings)
 
 
 async def approved(name: str, call_id: str, arguments: object) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import pkgutil
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
@@ -29,6 +29,10 @@ class Framework:
     def check(self) -> None:
         """Check the hooks, and warn once if the version is untested. Each ``kind()`` calls this."""
         self.check_hooks()
+        self.warn_if_untested()
+
+    def warn_if_untested(self) -> None:
+        """Warn once if the installed version is outside the tested range."""
         if not _release(self.oldest) <= _release(self._installed or "") <= _release(self.newest):
             warn_once(
                 f"{self.package} {self._installed or 'of unknown version'} is untested with this release of Cleancut, "
@@ -43,7 +47,7 @@ class Framework:
             except (ImportError, AttributeError) as error:
                 raise self._incompatible(f"{name} is missing") from error
             for parameter in parameters:
-                if parameter not in inspect.signature(hook).parameters:
+                if not _takes(hook, parameter):
                     raise self._incompatible(f"{name} has no parameter {parameter!r}")
 
     @contextmanager
@@ -70,6 +74,12 @@ class Framework:
             f"Tested versions: {self.oldest} to {self.newest}. "
             f"Upgrade Cleancut, or pip install '{self.package}>={self.oldest},<={self.newest}'"
         )
+
+
+def _takes(function: Callable[..., object], name: str) -> bool:
+    # A tracing library may have wrapped the function in one that takes any keywords.
+    parameters = inspect.signature(function).parameters.values()
+    return any(parameter.name == name or parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
 
 
 def _release(version: str) -> list[int]:

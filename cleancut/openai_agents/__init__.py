@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 from importlib.util import find_spec
 
-from cleancut.adapters import tried_with
-
 _found = find_spec("agents")
 if _found and _found.origin and not os.path.isfile(os.path.join(os.path.dirname(_found.origin), "run_config.py")):
     raise ImportError(
@@ -16,7 +14,9 @@ if _found and _found.origin and not os.path.isfile(os.path.join(os.path.dirname(
         path=_found.origin,
     )
 
-with tried_with("openai-agents", "0.28.0", extra="openai-agents"):
+from cleancut.openai_agents.pinned import FRAMEWORK  # noqa: E402 - it imports the SDK
+
+with FRAMEWORK.importing():
     from cleancut.openai_agents.conversation import kind, run, run_streamed
 
 __all__ = ["kind", "run", "run_streamed"]

@@ -15,9 +15,11 @@ import agents
 from cleancut.adapters import NOT_MADE, UNKNOWN, Answer, Conversation, CutOff, Say, ToolRules, in_turn, refusal, verdict
 from cleancut.adapters.models import noted_failure
 from cleancut.adapters.recording.clients import watch_model_calls
+from cleancut.adapters.settings import Configure, options_for
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from cleancut.openai_agents.items import message_of, output_for, waits
+from cleancut.openai_agents.pinned import FRAMEWORK
 from cleancut.openai_agents.steps import RUN, Run, check, team
 from participant import Agent, Context, handler, keyed, value
 from participant.state.warn_once import warn_once
@@ -32,6 +34,7 @@ def _in_steps(name: str, cut_off: Any, *, stream: bool) -> AbstractContextManage
         raise LocalProtocolError(
             f"cleancut.openai_agents.{name} works only below a handler; elsewhere use Runner.{name}"
         )
+    FRAMEWORK.warn_if_untested()
     return setting(RUN, Run(ToolRules(cut_off), stream, begun=False))
 
 
@@ -99,6 +102,7 @@ def kind(
     *,
     cut_off: CutOff | Mapping[str, CutOff] | None = None,
     context: Callable[[Context], Any] | None = None,
+    configure: Configure | None = None,
     stream: bool = True,
     history: bool | Callable[[str], str] = True,
     workspace: Folder | None = None,
@@ -112,6 +116,8 @@ def kind(
         agent: Gets the first message. After a handoff, the next one goes to the agent that had the last word.
         cut_off: As for `run`.
         context: Makes the SDK's context for each message, from the turn's. What the run changes in it is kept.
+        configure: A function, ``async`` or not, of the turn's `Context` and the settings of a `SayWith`. It returns
+            `options` for that message, and may return its ``context``.
         stream: As for `run`.
         history: As for `Agent`: False, or a function that takes the secrets out of a text.
         workspace: A folder for each conversation, such as ``"./projects/{name}"``, whose content is its state. Tools
@@ -123,6 +129,7 @@ def kind(
         TypeError: An argument is of no use here.
         agents.UserError: A tool cannot be made durable, or two agents have one name.
     """
+    FRAMEWORK.check()
     if not isinstance(agent, agents.Agent):
         raise TypeError(f"kind({name!r}, agent) takes an Agent of the OpenAI Agents SDK, not {agent!r}")
     if context is not None and not callable(context):
@@ -147,14 +154,18 @@ def kind(
 
         @handler
         async def on_say(self, ctx: Context, say: Say) -> Any:
-            speaker, durable, settings = self._speaker(), Run(rules, stream, begun=False), dict(options)
+            speaker = self._speaker()
+            durable = Run(rules, stream, begun=False)
+            settings = options | await options_for(ctx, say, configure, (*_OPTIONS, "context"))
             if speaker is not agent and agent.input_guardrails:
                 # The runner asks only the guardrails of the agent that it starts with.
                 config = settings.get("run_config") or {}
                 given = config.get("input_guardrails") if isinstance(config, dict) else config.input_guardrails
                 more = {"input_guardrails": [*(given or ()), *(each for each in agent.input_guardrails if each not in speaker.input_guardrails)]}  # fmt: skip
                 settings["run_config"] = config | more if isinstance(config, dict) else replace(config, **more)
-            settings["context"] = made = context(ctx) if context else None
+            if "context" not in settings:
+                settings["context"] = context(ctx) if context else None
+            made = settings["context"]
             Changes.apply(dict(self.changed.items()), made)
             watch, said = Changes(made), message_of(say)
 

@@ -8,10 +8,10 @@ import json
 from collections.abc import Iterator
 from typing import Any, Final
 
-from openai._models import construct_type
 from openai.types.responses import Response, ResponseStreamEvent
 
 from cleancut.adapters import Attachment, Say
+from cleancut.openai_agents.pinned import construct_type
 
 _LOCAL: Final = frozenset({"function_call", "custom_tool_call", "shell_call", "local_shell_call", "apply_patch_call"})
 """The calls that need an output."""

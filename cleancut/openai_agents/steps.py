@@ -4,7 +4,7 @@ The SDK has no hook around these, and copies of the user's agents would miss tho
 the runner's own functions are wrapped. They do what they did before, except below `conversation.run` and any adapter's tools.
 """
 
-# ruff: noqa: ANN401, SLF001 - the SDK's own functions, with any arguments
+# ruff: noqa: ANN401 - the SDK's own functions, with any arguments
 
 from __future__ import annotations
 
@@ -26,22 +26,18 @@ from typing import Any, Final, cast
 
 import agents
 import msgspec
-from agents import run_state
-from agents.run import AgentRunner
-from agents.run_internal import run_loop, tool_actions, tool_execution
-from agents.tool import _FunctionToolInvocationResult
-from agents.tool import maybe_invoke_function_tool_failure_error_function as _failure_text
 from openai.types.responses import Response
 
 from cleancut import adapters
 from cleancut.adapters import UNKNOWN, Line, Shown, ToolRules, current_transcript, in_turn
 from cleancut.adapters.inputs import Naming
-from cleancut.adapters.models import in_client
+from cleancut.adapters.models import can_stream, in_client
 from cleancut.adapters.recording.shown import asked
 from cleancut.adapters.second_call import run_has_ended
 from cleancut.adapters.tools import is_plain
 from cleancut.adapters.turns import setting
-from cleancut.adapters.values import Changes, packed, unpacked
+from cleancut.adapters.values import Changes, packed, stay_awake, unpacked
+from cleancut.openai_agents import pinned
 from cleancut.openai_agents.items import call_of, dumped, events_of, text_of, waits
 from participant import current, report_usage
 from participant.state.warn_once import warn_once
@@ -110,9 +106,7 @@ def team(first: agents.Agent[Any], *, tools: bool = False) -> list[agents.Agent[
     """The agent and all that handoffs lead to; with `tools`, also the agents that are tools."""
     found = [first]
     for agent in found:
-        inner = [getattr(tool, "_agent_instance", None) for tool in agent.tools if tools]
-        for handoff in (*agent.handoffs, *filter(None, inner)):
-            target: Any = handoff if isinstance(handoff, agents.Agent) else handoff._agent_ref and handoff._agent_ref()
+        for target in map(pinned.agent_behind, [*agent.handoffs, *(agent.tools if tools else ())]):
             if target is not None and all(target is not each for each in found):
                 found.append(target)
     return found
@@ -151,6 +145,8 @@ def _begun(agent: agents.Agent[Any], given: Any, options: dict[str, Any]) -> Ite
     run = outer if outer and not outer.begun else Run(outer.rules) if outer else Run(rules) if rules else None
     if run is not None:
         run.begun, run.top = True, run is outer
+        if options.get("hooks"):
+            stay_awake()
         if inside == "step":
             main = given[-1:] if isinstance(given, list) else given
             run.naming = partial(
@@ -169,14 +165,17 @@ def _begun(agent: agents.Agent[Any], given: Any, options: dict[str, Any]) -> Ite
 
 def _takes_approvals() -> bool:
     """Whether the code that has begun this run looks at its interruptions. Then it has a policy of its own for them."""
-    for frame, _ in traceback.walk_stack(sys._getframe(2)):
+    # The first three frames are this function, `_runner` and its patch.
+    for frame, _ in traceback.walk_stack(sys._getframe(3)):  # noqa: SLF001
         package: str = frame.f_globals.get("__name__", "").partition(".")[0]
         if package == "cleancut" or (package != "agents" and "interruptions" in frame.f_code.co_names):
             return package != "cleancut"
     return False
 
 
-async def _runner(original: Any, runner: Any, agent: Any, given: Any, **options: Any) -> Any:
+async def _runner(original: Any, runner: Any, starting_agent: Any, input: Any, **options: Any) -> Any:  # noqa: A002
+    agent = starting_agent
+    given = input
     outer = RUN.get()
     with _begun(agent, given, options) as run:
         if run is None:
@@ -200,16 +199,20 @@ async def _runner(original: Any, runner: Any, agent: Any, given: Any, **options:
             options.pop("context", None)  # the state has it, with the approvals
 
 
-def _streamed(original: Any, runner: Any, agent: Any, given: Any, **options: Any) -> Any:
-    with _begun(agent, given, options):
-        return original(runner, agent, given, **options)
+def _streamed(original: Any, runner: Any, starting_agent: Any, input: Any, **options: Any) -> Any:  # noqa: A002
+    with _begun(starting_agent, input, options):
+        return original(runner, starting_agent, input, **options)
 
 
 async def _approval(call: agents.ToolApprovalItem) -> adapters.Approval:
     arguments = call.arguments or call_of(dumped(call.raw_item))[2]
     with suppress(ValueError):
         arguments = json.loads(arguments)
-    return await adapters.approval(call.name or "", call.call_id or "", arguments)
+    known = {"namespace": call.tool_namespace, "server_label": dumped(call.raw_item).get("server_label")}
+    if call.tool_origin:
+        known |= {key: name for key, name in call.tool_origin.to_json_dict().items() if key != "type"}
+    metadata = {key: name for key, name in known.items() if name}
+    return await adapters.approval(call.name or "", call.call_id or "", arguments, metadata=metadata)
 
 
 async def _gone(_context: Any, _arguments: str) -> str:
@@ -301,8 +304,9 @@ class _Model:
     async def get_response(self, **given: Any) -> agents.ModelResponse:
         async def request() -> Any:
             events: list[Any] = []
+            streams = self._shown and can_stream(self._model, "get_response", "stream_response")
             try:
-                if self._shown and inspect.isasyncgenfunction(self._model.stream_response):
+                if streams and inspect.isasyncgenfunction(self._model.stream_response):
                     return await self._streaming(given, events)
             except NotImplementedError:
                 if events:  # Otherwise it is a model that cannot stream.
@@ -325,7 +329,22 @@ class _Model:
 def _get_model(original: Any, agent: Any, run_config: Any, *positional: Any, **keywords: Any) -> Any:
     model = original(agent, run_config, *positional, **keywords)
     run = _run()
-    return model if run is None else _Model(model, agent, run_config, run)
+    if run is None:
+        return model
+    if _has_hooks(agent, run_config):
+        stay_awake()
+    return _Model(model, agent, run_config, run)
+
+
+def _has_hooks(agent: agents.Agent[Any], config: agents.RunConfig) -> bool:
+    """Whether an agent may have callbacks that count or act, which a replay would call a second time."""
+    if agent.hooks or agent.input_guardrails or config.input_guardrails:
+        return True
+    functions = [tool for tool in agent.tools if isinstance(tool, agents.FunctionTool)]
+    if any(tool.tool_input_guardrails or tool.tool_output_guardrails for tool in functions):
+        return True
+    # A Handoff does not show whether it has an `on_handoff`.
+    return any(isinstance(handoff, agents.Handoff) for handoff in agent.handoffs)
 
 
 @dataclass(frozen=True)
@@ -390,14 +409,16 @@ async def _function(original: Any, *positional: Any, **keywords: Any) -> Any:
             own = not (ctx.calls or ctx.cancelled or cast("Any", asyncio.current_task()).cancelling())
             if (
                 not own
-                or (text := await _failure_text(function_tool=function_tool, context=context, error=error)) is None
+                or (text := await pinned.format_failure(function_tool=function_tool, context=context, error=error))
+                is None
             ):
                 raise
             return text, True
 
     call_id = context.tool_call_id
-    if not function_tool._is_agent_tool:
-        return _FunctionToolInvocationResult(*await _tool_step(run, function_tool, call_id, arguments, context.context, pair))  # fmt: skip
+    if not pinned.is_agent_tool(function_tool):
+        output, failed = await _tool_step(run, function_tool, call_id, arguments, context.context, pair)
+        return pinned.InvocationResult(output=output, is_sdk_generated_error=failed)
     # No step: it returns early for an approval, and is then called again. Its own requests and calls are steps.
     inside = setting(RUN, Run(run.rules, around="agent"))
     with adapters.calling(call_id, function_tool.name, arguments) as call, current().lane(call_id), inside:
@@ -427,7 +448,7 @@ async def _native(field: str, original: Any, *, call: Any, **rest: Any) -> Any:
             except Exception as error:
                 if isinstance(tool, agents.LocalShellTool):
                     raise  # it ends the run
-                return tool_execution.format_shell_error(error), True
+                return pinned.format_shell_error(error), True
 
         output, failed = await _tool_step(
             run, tool, call_id, arguments, rest["context_wrapper"].context, invoke, in_thread=is_plain(function)
@@ -453,20 +474,13 @@ def _cloned(original: Any, items: Any, *positional: Any, **keywords: Any) -> Any
     return original(items, *positional, **keywords)
 
 
-def _wrap(owner: Any, name: str, how: Any) -> None:
-    """Route a function of the SDK through `how`, which must forward the arguments that it does not know."""
-    original = getattr(owner, name)
-    setattr(owner, name, lambda *arguments, **keywords: how(original, *arguments, **keywords))
-
-
 adapters.show_results("tool ", _output_of)
-_wrap(AgentRunner, "run", _runner)
-_wrap(AgentRunner, "run_streamed", _streamed)
-_wrap(run_state, "_clone_original_input", _cloned)
-_wrap(run_loop, "get_model", _get_model)
-_wrap(tool_execution, "_invoke_function_tool_with_metadata", _function)
-_wrap(tool_execution, "maybe_invoke_function_tool_failure_error_function", _cancelled)
-_wrap(tool_actions.ShellAction, "execute", partial(_native, "shell_tool"))
-_wrap(tool_actions.LocalShellAction, "execute", partial(_native, "local_shell_tool"))
-_wrap(tool_actions.ApplyPatchAction, "execute", partial(_native, "apply_patch_tool"))
-_wrap(tool_actions.CustomToolAction, "execute", partial(_native, "custom_tool"))
+pinned.install(
+    run=_runner,
+    run_streamed=_streamed,
+    get_model=_get_model,
+    function_tool=_function,
+    tool_failure=_cancelled,
+    built_in_tool=_native,
+    copy_input=_cloned,
+)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from cleancut.adapters import tried_with
+from cleancut.pydantic_ai.pinned import FRAMEWORK
 
-with tried_with("pydantic-ai-slim", "2.82.0", extra="pydantic-ai"):
+with FRAMEWORK.importing():
     from cleancut.pydantic_ai.capability import Cleancut
     from cleancut.pydantic_ai.conversation import kind
 

@@ -9,8 +9,7 @@ import functools
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from types import UnionType
-from typing import Any, Final, Union, cast, get_args, get_origin
-from weakref import WeakValueDictionary
+from typing import Any, Union, cast, get_args, get_origin
 
 from pydantic_ai import (
     Agent,
@@ -27,16 +26,16 @@ from pydantic_ai import (
     messages,
 )
 from pydantic_ai.agent import AbstractAgent, WrapperAgent
-from pydantic_ai.capabilities import AbstractCapability, WrapperCapability
-from pydantic_ai.capabilities.abstract import leaf_capabilities
+from pydantic_ai.capabilities import AbstractCapability, HandleDeferredToolCalls, Hooks
 from pydantic_ai.durable_exec import (
     JSON_CODEC,
     BaseDurabilityCapability,
     DurabilityEngineSpec,
     conversation_id_from_run_id,
 )
-from pydantic_ai.models import Model  # noqa: TC002 - `tried_with` checks it
+from pydantic_ai.models import Model  # noqa: TC002 - annotations must resolve at run time
 from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, ExternalToolset, FunctionToolset
+from pydantic_core import to_jsonable_python
 
 from cleancut.adapters import (
     CutOff,
@@ -49,17 +48,16 @@ from cleancut.adapters import (
     in_turn,
     refusal,
     rules_around,
-    tried_with,
 )
 from cleancut.adapters.inputs import Naming
+from cleancut.adapters.patches import patch
 from cleancut.adapters.second_call import run_has_ended
-from cleancut.adapters.turns import awaited, setting
-from cleancut.pydantic_ai.steps import CALL, REQUEST, RUN, SHARED, UNNAMED, Run, Steps, count_for_tools, place
+from cleancut.adapters.tools import ask_about
+from cleancut.adapters.turns import setting
+from cleancut.adapters.values import stay_awake
+from cleancut.pydantic_ai import pinned
+from cleancut.pydantic_ai.steps import CALL, REQUEST, RUN, SHARED, Run, Steps, count_for_tools, place
 from participant import Rejected, current
-from participant.state.warn_once import warn_once
-
-_TRIED: Final = {"package": "pydantic-ai-slim", "version": "2.82.0", "extra": "pydantic-ai"}
-_WITHOUT_OPERATIONS: Final[WeakValueDictionary[int, AbstractCapability[Any]]] = WeakValueDictionary()
 
 
 class _WithToolsets(WrapperAgent[Any, Any]):
@@ -78,7 +76,7 @@ class _WithToolsets(WrapperAgent[Any, Any]):
         return self.wrapped.model or "that of the run"  # The base wants one, and does not look at a name.
 
 
-class Cleancut(BaseDurabilityCapability[Any]):
+class Cleancut(pinned.InProcessDurability):
     """A capability that makes an agent's model requests and tool calls steps, and its approvals questions.
 
     Give it to the agent or to one run, as ``capabilities=[Cleancut()]``. Outside of turns it does nothing.
@@ -98,17 +96,19 @@ class Cleancut(BaseDurabilityCapability[Any]):
     )
 
     def __init__(self, *, cut_off: CutOff | Mapping[str, CutOff] | None = None, stream: bool = True) -> None:
-        super().__init__(name="agent")
+        super().__init__()
         self._rules, self._streams, self._asks = ToolRules(cut_off), stream, True
-        self._instances: WeakValueDictionary[str | None, Model] = WeakValueDictionary()
 
     @property
     def in_durable_context(self) -> bool:
         """Whether steps can be taken here."""
         return in_turn() is not None
 
-    def _model_stream_event_handler(self) -> Any:
-        """For a request that the program itself has streamed."""
+    def _before_request(self, model: Model) -> None:
+        if request := REQUEST.get():
+            request.reach(model)
+
+    def _stream_handler(self) -> Any:
         return request.show if self._streams and (request := REQUEST.get()) else None
 
     def get_durable_operation_backend(self) -> Any:
@@ -125,8 +125,7 @@ class Cleancut(BaseDurabilityCapability[Any]):
 
     def for_agent(self, agent: AbstractAgent[Any, Any]) -> Any:
         """Bind to an agent. Its toolsets are left to each run."""
-        with tried_with(**_TRIED):
-            return super().for_agent(_WithToolsets(agent))
+        return super().for_agent(_WithToolsets(agent))
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:
         """Make steps of the calls of all the run's toolsets.
@@ -149,52 +148,15 @@ class Cleancut(BaseDurabilityCapability[Any]):
             return DynamicToolset(lambda _: leaf, per_run_step=False, id=name)
 
         toolset = toolset.visit_and_replace(known)
-        with tried_with(**_TRIED):
-            return super(Cleancut, of_run).for_agent(_WithToolsets(self.agent, toolset)).get_wrapper_toolset(toolset)
-
-    # The base searches each capability's class for operations, which is slow. These two leave out searches that find none.
-
-    def _bind_capability_operations(self, agent: AbstractAgent[Any, Any]) -> None:
-        root = agent.root_capability
-        if agent.toolsets or (id(root) in _WITHOUT_OPERATIONS and not self._capability_declarations):
-            return
-        unnamed = [each for each in leaf_capabilities(root) if each.id is None and self._has_unbound_operations(each)]
-        names = [type(each).__name__ for each in unnamed]
-        for each, name in zip(unnamed, names, strict=True):
-            if isinstance(each, WrapperCapability):
-                warn_once(
-                    f"the operations of the capability in {name} are no steps, so a crash repeats them. Give it an id="
-                )
-            elif names.count(name) == 1:
-                # Two of one class could swap their records at a deploy. They stay without ids, which the base refuses.
-                object.__setattr__(each, "id", f"{name}{UNNAMED}{id(each)}")
-        super()._bind_capability_operations(agent)
-        if not self._capability_declarations:
-            _WITHOUT_OPERATIONS[id(root)] = root
-
-    def _has_unbound_operations(self, capability: AbstractCapability[Any]) -> bool:
-        return type(capability) is not Cleancut and super()._has_unbound_operations(capability)
-
-    # A step runs in the turn's process, so it can use any instance of a model, such as a fallback. Without these two
-    # methods, the base refuses those that are not registered.
-
-    def _find_model_id(self, model: Model) -> str | None:
-        try:
-            return super()._find_model_id(model)
-        except exceptions.UserError:
-            self._instances[key := f"instance {id(model)}"] = model
-            return key
-
-    async def _resolve_model_for_request(self, model_id: str | None, run_context: RunContext[Any]) -> Model:
-        model = self._instances.get(model_id) or await super()._resolve_model_for_request(model_id, run_context)
-        if request := REQUEST.get():
-            request.reach(model)
-        return model
+        return super(Cleancut, of_run).for_agent(_WithToolsets(self.agent, toolset)).get_wrapper_toolset(toolset)
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> Any:
         """A run that a hook or an output function starts is no part of the conversation."""
         if not self.in_durable_context:
             return await handler()
+        pinned.FRAMEWORK.warn_if_untested()
+        if ctx.root_capability and any(map(_has_hooks, pinned.capabilities_in(ctx.root_capability))):
+            stay_awake()
         with aside() if RUN.get() else nullcontext(), setting(RUN, Run(ctx, self._rules, self._streams)):
             result = await super().wrap_run(ctx, handler=handler)
             for last in result.new_messages()[-1:]:
@@ -261,7 +223,7 @@ class Cleancut(BaseDurabilityCapability[Any]):
         self, ctx: RunContext[Any], *, requests: DeferredToolRequests
     ) -> DeferredToolResults | None:
         """Ask people for the approvals and the results of external tools that the agent's own handlers have left open."""
-        if (turn := in_turn()) is None or not self._asks:
+        if in_turn() is None or not self._asks:
             return None
         results = DeferredToolResults()
 
@@ -272,11 +234,24 @@ class Cleancut(BaseDurabilityCapability[Any]):
 
         async def fetch(call: ToolCallPart) -> None:
             question = {"tool": call.tool_name, "arguments": call.args_as_dict(), "wants": "result"}
-            with turn.lane(place(ctx, call)), calling(call.tool_call_id, call.tool_name, call.args_as_json_str()):
-                results.calls[call.tool_call_id] = await awaited(turn.ask, question, answer=Any)
+            metadata = to_jsonable_python(requests.metadata.get(call.tool_call_id), fallback=str, bytes_mode="base64")
+            with calling(call.tool_call_id, call.tool_name, call.args_as_json_str()):
+                results.calls[call.tool_call_id] = await ask_about(place(ctx, call), question, Any, metadata=metadata)
 
         await asyncio.gather(*map(approve, requests.approvals), *map(fetch, requests.calls))
         return results
+
+
+def _has_hooks(capability: AbstractCapability[Any]) -> bool:
+    """Whether a capability may have callbacks that count or act, which a replay would call a second time."""
+    is_built_in = type(capability).__module__.startswith(("pydantic_ai.", "cleancut."))
+    return not is_built_in or isinstance(capability, Hooks | HandleDeferredToolCalls)
+
+
+def _is_durable(capability: object) -> bool:
+    if not isinstance(capability, AbstractCapability):
+        return False
+    return any(isinstance(inner, BaseDurabilityCapability) for inner in pinned.capabilities_in(capability))
 
 
 @functools.cache
@@ -297,15 +272,11 @@ def outputs_of(output: Any) -> list[Any]:
     return [inner] if members is None else [each for member in members for each in outputs_of(member)]
 
 
-_prepare_run: Final[Any] = Agent._prepare_run  # noqa: SLF001 - all ways to run an agent lead here, and it has no hook
-
-
-async def _prepare_inner_run(agent: Agent[Any, Any], *prompt: Any, **given: Any) -> Any:
+async def _prepare_inner_run(original: Any, agent: Agent[Any, Any], *prompt: Any, **given: Any) -> Any:
     """A run inside a tool of any adapter, or inside a run with `Cleancut`, is made of steps, too."""
     outer, others = RUN.get(), [*(given.get("capabilities") or ())]
     if (rules := outer.rules if outer and in_turn() else rules_around()) is not None and not any(
-        isinstance(each, AbstractCapability) and BaseDurabilityCapability._find_in(each)  # noqa: SLF001
-        for each in (agent.root_capability, *others)
+        map(_is_durable, (agent.root_capability, *others))
     ):
         ours = Cleancut(stream=False)
         # A program that takes the open calls as the run's output decides on them itself.
@@ -316,18 +287,17 @@ async def _prepare_inner_run(agent: Agent[Any, Any], *prompt: Any, **given: Any)
     if rules is not None and not given.get("run_id"):
         past = given.get("message_history") or ()
         main = [*prompt, given.get("user_prompt"), past[-1:]]
-        told = [given.get("instructions"), *map(vars(agent).get, ("_instructions", "_system_prompts"))]
+        told = [given.get("instructions"), *pinned.prompts_of(agent)]
         given["run_id"] = await Naming("run").name(main, agent.name, past, given.get("deps"), settings=told) or None
-    return await _prepare_run(agent, *prompt, **given)
+    return await original(agent, *prompt, **given)
 
 
-@functools.wraps(AbstractAgent.run)
-async def _run(*given: Any, **named: Any) -> Any:
+async def _run(original: Any, *given: Any, **named: Any) -> Any:
     """No capability sees each result, since one around it may make a result of an error."""
-    result = await _run.__wrapped__(*given, **named)
+    result = await original(*given, **named)
     await run_has_ended()
     return result
 
 
-AbstractAgent.run = _run  # type: ignore[method-assign]
-Agent._prepare_run = _prepare_inner_run  # type: ignore[method-assign,assignment]  # noqa: SLF001
+patch(AbstractAgent, "run", _run)
+pinned.wrap_run_start(_prepare_inner_run)

@@ -15,10 +15,12 @@ from pydantic_ai.agent import AbstractAgent
 
 from cleancut.adapters import NOT_MADE, Answer, Attachment, Conversation, CutOff, Say, verdict
 from cleancut.adapters.recording.clients import watch_model_calls
+from cleancut.adapters.settings import Configure, options_for
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from cleancut.pydantic_ai.capability import Cleancut, outputs_of
 from cleancut.pydantic_ai.memory import Memory
+from cleancut.pydantic_ai.pinned import FRAMEWORK
 from cleancut.pydantic_ai.steps import SHARED
 from participant import Agent, Context, handler, keyed, value
 from participant.state.workspace import Folder, as_field
@@ -29,13 +31,13 @@ _LASTING: Final = (ai.UnexpectedModelBehavior, ai.UsageLimitExceeded, ai.excepti
 _URLS: Final[dict[str, Any]] = {"image": ai.ImageUrl, "audio": ai.AudioUrl, "video": ai.VideoUrl}
 
 
-def _content(part: str | Attachment, agent: AbstractAgent[Any, Any]) -> Any:
+def _content(part: str | Attachment, model: object) -> Any:
     if isinstance(part, str):
         return part
     media = part.media_type if "*" not in part.media_type else ""
     more: Any = {"identifier": part.name or None, "vendor_metadata": {"detail": part.detail} if part.detail else None}
     if part.file_id:
-        provider: Any = getattr(agent.model, "system", None) or str(agent.model).partition(":")[0].partition("-")[0]
+        provider: Any = getattr(model, "system", None) or str(model).partition(":")[0].partition("-")[0]
         return ai.UploadedFile(part.file_id, provider, media_type=media or None, **more)
     if part.url.startswith("data:"):
         data = ai.BinaryContent.from_data_uri(part.url).data
@@ -71,6 +73,7 @@ def kind(
     agent: AbstractAgent[Any, Any],
     *,
     deps: Any = None,
+    configure: Configure | None = None,
     cut_off: CutOff | Mapping[str, CutOff] | None = None,
     stream: bool | None = None,
     history: bool | Callable[[str], str] = True,
@@ -85,6 +88,8 @@ def kind(
         agent: It is not changed. If it has the capability `Cleancut`, give that `cut_off` and `stream`.
         deps: The dependencies of all conversations. Or a function, ``async`` or not, that makes them from each turn's
             `Context`: what tools change in these is kept for that conversation.
+        configure: A function, ``async`` or not, of the turn's `Context` and the settings of a `SayWith`. It returns
+            arguments of ``agent.run`` for that message, such as ``deps`` and ``model``.
         cut_off: As for `Cleancut`.
         stream: As for `Cleancut`.
         history: As for `Agent`: False, or a function that takes the secrets out of a text.
@@ -96,16 +101,18 @@ def kind(
     Raises:
         TypeError: `agent` is no agent of pydantic-ai, or an argument cannot be given to it.
     """
+    FRAMEWORK.check()
     if not isinstance(agent, AbstractAgent):
         raise TypeError(f"kind {name}: give it an Agent of pydantic_ai, not {type(agent).__name__}")
-    if strangers := run.keys() - (inspect.signature(agent.run).parameters.keys() - _OURS):
+    allowed = inspect.signature(agent.run).parameters.keys() - _OURS
+    if strangers := run.keys() - allowed:
         raise TypeError(f"kind {name}: {min(strangers)}= is no argument of agent.run that a kind can pass on")
     settings: dict[str, Any] = {
         key: given for key, given in (("cut_off", cut_off), ("stream", stream)) if given is not None
     }
     if (own := Cleancut.from_agent(agent)) and settings:
         raise TypeError(f"kind {name}: the agent has the capability Cleancut, so give {min(settings)}= to that")
-    run["capabilities"] = [*run.get("capabilities", ()), *([] if own else [Cleancut(**settings)])]
+    durability = [] if own else [Cleancut(**settings)]
 
     watch_model_calls()
     shared = (deps, set[str]())
@@ -122,7 +129,13 @@ def kind(
 
         @handler
         async def on_say(self, ctx: Context, say: Say) -> Any:
-            made = deps(ctx) if inspect.isroutine(deps) or isinstance(deps, partial) else deps
+            options = run | await options_for(ctx, say, configure, allowed)
+            options["capabilities"] = [*(options.get("capabilities") or ()), *durability]
+            model = options.get("model") or agent.model
+            if "deps" in options:
+                made = options.pop("deps")
+            else:
+                made = deps(ctx) if inspect.isroutine(deps) or isinstance(deps, partial) else deps
             made = await made if inspect.iscoroutine(made) else made
             private = None if made is deps else made
             Changes.apply(dict(self.changed.items()), private)
@@ -143,8 +156,8 @@ def kind(
             with ai.capture_run_messages() as so_far, setting(SHARED, shared):
                 async with self.exchange(ctx, say, remember):
                     try:
-                        prompt = [_content(each, agent) for each in say.content] if say.parts else say.text
-                        result = await agent.run(prompt, message_history=past, deps=made, **run)
+                        prompt = [_content(part, model) for part in say.content] if say.parts else say.text
+                        result = await agent.run(prompt, message_history=past, deps=made, **options)
                     except Exception as error:
                         if (told := verdict(error, lasting=_LASTING)) is None or told is error:
                             raise

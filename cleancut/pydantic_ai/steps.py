@@ -7,7 +7,7 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from itertools import count
@@ -20,7 +20,6 @@ from pydantic_ai import (
     RunUsage,
     ToolCallPart,
     ToolDefinition,
-    direct,
     durable_exec,
     messages,
 )
@@ -42,15 +41,15 @@ from cleancut.adapters import (
 )
 from cleancut.adapters.inputs import input_of
 from cleancut.adapters.models import in_client
+from cleancut.adapters.recording.streams import complete_streams
 from cleancut.adapters.tools import is_plain, runs_in_steps
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
+from cleancut.pydantic_ai import pinned
 from participant import current, report_usage
 from participant.state.warn_once import warn_once
 
 _JSON: Final = durable_exec.JSON_CODEC
-UNNAMED: Final = "-at-"
-"""In the id of a capability that had none, between its class and what differs from process to process."""
 
 
 @dataclass
@@ -128,6 +127,10 @@ class _Request:
         async def answer() -> Any:
             stream, streamer = None, getattr(model, "stream_function", model)
             with in_client(streamer):
+                if self.run.streams and pinned.overrides_response_reader(model):
+                    response = await whole(model, *given, **named)
+                    await self.show(None, _events_of(response))
+                    return response
                 try:
                     if self.run.streams and streamer:
                         async with model.request_stream(*given, **named) as stream:
@@ -140,6 +143,11 @@ class _Request:
 
         with setting(REQUEST, None):
             return await (answer() if len(self.models) == 1 else _answer_step(answer, about=next(self.tries)))
+
+
+async def _events_of(response: ModelResponse) -> AsyncIterable[Any]:
+    for index, part in enumerate(response.parts):
+        yield messages.PartStartEvent(index=index, part=part)
 
 
 async def _answer_step(answer: Callable[[], Awaitable[ModelResponse]], **settings: Any) -> Any:
@@ -174,11 +182,12 @@ class _Direct(WrapperModel):
         return await _answer_step(answer, about=input_of(sent[-1:], self.model_name, sent), asked=_asked(sent))
 
 
-def _prepare_direct(*given: Any, prepare: Any = direct._prepare_model) -> Model:  # noqa: SLF001 - it has no hook
-    return _Direct(prepare(*given)) if rules_around() or (RUN.get() and in_turn()) else prepare(*given)
+def _prepare_direct(original: Callable[..., Model], *arguments: Any, **keywords: Any) -> Model:
+    model = original(*arguments, **keywords)
+    return _Direct(model) if rules_around() or (RUN.get() and in_turn()) else model
 
 
-direct._prepare_model = _prepare_direct  # type: ignore[assignment]  # noqa: SLF001
+pinned.wrap_direct_model(_prepare_direct)
 
 
 def _asked(sent: Sequence[messages.ModelMessage]) -> str:
@@ -200,7 +209,9 @@ async def _step(operation: Any, params: Any, *, config: object = None) -> Any:
     request = _Request(run, what.streaming) if run and isinstance(what, durable_exec.ModelRequestId) else None
 
     async def body() -> Any:
-        with durable_exec.durable_unit_scope(), setting(RUN, None), setting(REQUEST, request):
+        # A request that the program itself streams does not go through `_Request.ask`.
+        checked = complete_streams(raise_ignored_errors=False) if request and request.streamed else nullcontext()
+        with durable_exec.durable_unit_scope(), setting(RUN, None), setting(REQUEST, request), checked:
             result = await operation.handler(params)
         if operation.config_role == "model" and isinstance(
             answer := getattr(result, "response", result), ModelResponse
@@ -217,7 +228,7 @@ async def _step(operation: Any, params: Any, *, config: object = None) -> Any:
         return operation.result_codec.load(await _tool(params, body))
     # Neither the prompt nor the model's name says which step this is, so a deploy may change both.
     name = "model" if operation.config_role == "model" else getattr(what, "operation", "check of arguments")
-    capability = re.sub(rf"{UNNAMED}\d{{9,}}$", "", getattr(what, "capability_id", ""))
+    capability = re.sub(rf"{pinned.UNNAMED}\d{{9,}}$", "", getattr(what, "capability_id", ""))
     about = [ctx.run_id, ctx.run_step, ctx.tool_call_id, capability]
     work = body if operation.config_role == "model" else of_the_program
     with current().lane(repr(about)):  # pydantic-ai need not start the same tasks in each run.
@@ -276,9 +287,9 @@ async def _tool(params: Any, body: Callable[[], Awaitable[Any]]) -> Any:
         used = {"usage_delta": _JSON.dump(RunUsage, added)} if added.requests else {}
         return [result | used, {} if own is None else changes]
 
-    marks, schema = definition.annotations, getattr(getattr(params, "tool", None), "call_func", None)
+    schema = getattr(getattr(params, "tool", None), "call_func", None)
     function = getattr(getattr(schema, "__self__", None), "function", None)
-    rule = rules.of(call.tool_name, function, harmless=bool(marks and (marks.read_only or marks.idempotent)))
+    rule = rules.of(call.tool_name, function, harmless=pinned.is_marked_harmless(definition))
     unknown = [{"kind": "tool_return", "result": UNKNOWN}, {}]
     try:
         end = await tool_step(

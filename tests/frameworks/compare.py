@@ -135,13 +135,15 @@ def gate(tool, arguments):
 def prepare(module, name, work):
     """Builds the agent once for all starts."""
     global _talk  # noqa: PLW0603
+    warmed = False
     try:
         programs = importlib.import_module(module)
         programs.warm_up()
+        warmed = True
         with contextlib.chdir(work):
             _talk = getattr(programs, name)()
     except Exception:  # noqa: BLE001 - this process serves other programs, too
-        return {"error": traceback.format_exc()}
+        return {"error": traceback.format_exc(), "unavailable": warmed}
     gc.freeze()
     return {"repeated": list(_talk.repeated), "fails": _talk.fails}
 
@@ -247,6 +249,8 @@ class Comparison:
         self.rig, self._module, self._work = rig, beside or module, rig.folder / "work"
         self._work.mkdir()
         self._made = rig.ask(f"{self._module}:tests.frameworks.compare:prepare", module, name, str(self._work))
+        if self._made.get("unavailable"):
+            raise Unavailable(self._made["error"])
         assert "error" not in self._made, self._made["error"]
         shutil.copytree(self._work, rig.folder / "work-at-first")
         rig.model.script, rig.world.script = self._model, self._world
@@ -326,7 +330,8 @@ class Comparison:
         """
         alone = self.run(ALONE)
         errors = [each["error"] for each in alone["answers"] or [{"error": "a crash"}] if "error" in each]
-        assert errors == [*filter(None, [self._made["fails"]])], f"the program fails alone:\n{self.logs[ALONE]}"
+        if errors != [*filter(None, [self._made["fails"]])]:
+            raise Unavailable(f"the program fails alone:\n{self.logs[ALONE]}")
         last = alone["calls"][-1] if kills == "last" and alone["calls"] else None
         for way in {"each": (HOSTED, KILLED), "last": (KILLED,), "none": (HOSTED,)}[kills]:
             if self.run(way, last)["answers"] is None:
@@ -382,6 +387,10 @@ def cases(module, differing):
     return [pytest.param(name, marks=marks.get(name, ())) for name in programs_of(module)]
 
 
+class Unavailable(AssertionError):
+    """The program does not work even without Cleancut, as when it uses a feature of a newer framework version."""
+
+
 class Differs(AssertionError):
     pass
 
@@ -399,7 +408,9 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("module")
     parser.add_argument("programs", nargs="*", help="default: all of the module")
-    parser.add_argument("--no-kills", action="store_true")
+    parser.add_argument("--kills", choices=("each", "last", "none"), default="each", help="which calls get a kill")
+    parser.add_argument("--no-kills", action="store_const", dest="kills", const="none")
+    parser.add_argument("--skip-unavailable", action="store_true", help="skip programs that fail without Cleancut")
     parser.add_argument("--verbose", action="store_true", help="show each run's log, tool calls and answers")
     given, failed = parser.parse_args(), False
     for name in given.programs or programs_of(given.module):
@@ -407,8 +418,11 @@ def main():
         with tempfile.TemporaryDirectory() as folder, Rig(folder) as rig:
             try:
                 comparison = Comparison(rig, given.module, name)
-                found = comparison.differences("none" if given.no_kills else "each")
+                found = comparison.differences(given.kills)
             except AssertionError as error:
+                if given.skip_unavailable and isinstance(error, Unavailable):
+                    print(f"{name}: skipped, {str(error).strip().splitlines()[-1]}", flush=True)
+                    continue
                 found = [str(error)[-1500:]]
         runs = comparison.runs if comparison else {}
         counts = [f"{len(runs[ALONE][book])} {book}" for book in ("requests", "tool calls") if runs]

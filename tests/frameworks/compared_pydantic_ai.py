@@ -20,7 +20,6 @@ from pydantic_ai import (
     RetryModelRequest,
     RunContext,
     Tool,
-    ToolAnnotations,
     ToolDenied,
     ToolFailed,
     ToolReturn,
@@ -165,6 +164,8 @@ def tool_that_returns_a_picture_and_a_model():
 
 @program
 def tool_that_is_marked_read_only():
+    from pydantic_ai import ToolAnnotations  # The oldest supported version lacks it.
+
     agent = Agent(model(), tools=[Tool(buy, annotations=ToolAnnotations(read_only=True))])
     return AgentTalk(agent, "DO buy(tea)", repeated=["buy"])
 

@@ -91,3 +91,79 @@ async def test_a_tool_that_asks_after_it_has_acted_stays_in_memory(rig):
         await until(shop.questions)
         await shop.advance("1h")
         assert not shop.statistics()["turns_put_away"]
+
+
+class Basket:
+    """State cannot hold an object of a plain class."""
+
+    def __init__(self):
+        self.items = []
+
+
+def basket_with_pydantic_ai(seen):
+    async def buy(ctx: pydantic_ai.RunContext, what: str) -> None:
+        ctx.deps["basket"].items.append(what)
+
+    async def pay(ctx: pydantic_ai.RunContext, what: str) -> None:
+        seen.extend(ctx.deps["basket"].items)
+
+    agent = pydantic_ai.Agent("openai-chat:any", tools=[buy, pydantic_ai.Tool(pay, requires_approval=True)])
+    return pydantic_adapter.kind("shop", agent, deps=lambda ctx: {"basket": Basket()})
+
+
+def basket_with_openai_agents(seen):
+    @agents.function_tool
+    async def buy(ctx: agents.RunContextWrapper, what: str) -> None:
+        ctx.context["basket"] = Basket()
+        ctx.context["basket"].items.append(what)
+
+    @agents.function_tool(needs_approval=True)
+    async def pay(ctx: agents.RunContextWrapper, what: str) -> None:
+        seen.extend(ctx.context["basket"].items)
+
+    return openai_agents.kind("shop", agents.Agent("shop", tools=[buy, pay]), context=lambda ctx: {})
+
+
+def hook_with_pydantic_ai(seen):
+    async def before_run(ctx):
+        seen.append("tea")
+
+    agent = pydantic_ai.Agent("openai-chat:any", tools=[buy, pydantic_ai.Tool(pay, requires_approval=True)])
+    return pydantic_adapter.kind("shop", agent, capabilities=[pydantic_ai.capabilities.Hooks(before_run=before_run)])
+
+
+def hook_with_openai_agents(seen, base=agents.RunHooks):
+    class Audit(base):
+        async def on_tool_start(self, context, agent, tool):
+            if tool.name == "buy":
+                seen.append("tea")
+
+    agent = agents.Agent("shop", tools=[agents.function_tool(buy), agents.function_tool(pay, needs_approval=True)])
+    if base is agents.RunHooks:
+        return openai_agents.kind("shop", agent, hooks=Audit())
+    return openai_agents.kind("shop", agent.clone(hooks=Audit()))
+
+
+def agent_hook_with_openai_agents(seen):
+    return hook_with_openai_agents(seen, agents.AgentHooks)
+
+
+@pytest.mark.parametrize(
+    "build",
+    [
+        basket_with_pydantic_ai,
+        basket_with_openai_agents,
+        hook_with_pydantic_ai,
+        hook_with_openai_agents,
+        agent_hook_with_openai_agents,
+    ],
+)
+async def test_a_slow_approval_gives_the_result_of_a_quick_one(rig, build):
+    seen = []
+    async with Cluster(hosts=[build(seen)]) as shop:
+        await shop.send("shop/ann", TEXT)
+        await until(shop.questions)
+        await shop.advance("1h")
+        await shop.answer(shop.questions()[0].token, True)
+        await until(lambda: len(rig.model_calls()) == 3)
+    assert seen == ["tea"]

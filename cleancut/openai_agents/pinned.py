@@ -1,0 +1,91 @@
+"""Every private name of the OpenAI Agents SDK that the adapter uses."""
+
+# ruff: noqa: ANN401, SLF001 - the SDK's private names and types
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from cleancut.adapters.patches import patch
+from cleancut.adapters.versions import Framework
+
+_ACTIONS: Final = {
+    "ShellAction": "shell_tool",
+    "LocalShellAction": "local_shell_tool",
+    "ApplyPatchAction": "apply_patch_tool",
+    "CustomToolAction": "custom_tool",
+}
+"""The classes that run built-in tools, each with the field of its ``call`` that holds the tool."""
+_INVOKE: Final = "_invoke_function_tool_with_metadata"
+_FORMAT_FAILURE: Final = "maybe_invoke_function_tool_failure_error_function"
+
+FRAMEWORK: Final = Framework(
+    package="openai-agents",
+    oldest="0.24.0",
+    newest="0.30.0",
+    extra="openai-agents",
+    hooks={
+        "agents:FunctionTool": ("_is_agent_tool", "_agent_instance"),
+        "agents:Handoff._agent_ref": (),
+        "agents.run:AgentRunner.run": ("starting_agent", "input"),
+        "agents.run:AgentRunner.run_streamed": ("starting_agent", "input"),
+        "agents.run_internal.run_loop:get_model": ("agent", "run_config"),
+        f"agents.run_internal.tool_execution:{_INVOKE}": ("function_tool", "context", "arguments"),
+        f"agents.run_internal.tool_execution:{_FORMAT_FAILURE}": ("function_tool", "context", "error"),
+        "agents.run_internal.tool_execution:format_shell_error": (),
+        "agents.tool:_FunctionToolInvocationResult": ("output", "is_sdk_generated_error"),
+        "openai._models:construct_type": ("type_", "value"),
+        **{f"agents.run_internal.tool_actions:{action}.execute": ("call", "context_wrapper") for action in _ACTIONS},
+    },
+)
+
+with FRAMEWORK.importing():
+    import agents
+    from agents import run_state
+    from agents.run import AgentRunner
+    from agents.run_internal import run_loop, tool_actions, tool_execution
+    from openai import _models
+
+InvocationResult: Final = agents.tool._FunctionToolInvocationResult
+construct_type: Final = _models.construct_type
+format_failure: Final = getattr(tool_execution, _FORMAT_FAILURE)
+format_shell_error: Final = tool_execution.format_shell_error
+
+
+def is_agent_tool(tool: object) -> bool:
+    """Whether ``Agent.as_tool`` has made this tool."""
+    return isinstance(tool, agents.FunctionTool) and tool._is_agent_tool
+
+
+def agent_behind(target: object) -> Any:
+    """The agent that a handoff or a tool leads to, or None."""
+    if isinstance(target, agents.Handoff):
+        return target._agent_ref and target._agent_ref()
+    if isinstance(target, agents.FunctionTool):
+        return target._agent_instance
+    return target if isinstance(target, agents.Agent) else None
+
+
+def install(
+    *,
+    run: Callable[..., Any],
+    run_streamed: Callable[..., Any],
+    get_model: Callable[..., Any],
+    function_tool: Callable[..., Any],
+    tool_failure: Callable[..., Any],
+    built_in_tool: Callable[..., Any],
+    copy_input: Callable[..., Any],
+) -> None:
+    """Wrap the runner's functions. Each argument is a wrapper for `patch`."""
+    patch(AgentRunner, "run", run)
+    patch(AgentRunner, "run_streamed", run_streamed)
+    patch(run_loop, "get_model", get_model)
+    patch(tool_execution, _INVOKE, function_tool)
+    patch(tool_execution, _FORMAT_FAILURE, tool_failure)
+    for action, field in _ACTIONS.items():
+        patch(getattr(tool_actions, action), "execute", partial(built_in_tool, field))
+    # This one only speeds up long conversations, so a release without it still works.
+    if hasattr(run_state, "_clone_original_input"):
+        patch(run_state, "_clone_original_input", copy_input)

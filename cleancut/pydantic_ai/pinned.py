@@ -1,0 +1,150 @@
+"""Every private name of pydantic-ai that the adapter uses, and the differences between its versions."""
+
+# ruff: noqa: ANN401 - pydantic-ai's private types
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakValueDictionary
+
+from cleancut.adapters.patches import patch
+from cleancut.adapters.values import is_of_the_program
+from cleancut.adapters.versions import Framework
+from participant.state.warn_once import warn_once
+
+_BASE: Final = "pydantic_ai.durable_exec:BaseDurabilityCapability"
+FRAMEWORK: Final = Framework(
+    package="pydantic-ai-slim",
+    oldest="2.68.0",
+    newest="2.85.0",
+    extra="pydantic-ai",
+    hooks={
+        "pydantic_ai:Agent._prepare_run": ("capabilities", "run_id", "deps", "message_history", "output_type"),
+        "pydantic_ai.direct:_prepare_model": (),
+        "pydantic_ai.durable_exec._capability_operation:collect_capability_operations": (),
+        f"{_BASE}._bind_capability_operations": ("agent",),
+        f"{_BASE}._find_model_id": ("model",),
+        f"{_BASE}._model_stream_event_handler": (),
+        f"{_BASE}._resolve_model_for_request": ("model_id",),
+        f"{_BASE}.get_default_conversation_id": ("run_id",),
+        f"{_BASE}.get_default_run_id": (),
+    },
+)
+
+with FRAMEWORK.importing():
+    from pydantic_ai import Agent, ToolDefinition, UserError, direct
+    from pydantic_ai.capabilities import AbstractCapability, WrapperCapability
+    from pydantic_ai.capabilities.abstract import leaf_capabilities
+    from pydantic_ai.durable_exec import BaseDurabilityCapability
+    from pydantic_ai.durable_exec._capability_operation import collect_capability_operations
+
+if TYPE_CHECKING:
+    from pydantic_ai.agent import AbstractAgent
+    from pydantic_ai.models import Model
+
+UNNAMED: Final = "-at-"
+"""In the id of a capability that had none, between its class and what differs from process to process."""
+_RESPONSE_READERS: Final = frozenset(
+    {"_process_response", "_validate_completion", "_process_thinking", "_process_provider_details"}
+)
+"""Methods of models that subclasses may override, and that a streamed request does not call."""
+
+
+def wrap_run_start(wrapper: Callable[..., Any]) -> None:
+    """Patch the method that every way of running an agent calls with the run's arguments."""
+    patch(Agent, "_prepare_run", wrapper)
+
+
+def wrap_direct_model(wrapper: Callable[..., Any]) -> None:
+    """Patch the function that returns the model for a request through ``pydantic_ai.direct``."""
+    patch(direct, "_prepare_model", wrapper)
+
+
+def prompts_of(agent: Agent[Any, Any]) -> list[object]:
+    """An agent's instructions and system prompts."""
+    return [vars(agent).get("_instructions"), vars(agent).get("_system_prompts")]
+
+
+def overrides_response_reader(model: Model) -> bool:
+    """Whether the program has changed how this model reads a whole response, and has no streaming of its own."""
+    own_names = set(vars(model))
+    for cls in filter(is_of_the_program, type(model).__mro__):
+        own_names.update(vars(cls))
+    return bool(own_names & _RESPONSE_READERS) and not own_names & {"request_stream", "_process_streamed_response"}
+
+
+def is_marked_harmless(tool: ToolDefinition) -> bool:
+    """Whether a tool is declared read-only or idempotent."""
+    if hasattr(tool, "annotations"):
+        return bool(tool.annotations and (tool.annotations.read_only or tool.annotations.idempotent))
+    # Versions without ToolAnnotations keep an MCP server's hints in the metadata.
+    hints = (tool.metadata or {}).get("annotations")
+    return isinstance(hints, dict) and bool(hints.get("readOnlyHint") or hints.get("idempotentHint"))
+
+
+def capabilities_in(root: AbstractCapability[Any]) -> Iterator[AbstractCapability[Any]]:
+    """The capabilities in a tree, including wrappers and what they wrap."""
+    for capability in leaf_capabilities(root):
+        yield capability
+        if isinstance(capability, WrapperCapability):
+            yield from capabilities_in(capability.wrapped)
+
+
+class InProcessDurability(BaseDurabilityCapability[Any]):
+    """The base for an engine that runs operations in the run's own process, so nothing has to be registered."""
+
+    def __init__(self) -> None:
+        super().__init__(name="agent")
+        self._instances: WeakValueDictionary[str | None, Model] = WeakValueDictionary()
+
+    @abstractmethod
+    def _stream_handler(self) -> Any:
+        """The handler for the events of a request that the program itself streams, or None."""
+
+    @abstractmethod
+    def _before_request(self, model: Model) -> None:
+        """Called inside a request's operation, with the model that will be asked."""
+
+    def _model_stream_event_handler(self, *_arguments: Any, **_keywords: Any) -> Any:
+        return self._stream_handler()
+
+    def _bind_capability_operations(self, agent: AbstractAgent[Any, Any], *arguments: Any, **keywords: Any) -> None:
+        if agent.toolsets:
+            return  # This instance only wraps the toolsets of one run.
+        unnamed = [leaf for leaf in leaf_capabilities(agent.root_capability) if self._needs_id(leaf)]
+        names = [type(capability).__name__ for capability in unnamed]
+        for capability, name in zip(unnamed, names, strict=True):
+            if isinstance(capability, WrapperCapability):
+                warn_once(
+                    f"the operations of the capability in {name} are no steps, so a crash repeats them. Give it an id="
+                )
+            elif names.count(name) == 1:
+                # Two of one class could swap their records at a deploy. They stay without ids, which the base refuses.
+                object.__setattr__(capability, "id", f"{name}{UNNAMED}{id(capability)}")
+        super()._bind_capability_operations(agent, *arguments, **keywords)
+
+    def _needs_id(self, capability: AbstractCapability[Any]) -> bool:
+        if capability.id is not None or capability is self:
+            return False
+        if hasattr(self, "_has_unbound_operations"):  # 2.68 lacks it.
+            return self._has_unbound_operations(capability)
+        return any(map(collect_capability_operations, capabilities_in(capability)))
+
+    # Without these two methods, the base refuses a model instance that is not registered, such as a fallback.
+
+    def _find_model_id(self, model: Model, *arguments: Any, **keywords: Any) -> str | None:
+        try:
+            return super()._find_model_id(model, *arguments, **keywords)
+        except UserError:
+            key = f"instance {id(model)}"
+            self._instances[key] = model
+            return key
+
+    async def _resolve_model_for_request(self, model_id: str | None, *arguments: Any, **keywords: Any) -> Model:
+        model = self._instances.get(model_id)
+        if model is None:
+            model = await super()._resolve_model_for_request(model_id, *arguments, **keywords)
+        self._before_request(model)
+        return model
