@@ -157,16 +157,16 @@ class ShardRelease(Part):
         with self._departure.draining(drain):
             while chosen and loop.time() < until.steps:
                 await self._release_ready(chosen - Shards.around(drain.awaited), pause)
-                chosen = self._surplus(chosen & self._core.machine.router.shards & self._in_steps())
+                chosen = self._surplus(chosen & self._core.machine.router.shards & self._still_draining())
                 drain.agents = chosen
                 if chosen:
                     await asyncio.sleep(_LOOK_SECONDS)
 
-    def _in_steps(self) -> Shards:
-        """Shards with a step that runs or is held back. Others gain nothing from a longer drain."""
+    def _still_draining(self) -> Shards:
+        """Shards with a turn that works or is suspended. Others gain nothing from a longer drain."""
         if self._steps is None:
             return NO_SHARDS
-        return Shards.around(self._steps.agents_in_steps() | self._steps.gate.agents_suspended())
+        return Shards.around(self._scheduler.at_work() | self._steps.gate.agents_suspended())
 
     async def _release_ready(self, chosen: Shards, pause: float) -> None:
         """Hand over those of the chosen shards that become ready within one round."""
