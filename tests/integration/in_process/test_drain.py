@@ -11,8 +11,10 @@ from participant import Agent, Backoff, Context, InDoubt, NotDone, Participant, 
 from participant.agents.steps import drain
 from participant.agents.steps.rules import WithSteps
 from participant.effects.backend import MemoryEffects
+from participant.machine.events import ControlArrived
 from participant.runtime.hosting import departure, release
 from participant.runtime.steps import thread_slots
+from protocol.control.messages import Fenced, Left
 from protocol.shards import SHARDS, Shards
 from tests.integration.in_process.test_handover import World
 from tests.waiting import until
@@ -339,3 +341,14 @@ async def test_a_joining_host_gets_a_busy_shard_between_two_steps(world, monkeyp
     await finishes(new)
     assert BANK.calls == {1: 1, 2: 1}
     assert [host.statistics()["steps_done"] for host in (old, new)] == [1, 1]
+
+
+async def test_the_answer_to_a_late_heartbeat_does_not_fail_a_completed_leave(world):
+    participant = await world.start("a", Clerk("ann"))
+    driver = participant._driver
+    address = {"term": driver.machine.term, "session": driver.machine.session}
+    # Both messages arrive in one read from the socket.
+    driver.feed(ControlArrived(message=Left(**address)))
+    driver.feed(ControlArrived(message=Fenced(**address, reason="not live here")))
+    await driver.lifetime.ended.wait()
+    assert driver.lifetime.failure is None
