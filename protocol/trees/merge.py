@@ -14,7 +14,7 @@ It is never overwritten, because it may hold somebody else's commits.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias
 
 from msgspec.structs import replace
 
@@ -26,6 +26,8 @@ from protocol.trees.nodes import EMPTY, Get, TreeEntry, below, content, find, li
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
+
+_STASH: Final = b"logs/refs/stash"
 
 ChangeSet: TypeAlias = tuple[str, str]
 """The trees before and after."""
@@ -69,11 +71,25 @@ def _only_copies(get: Get, before: str, after: str, conflicts: list[bytes]) -> s
     found: set[bytes] = set()
     if overlapping((path for path, _, new in entries if new is None), set(conflicts)):  # as after `mv a b`
         found.update(path for path, old, _ in entries if old is None)
-    for repository in (path for path in conflicts if path.rpartition(b"/")[2] == GIT):
-        old_stash, new_stash = (find(get, Digest(tree), repository + b"/logs/refs/stash") for tree in (before, after))
-        if old_stash is not None and old_stash != new_stash:  # as after `git stash pop`
-            found.update(path for path, _, _ in entries if path.startswith(repository.removesuffix(GIT)))
+    for repository, old, new in entries:
+        if repository.rpartition(b"/")[2] != GIT:
+            continue
+        files = {path for path, _, _ in entries if path.startswith(repository.removesuffix(GIT))}
+        if files.intersection(conflicts) and _sets_work_aside(get, below(old), below(new)):
+            found.add(repository)
+        stash = find(get, below(old), _STASH)
+        may_have_popped = stash is not None and stash != find(get, below(new), _STASH)
+        if may_have_popped and (repository in conflicts or repository in found):
+            found |= files
     return found
+
+
+def _sets_work_aside(get: Get, before: Digest, after: Digest) -> bool:
+    """Whether a change of a repository may have moved uncommitted work into a stash, or onto another branch."""
+    head = find(get, after, b"HEAD")
+    branch = b"".join(content(get, head)).removeprefix(b"ref: ").strip() if head and head.kind == "file" else b""
+    paths = (path.removeprefix(b"logs/") for path, _, _ in changes(get, before, after) if path != b"logs/HEAD")
+    return any(path != branch and path.startswith((b"HEAD", b"refs/stash", b"refs/heads/")) for path in paths)
 
 
 def apply(
