@@ -39,6 +39,8 @@ CHECKOUT: Final = "checkout"
 ROLLBACK: Final = "rollback"
 """Cleancut has reverted the agent's changes after `FileChange.since`."""
 
+HIDDEN: Final = b"hidden"
+"""The place of an outside edit whose paths have only left the tree, because they are now ignored or skipped."""
 CHECKPOINTS: Final = frozenset({COMMIT, IN_LINE})
 STEP_ENDS: Final = frozenset({STEP, FAILED, INTERRUPTED})
 
@@ -157,7 +159,7 @@ class Journal:
         for later in self.after(change.number):
             if _reverts(later, change):
                 return
-            if kind_of(later) == OUTSIDE:
+            if kind_of(later) == OUTSIDE and later.place != HIDDEN:
                 yield later
 
     def edited_ahead(self, get: Get, message: bytes, turn: bytes, passed: Container[bytes]) -> set[bytes]:
@@ -174,7 +176,7 @@ class Journal:
                 written.append(change)
             elif change.kind == COMMIT:
                 paths |= self.superseded(get, change)
-            elif kind_of(change) == OUTSIDE and change.place and change.place not in passed:
+            elif kind_of(change) == OUTSIDE and change.place not in {b"", HIDDEN} and change.place not in passed:
                 edited = paths_of(get, [change])
                 # Data format 4 has not recorded what handlers wrote.
                 paths |= overlapping(edited, paths_of(get, written)) if change.kind else edited

@@ -77,11 +77,17 @@ def _only_copies(get: Get, before: str, after: str, conflicts: list[bytes]) -> s
         files = {path for path, _, _ in entries if path.startswith(repository.removesuffix(GIT))}
         if files.intersection(conflicts) and _sets_work_aside(get, below(old), below(new)):
             found.add(repository)
-        stash = find(get, below(old), _STASH)
-        may_have_popped = stash is not None and stash != find(get, below(new), _STASH)
-        if may_have_popped and (repository in conflicts or repository in found):
+        if (repository in conflicts or repository in found) and _drops_work(get, below(old), below(new)):
             found |= files
     return found
+
+
+def _drops_work(get: Get, before: Digest, after: Digest) -> bool:
+    """Whether a change of a repository may have removed a stash or a branch, whose content only the files have now."""
+    return any(
+        (path == _STASH and old is not None) or (path.startswith(b"logs/refs/heads/") and new is None)
+        for path, old, new in changes(get, before, after)
+    )
 
 
 def _sets_work_aside(get: Get, before: Digest, after: Digest) -> bool:

@@ -29,6 +29,7 @@ from protocol.history.records import REDONE, UNDONE
 from protocol.limits import UNDO_LOOK_SECONDS, UNDO_PAUSES, UNDO_ROWS_MAX
 from protocol.undo.domino import Domino, demand_undo
 from protocol.undo.orders import Copy, Look, Move, Redo, Undo, Whole, read_answer, refusal
+from protocol.undo.records import Trees
 from protocol.undo.report import AgentChange, UndoReport
 
 if TYPE_CHECKING:
@@ -120,7 +121,7 @@ class _Order:
             move = replace(move, timer_tasks=goal.timer_tasks())
         others = await self._pass_on(move, at + 1)
         outcome = UNDONE if is_undo else REDONE
-        past.go(goal, move, self._keeper.timers(goal.timers), reverted)
+        past.go(goal, move, self._keeper.timers(goal.timers), Trees("", 0, reverted.before, reverted.after))
         self._become(writes, goal.timers, reverted)
         self._keeper.moved = self._ctx, past, outcome, messages_in(goal.records)
         return [add_conflicts(summary(host, goal), reverted.conflicts), *others]

@@ -41,7 +41,6 @@ from protocol.undo.records import (
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from participant.agents.files import FileResult
     from participant.state.fields import AgentState
     from protocol.undo.orders import Move
 
@@ -259,7 +258,7 @@ class Past:
             goal.timers |= record.timers
         return goal
 
-    def go(self, goal: Goal, move: Move, timers: Timers, files: FileResult) -> None:
+    def go(self, goal: Goal, move: Move, timers: Timers, files: Trees) -> None:
         """The agent goes there, from these timers, and has changed its files so."""
         head, inputs = self.head, sum(each.handled.begins for each in goal.records if each.handled)
         if goal.end < head.end:

@@ -54,9 +54,9 @@ def not_by_agent(get: Get, folder: Path, before: Save, after: Save) -> set[bytes
     if vanished:
         vanished -= {crc32(path) for path, _ in walk(get, Digest(after.tree))}
         vanished -= {crc32(path) for path in _still_there(get, folder, before, is_unsaved)}
-    found = set()
+    found = hidden(get, before.tree, after)
     for path, old, new in changed_entries(get, before.tree, after.tree):
-        if _lies_in(path, was_unsaved if new else is_unsaved):
+        if new is not None and _lies_in(path, was_unsaved):
             found.add(path)
         elif new is not None and (new.kind != "folder" or (new.name == GIT and old is None)):
             # `gzip .env` leaves no trace of where the content went, so any new file may have it.
@@ -64,6 +64,13 @@ def not_by_agent(get: Get, folder: Path, before: Save, after: Save) -> set[bytes
             if suspect and new.digest not in saved_content():
                 found.add(path)
     return found
+
+
+def hidden(get: Get, before: str, after: Save) -> set[bytes]:
+    """The paths that have left the tree, but not the folder."""
+    unsaved = set(after.unsaved)
+    changed = changed_entries(get, before, after.tree) if unsaved else ()
+    return {path for path, _, new in changed if new is None and _lies_in(path, unsaved)}
 
 
 def _still_there(get: Get, folder: Path, before: Save, is_unsaved: set[int]) -> Iterable[bytes]:

@@ -242,11 +242,13 @@ class ChangeTracker:
         self.wake()
         if not self.copy.note.rests:
             self.copy.save_own_changes()
+            self.copy.write_note()
         return self.copy.tree
 
     def write(self, change_set: ChangeSet) -> None:
         """Apply a change set as the work of the running step. Raises one of `LOST`."""
         self.copy.checkout(merge.apply(self._store, change_set, self.present_tree()).tree, "")
+        self.copy.write_note()
 
     def _note_steps(self, steps: Sequence[tuple[bytes, int, bool]]) -> None:
         steps = steps[-STEPS_MAX:]

@@ -23,7 +23,7 @@ from protocol.epochs.manifest import FileChange, Replaced
 from protocol.errors import ConfigError
 from protocol.trees import merge
 from protocol.trees.diff import as_text
-from protocol.trees.journal import CHECKOUT, HANDLER, IN_LINE, INTERRUPTED, OUTSIDE, ROLLBACK
+from protocol.trees.journal import CHECKOUT, HANDLER, HIDDEN, IN_LINE, INTERRUPTED, OUTSIDE, ROLLBACK
 from protocol.trees.nodes import EMPTY
 
 if TYPE_CHECKING:
@@ -109,8 +109,13 @@ class WorkingCopy:
         self._record_outside()
 
     def _record_outside(self) -> None:
-        if self._scanned.tree != self.tree:
-            self.record(OUTSIDE, self._scanned.tree, self.note.wait)
+        present = self._scanned.tree
+        with suppress(*LOST):
+            if hidden := attribution.hidden(self.store.get, self.tree, self._scanned):
+                without = merge.revert(self.store, [(self.tree, present)], present, keep=hidden)
+                self.record(OUTSIDE, without.tree, HIDDEN)
+        if present != self.tree:
+            self.record(OUTSIDE, present, self.note.wait)
         self._recorded = self._scanned
 
     def save_own_changes(self, place: bytes = b"") -> FileChange | None:

@@ -51,6 +51,7 @@ def test_overwrite_destroys_no_repository_and_no_other_path(tmp_path, before, af
     [
         ({".git/x": A, "a": A}, {".git/refs/stash": A, "a": B}, {"a": C}, [b".git", b"a"]),
         ({".git/x": A, "a": A}, {".git/refs/heads/other": A, "a": B}, {"a": C}, [b".git", b"a"]),
+        ({".git/logs/refs/heads/gone": A, "a": B}, {".git/x": A, "a": A}, {".git/y": B}, [b".git", b"a"]),
         ({"a": A}, {"b": A}, {"a": B}, [b"a", b"b"]),
         ({".git/logs/refs/stash": A, "a": B}, {".git/x": A, "a": A}, {".git/y": B}, [b".git", b"a"]),
     ],

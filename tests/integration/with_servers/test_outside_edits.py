@@ -417,6 +417,17 @@ async def test_after_a_crash_in_git_the_files_and_the_repository_agree(repositor
         assert await do(team, "git add a && git stash list && cat a") == "work\n"
 
 
+async def test_a_replayed_undo_brings_back_an_ignored_file_that_the_agent_had_stashed(repository):
+    write(repository, {".gitignore": b".env", ".env": b"secret"})
+    async with start() as team:
+        await do(team, "true")
+        epoch = await team.epoch()
+        await do(team, "git add -f .env", "git stash", token="m1")
+        await team.undo(ANN, "m1")
+        await team.restore(epoch)
+        assert await do(team, "cat .env") == "secret"
+
+
 async def test_a_linked_worktree_is_not_copied(repository):
     shell("git worktree add ../linked", repository)
     async with start() as team:
