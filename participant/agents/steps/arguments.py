@@ -78,6 +78,7 @@ _encode_intent: Final = msgspec.msgpack.Encoder(enc_hook=_hook_of_intents, order
 """Outside of an intent an array or a protobuf message counts by its type, as it does in the entries of released versions."""
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=_hook_out, order="deterministic").encode
 """Equal values have equal encodings: the order of a dict's keys or a set's items does not count."""
+_EMPTY_PARTS: Final = _encode("parts") + _encode(())
 _NOTHING: Final = frozenset(map(_encode, (None, "", b"", (), {})))
 """Empty values, which tell nothing apart. As a key they are mostly a mistake, such as orders that have no number yet:
 all of these would be one."""
@@ -192,6 +193,25 @@ def values_bound_to(function: Callable[..., Any]) -> list[object]:
 def spelled_with_repr(encoded: bytes, message_id: bytes) -> bytes:
     """An encoded key or intent, as it was when ``f"{ctx.message_id}"`` gave the ``repr`` of the id."""
     return respelled(encoded, message_id.hex(), repr(bytes(message_id)))
+
+
+def without_empty_parts(encoded: bytes) -> bytes:
+    """An encoded key or intent as release 0.2.0 wrote it, whose `Say` had no field ``parts``."""
+
+    def stripped(value: object) -> object:
+        if isinstance(value, list):
+            return [stripped(item) for item in value]
+        if not isinstance(value, dict):
+            return value
+        is_say = isinstance(value.get("text"), str) and value.get("parts") == []
+        return {key: stripped(item) for key, item in value.items() if not (is_say and key == "parts")}
+
+    if _EMPTY_PARTS not in encoded:
+        return encoded
+    try:
+        return msgspec.msgpack.encode(stripped(msgspec.msgpack.decode(encoded)))
+    except _ENCODE_ERRORS:  # a dict with records as keys cannot be decoded
+        return encoded
 
 
 def respelled(encoded: bytes, now: str, then: str) -> bytes:

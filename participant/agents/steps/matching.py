@@ -22,7 +22,9 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from participant.agents.steps.arguments import without_empty_parts
 from participant.agents.steps.owners import is_another, with_class
+from participant.effects.entries import intent_digest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
@@ -101,6 +103,7 @@ class Matcher:
 
     def at_once(self, call: Call) -> bool:
         """Give a call its place if no other lane could have a better right to it. Returns whether it has one."""
+        self._adopt_earlier_digest(call)
         if call.key:
             self._by_key(call)
             return True
@@ -164,6 +167,15 @@ class Matcher:
     def clashes(self, call: Call) -> bool:
         """Whether the turn has come to a call's key with another function of the same name."""
         return bool(call.key) and is_another(self._keyed.get(call.position, ""), call.owner)
+
+    def _adopt_earlier_digest(self, call: Call) -> None:
+        """Give a call the digest under which release 0.2.0 recorded it, so that it finds its record in any order."""
+        declared = without_empty_parts(call.declared)
+        if declared == call.declared:
+            return
+        intent = intent_digest(declared)
+        if self._first((str(call.kind), call.name, intent, bool(call.key))) is not None:
+            call.intent = intent
 
     def _by_key(self, call: Call) -> None:
         first = self._keyed.setdefault(call.position, call.owner)

@@ -60,7 +60,7 @@ COPYING: Final = b"copies a result."
 
 
 class Spelling(msgspec.Struct, frozen=True):
-    """A call as a release would have made it that printed a message's id as ``repr`` does."""
+    """A call as an earlier release encoded it: with the ``repr`` of a message id, or with a `Say` without ``parts``."""
 
     name: str
     key: bytes
@@ -95,7 +95,7 @@ class Facts(msgspec.Struct, kw_only=True):
     gap: Gap | None = None
     """A time of which all effect ledgers may have lost steps."""
     spelling: Spelling | None = None
-    """None: the call does not have the message's id in it."""
+    """None: all releases encode the call alike."""
     error: bytes | None = None
     """What an earlier run has seen this call raise."""
     shares_position: bool = False
@@ -269,7 +269,8 @@ def _claimed_before(call: Call, facts: Facts) -> Verdict | None:
     if entry.reason:
         return Park(_unclear(facts.agent, call, entry))
     asks_first = call.resolve is not None and not call.idempotent
-    if call.intent in {entry.intent, entry.accepted} or (call.diverged == "replay" and (asks_first or call.repeatable)):
+    same = _has_intent(call, facts, entry.intent) or call.intent == entry.accepted
+    if same or (call.diverged == "replay" and (asks_first or call.repeatable)):
         return Resolve(entry, facts.claimed.doubt or _why_in_doubt(entry))
     if facts.failed_before and call.harmless and not call.key:
         # The attempt after a failure may have seen something else, such as another error of the first service.
@@ -417,10 +418,13 @@ def _unless_begun_anew(call: Call, facts: Facts, end: FinishedStep, token: str) 
     return _with_end(call, facts, end, token)
 
 
+def _has_intent(call: Call, facts: Facts, recorded: bytes) -> bool:
+    return recorded == call.intent or (facts.spelling is not None and recorded == facts.spelling.intent)
+
+
 def _with_end(call: Call, facts: Facts, end: FinishedStep, token: str) -> Verdict:
     """An end counts if the call has the same intent, or if its author or a person has said that it counts all the same."""
-    same = end.intent == call.intent or (facts.spelling is not None and end.intent == facts.spelling.intent)
-    if same or call.diverged == "replay":
+    if _has_intent(call, facts, end.intent) or call.diverged == "replay":
         return Recorded(end)
     if (entry := facts.entry(token)) is not None and entry.accepted == call.intent:
         return Recorded(end)

@@ -15,7 +15,7 @@ from participant.agents.context import Context
 from participant.agents.failures.failed_steps import next_round, round_of
 from participant.agents.host import AgentHost
 from participant.agents.inner import top_of
-from participant.agents.steps.arguments import spelled_with_repr
+from participant.agents.steps.arguments import spelled_with_repr, without_empty_parts
 from participant.agents.steps.courses import at_end
 from participant.agents.steps.errors import decode_error
 from participant.agents.steps.options import ask_call, step_call
@@ -196,7 +196,11 @@ class Dispatcher:
         way.token = call.place = self.token_at(host, context, call.position, number)
         way.calls.tokens[call.place] = None
         way.facts, way.claimed = self._new_facts(way), None
-        if (printed := context.message_id.hex()) in call.name or printed.encode() in call.key + call.declared:
+        key = without_empty_parts(call.key)
+        declared = without_empty_parts(call.declared)
+        if key != call.key or declared != call.declared:
+            way.facts.spelling = Spelling(call.name, key, intent_digest(declared))
+        elif (printed := context.message_id.hex()) in call.name or printed.encode() in call.key + call.declared:
             name, spelled = call.name.replace(printed, repr(bytes(context.message_id))), spelled_with_repr
             key, declared = spelled(call.key, context.message_id), spelled(call.declared, context.message_id)
             way.facts.spelling = Spelling(name, key, intent_digest(declared))
