@@ -1,6 +1,7 @@
 """What is known of the functions and classes that tools call. They are listed by name, so that no framework is imported.
 
 A name stands for all below it: ``math`` has ``math.floor``. What is not listed is read, or counts as an act.
+These lists are frozen, like `tool_code`: add no names.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ class Stretch:
 
     def first_step(self) -> str:
         """The step to take before the function; "": none."""
-        if self._reading.runs_an_agent and (self._runs_left or not self._reading.act):
+        if self._reading.is_resumable:
             self._has_opened = self.is_open = True
             return HARMLESS
         return self.step_after_run(recorded=False)  # earlier code may have opened the stretch

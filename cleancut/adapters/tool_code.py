@@ -5,6 +5,9 @@ Any other call is an *act*, and so is a change of an object that the tool has no
 is no act, and neither is an operator on the tool's arguments.
 
 Names are looked up as they are bound now. A local name stands for all that was ever assigned to it.
+
+This analysis is frozen. Released programs rely on it, so it stays, but it must not learn to accept more code: programs
+declare safe tools with ``cut_off=``. Change it only where it takes a side effect for harmless.
 """
 
 # ruff: noqa: ANN401 - any object that a tool can name
@@ -28,6 +31,7 @@ from types import CodeType, FunctionType, MethodType, ModuleType, NoneType, Unio
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from cleancut.adapters import known_calls as known
+from cleancut.adapters.constructors import default_factories
 from cleancut.adapters.known_calls import is_among, name_of
 
 MADE_OF_STEPS: Final = "__cleancut_made_of_steps__"
@@ -73,6 +77,11 @@ class Reading:
     """So many runs have certainly returned before the act."""
     calls: set[str] = dataclasses.field(default_factory=set)
     nodes: int = 0
+
+    @property
+    def is_resumable(self) -> bool:
+        """Whether the tool runs an agent before its first act, so that it can be called again during that run."""
+        return self.runs_an_agent and (self.runs_ended > 0 or not self.act)
 
     @property
     def only_steers(self) -> bool:
@@ -125,23 +134,6 @@ def _is_data(hint: Any) -> bool:
     if origin in {*_COLLECTIONS, typing.Union, UnionType}:
         return all(map(_is_data, members))
     return hint in _PLAIN or origin is typing.Literal
-
-
-def _is_record(cls: type) -> bool:
-    """Whether making an instance runs no code of the program."""
-    own = [
-        each for each in cls.__mro__ if name_of(each).partition(".")[0] not in {"builtins", "pydantic", "pydantic_ai"}
-    ]
-    if hasattr(cls, "__pydantic_decorators__"):
-        checks = cls.__pydantic_decorators__
-        if checks.field_validators or checks.model_validators:
-            return False
-    elif not (dataclasses.is_dataclass(cls) or issubclass(cls, BaseException | dict)):
-        return False
-    hooks = [
-        vars(each).get(name) for each in own for name in ("__new__", "__init__", "__post_init__", "model_post_init")
-    ]
-    return all(each is None or "__create_fn__" in each.__code__.co_qualname for each in hooks)
 
 
 def _need(harmless: object) -> None:
@@ -430,7 +422,11 @@ class _Scope:
             holds = name in known.PASS_ON or (isinstance(function, type) and home != "builtins")
             return [_Some.OBJECT if holds and not plain else _Some.DATA]
         if isinstance(function, type):
-            _need(_is_record(function))
+            factories = default_factories(function)
+            _need(factories is not None)
+            with self._perhaps():
+                for factory in factories or ():
+                    self.apply(factory, [], {}, awaited=False)
             return [_Some.OBJECT]
         if function is asyncio.to_thread and given:
             with self._perhaps(only=not awaited or len(given[0]) > 1):

@@ -2,6 +2,12 @@
 
 import linecache
 import runpy
+import uuid
+from dataclasses import field, make_dataclass
+from typing import Annotated, TypedDict
+
+import pytest
+from pydantic import AfterValidator, BaseModel, Field, PrivateAttr, create_model
 
 from cleancut.adapters.tool_code import read
 
@@ -26,3 +32,43 @@ def test_a_function_that_calls_itself_is_not_read_for_ever():
         return tool(q) + tool(q)
 
     assert read(tool).act.startswith("`tool` in line")
+
+
+def open_ticket(*_):
+    return open("tickets")
+
+
+class Numbered(type):
+    __call__ = open_ticket
+
+
+class Stored:
+    __set__ = open_ticket
+
+
+WithFactory = create_model("WithFactory", number=(int, Field(default_factory=open_ticket)))
+ACTING = [
+    make_dataclass("Factory", [("number", int, field(default_factory=open_ticket))]),
+    make_dataclass("Setter", ["topic"], namespace={"__setattr__": open_ticket}),
+    make_dataclass("Finalizer", ["topic"], namespace={"__del__": open_ticket}),
+    make_dataclass("Descriptor", [("topic", str, Stored())]),
+    Numbered("Metaclass", (dict,), {}),
+    WithFactory,
+    create_model("Nested", metadata=(list[WithFactory], ...)),
+    create_model("Validated", topic=(Annotated[str, AfterValidator(lambda _: open_ticket())], ...)),
+    type("Private", (BaseModel,), {"__module__": __name__, "_number": PrivateAttr(default_factory=open_ticket)}),
+]
+HARMLESS = [
+    make_dataclass("Frozen", [("notes", list, field(default_factory=list))], frozen=True, slots=True),
+    create_model("Model", id=(uuid.UUID, Field(default_factory=uuid.uuid4)), type=(str, "bug")),
+    TypedDict("Typed", {"topic": str}),
+    ValueError,
+]
+
+
+@pytest.mark.parametrize("cls", ACTING + HARMLESS)
+def test_creating_a_record_is_a_side_effect_if_it_runs_code_that_has_one(cls):
+    def tool(topic: str):
+        return cls(topic=topic)
+
+    assert read(tool).act.partition(" in ")[0] == ("`cls`" if cls in ACTING else "")
