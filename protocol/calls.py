@@ -27,6 +27,8 @@ UNDO_PREFIX: Final = "cleancut:"
 """Begins the types of `protocol.undo.orders`. Unlike hooks and signals, these are ordinary calls."""
 LOOK_TYPE: Final = UNDO_PREFIX + "look"
 MOVE_TYPE: Final = UNDO_PREFIX + "move"
+ONCE: Final = "cleancut-once-"
+"""Begins a token that the program does not know. Nobody asks for its reply again, once that has arrived."""
 UNDO_FIELD: Final = "_cc_undo"
 """The saved field with `protocol.undo.records`. A migration, and a class without ``undo=``, leave it behind."""
 
@@ -66,6 +68,8 @@ class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
     """The `Rejected` that the handler raised (`participant.agents.steps.errors`)."""
     read: bool = False
     """It comes from a read-only handler, and no turn has made it."""
+    retryable: bool = False
+    """The same token may retry this rejection (`participant.agents.calls.retry_point`)."""
 
 
 class CallNote(msgspec.Struct, frozen=True, omit_defaults=True):

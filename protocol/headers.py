@@ -23,6 +23,8 @@ LABEL: Final = "cleancut.label."
 ORDERED_BY: Final = "by"
 """The header of an order to cancel that says who has given it."""
 BY_NEWER_INPUT: Final[Headers] = ((ORDERED_BY, "a newer input"),)
+RETRY_OF: Final = "cleancut.retry"
+"""The header of a rejected call that its token has retried. Its value is the id of the turn that runs again, in hex."""
 LEFT_OUT: Final = "left out"
 """The first header of an input that a restore has left out. No program can give a name with a space.
 

@@ -34,6 +34,8 @@ class _Unfinished(Struct):
 class Conversation(Agent, sleeps_while_waiting=True):
     """Derive a kind from this, and run the framework inside `exchange`. It takes `History`."""
 
+    __cleancut_retry_points__ = True
+
     lines = value(list[Line], default=[])
     """It only grows. A kind may declare it as ``keyed(int, Line)``."""
     unfinished = value(_Unfinished | None, default=None)

@@ -13,9 +13,13 @@ one of the framework's lasting errors                              told
 any other outage, such as a node's broken connection               another attempt
 anything else, such as a bug                                       told if it comes again and a caller waits
 =================================================================  ==========================================
+
+After the last row, the caller can retry with the same token: see `participant.agents.calls.retry_point`.
 """
 
 from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
 
 from cleancut.adapters.failures import Failure, failure_of, most_hopeful
 from cleancut.adapters.keys import hide_keys
@@ -25,6 +29,9 @@ from participant import Rejected, current
 from participant.agents.failures.pauses import errors_in
 from participant.agents.steps.rules import Parking
 from protocol.errors import FencedError, NoHost, describe
+
+if TYPE_CHECKING:
+    from participant.agents.host import AgentHost
 
 
 def verdict(error: BaseException, *, lasting: tuple[type[BaseException], ...] = ()) -> Rejected | None:
@@ -60,4 +67,7 @@ def verdict(error: BaseException, *, lasting: tuple[type[BaseException], ...] = 
         error = error.exceptions[0]
     lasts = not of_models and isinstance(error, lasting)
     comes_again = ctx.attempt > 1 and ctx.is_call and failure_of(error, of_model=False).sort != "outage"
+    turn = cast("AgentHost", ctx.host).turn
+    if comes_again and not lasts and turn is not None:
+        turn.unclassified_error = error
     return Rejected(describe(error), error=type(error).__name__) if lasts or comes_again else None

@@ -48,6 +48,8 @@ CutOff: TypeAlias = Literal["doubt", "tell", "repeat"]
 the model gets `UNKNOWN` as the result. ``repeat``: the call is made again."""
 UNKNOWN: Final = "The call was interrupted. It may or may not have taken effect: check before you repeat it."
 """What the model is told of a tool call that was cut off."""
+ONCE_RULE: Final = "__cleancut_cut_off__"
+"""The attribute in which a function from `once` has its rule."""
 _RAISED_BY: Final = "raised by the tool "
 _ADAPTERS: Final = {"agents.run_config": "openai_agents", "pydantic_ai": "pydantic_ai", "langgraph.pregel": "langgraph"}
 """By a module of their frameworks."""
@@ -81,7 +83,8 @@ class ToolRules:
 
     def __init__(self, cut_off: CutOff | Mapping[str, CutOff] | None = None) -> None:
         given = {} if cut_off is None else cut_off if isinstance(cut_off, Mapping) else {"*": cut_off}
-        self._rules = {name: _checked(rule) for name, rule in given.items()}
+        self.declared = {name: _checked(rule) for name, rule in given.items()}
+        """The rules that the program has given, by tool name."""
 
     def of(self, name: str, function: object = None, *, harmless: bool = False, hints: object = None) -> CutOff:
         """The rule of a tool, to be given to `tool_step` as it is.
@@ -98,7 +101,7 @@ class ToolRules:
         said = hints if isinstance(hints, Mapping) else getattr(hints, "__dict__", {})
         marks = ("readOnlyHint", "idempotentHint", "read_only_hint", "idempotent_hint")
         harmless = harmless or any(said.get(mark) is True for mark in marks)
-        if rule := self._rules.get(name) or self._rules.get("*"):
+        if rule := self.declared.get(name) or self.declared.get("*"):
             return rule
         _load_adapters()
         if harmless or (reading := read(function)).only_steers:
@@ -385,6 +388,7 @@ def once(function: Any = None, /, *, cut_off: CutOff = "doubt", ignore: tuple[st
 
     tool = functools.wraps(function)(awaiting if inspect.iscoroutinefunction(function) else blocking)
     setattr(tool, MADE_OF_STEPS, True)
+    setattr(tool, ONCE_RULE, cut_off)
     return tool
 
 

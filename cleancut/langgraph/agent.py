@@ -48,6 +48,7 @@ from cleancut.adapters.transcript import Answer
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from cleancut.langgraph.folders import lead_back_ends
+from cleancut.langgraph.listing import list_graph
 from cleancut.langgraph.memory import ANSWERED, MESSAGES, Part, Writes, closed, list_in, message_of, messages_in, plain
 from cleancut.langgraph.recent import Recent
 from cleancut.langgraph.running import RUNNING, Running
@@ -58,6 +59,7 @@ from cleancut.langgraph.tuples import with_lists
 from cleancut.langgraph.values import Values, ref_of
 from cleancut.langgraph.writes import can_keep, check_targets
 from participant import Context, Rejected, handler, keyed, message, value
+from participant.agents.interruptions import Interruptions
 from participant.state.warn_once import warn_once
 from participant.state.workspace import Folder, as_field
 
@@ -362,6 +364,10 @@ class GraphAgent(Conversation):
         for name in watch.found():
             warn_once(f"a run has changed {name} in its graph's context. A crash loses that, so keep it in the state")
         return output
+
+    @classmethod
+    def __cleancut_interruptions__(cls) -> Interruptions | None:
+        return list_graph(cls.graph, ToolRules(cls.cut_off)) if hasattr(cls, "graph") else None
 
     def __cleancut_program__(self) -> tuple[object, ...]:
         return type(self), *_node_functions(self._app)

@@ -19,9 +19,11 @@ from cleancut.adapters.settings import Configure, options_for
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from cleancut.openai_agents.items import message_of, output_for, waits
+from cleancut.openai_agents.listing import list_team
 from cleancut.openai_agents.pinned import FRAMEWORK
 from cleancut.openai_agents.steps import RUN, Run, check, team
 from participant import Agent, Context, handler, keyed, value
+from participant.agents.interruptions import Interruptions
 from participant.state.warn_once import warn_once
 from participant.state.workspace import Folder, as_field
 from protocol import LocalProtocolError
@@ -151,6 +153,10 @@ def kind(
         speaker = value(str, default="")
         changed = keyed(str, bytes)
         """Attributes of the context."""
+
+        @classmethod
+        def __cleancut_interruptions__(cls) -> Interruptions | None:
+            return list_team(agent, rules)
 
         @handler
         async def on_say(self, ctx: Context, say: Say) -> Any:

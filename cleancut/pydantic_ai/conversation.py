@@ -13,16 +13,18 @@ from typing import Any, Final, get_origin, get_type_hints
 import pydantic_ai as ai
 from pydantic_ai.agent import AbstractAgent
 
-from cleancut.adapters import NOT_MADE, Answer, Attachment, Conversation, CutOff, Say, verdict
+from cleancut.adapters import NOT_MADE, Answer, Attachment, Conversation, CutOff, Say, ToolRules, verdict
 from cleancut.adapters.recording.clients import watch_model_calls
 from cleancut.adapters.settings import Configure, options_for
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from cleancut.pydantic_ai.capability import Cleancut, outputs_of
+from cleancut.pydantic_ai.listing import list_toolsets
 from cleancut.pydantic_ai.memory import Memory
 from cleancut.pydantic_ai.pinned import FRAMEWORK
 from cleancut.pydantic_ai.steps import SHARED
 from participant import Agent, Context, handler, keyed, value
+from participant.agents.interruptions import Interruptions
 from participant.state.workspace import Folder, as_field
 
 _OURS: Final = {"user_prompt", "message_history", "conversation", "deferred_tool_results", "run_id"}
@@ -126,6 +128,11 @@ def kind(
         """What tools have changed in the conversation's own ``deps``."""
         _memory: Memory | None = None
         """The same as objects, from one turn to the next."""
+
+        @classmethod
+        def __cleancut_interruptions__(cls) -> Interruptions | None:
+            rules = own._rules if own else ToolRules(cut_off)  # noqa: SLF001 - this adapter's class
+            return list_toolsets([*agent.toolsets, *(run.get("toolsets") or ())], rules)
 
         @handler
         async def on_say(self, ctx: Context, say: Say) -> Any:

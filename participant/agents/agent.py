@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from participant.agents.failures.policies import FailurePolicy
+    from participant.agents.interruptions import Interruptions
 
 F = TypeVar("F", bound="Callable[..., Any]")
 
@@ -188,6 +189,7 @@ class Agent:
     __cleancut_migrations__: ClassVar[Mapping[int, Callable[..., Any]]] = {}
     __cleancut_history__: ClassVar[bool | Callable[[str], str]] = True
     __cleancut_sleeps__: ClassVar[bool] = False
+    __cleancut_retry_points__: ClassVar[bool] = False
     __cleancut_undo__: ClassVar[int] = 0
     __cleancut_kinds__: ClassVar[tuple[str, ...]] = ()
     """The class's own kind, and those that it had before."""
@@ -255,7 +257,7 @@ class Agent:
         state = AgentState("", [(field, cls.serializer) for field in cls.__cleancut_fields__.values()])
         if cls.__cleancut_captures__:
             state.cells["capture"] = whole_cell(agent, state, cls.serializer)
-        if cls.__cleancut_undo__:
+        if cls.__cleancut_undo__ or cls.__cleancut_retry_points__:
             state.cells[UNDO_FIELD] = _undo_field().make_cell(state, "msgpack")
         state.as_json = cls.serializer == "json"
         agent._cc_state = state
@@ -300,6 +302,11 @@ class Agent:
     def __cleancut_program__(self) -> tuple[object, ...]:
         """The classes and functions that determine which steps this agent takes. Its code version covers them."""
         return (type(self),)
+
+    @classmethod
+    def __cleancut_interruptions__(cls) -> Interruptions | None:
+        """What a crash does to the tools and nodes of an adapter's kind. None for any other kind."""
+        return None
 
     @classmethod
     def __cleancut_code__(cls) -> AgentCode:

@@ -68,6 +68,7 @@ from protocol.envelope import BY_START, MIGRATION_TYPE, Envelope
 from protocol.envelope import START_TYPE as START_TYPE  # noqa: PLC0414 - others take it from here
 from protocol.epochs.journal import FinishedStep, OpenQuestion
 from protocol.errors import LocalProtocolError, UndecodableMessage, describe
+from protocol.headers import RETRY_OF
 from protocol.ids import MESSAGE_ID_BYTES, AgentId
 
 if TYPE_CHECKING:
@@ -555,6 +556,10 @@ class AgentHost:
         context = Context(self, envelope.id, envelope.source, envelope.attempts + 1, envelope.taken_in, envelope)
         if envelope.commits:
             context.turn_id, context.committed = envelope.turn_id, envelope.commits
+        if envelope.headers and (RETRY_OF, envelope.turn_id.hex()) in envelope.headers:
+            from participant.agents.calls import retry_point
+
+            handler = retry_point.resuming(handler, self.state)
         if self.files is not None:
             handler = self.files.manager.around(handler, context)
         self.turn = turn = Turn(self, handler, message, envelope, data, context, 0, None, now)

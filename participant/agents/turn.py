@@ -36,6 +36,7 @@ from participant.agents.steps.rules import Parking
 from participant.agents.trail import past_after
 from participant.effects.parked import Parked
 from participant.state.held import commit_and_keep
+from protocol.calls import UNDO_FIELD
 from protocol.envelope import Envelope
 from protocol.epochs.journal import TRAIL, FinishedStep
 from protocol.errors import LocalProtocolError, describe
@@ -104,6 +105,8 @@ class Turn(msgspec.Struct, eq=False):
     """The task in which the driver awaits the handler."""
     began: int = 0
     """Driver time."""
+    unclassified_error: BaseException | None = None
+    """An adapter is about to reject the call for this error, which may pass (`participant.agents.calls.retry_point`)."""
     stays_awake: bool = False
     """The turn must not sleep, because a replay would lose or repeat something that it does outside its steps."""
 
@@ -178,6 +181,10 @@ class Turn(msgspec.Struct, eq=False):
         # While a migration runs, the agent's state is still in that turn's message.
         logs_state = state.logged and not host.state_is_logged and not (so_far and host.migrating)
         made_on = committed_state(host.agent) if logs_state else b""
+        if host.agent.__cleancut_retry_points__ and state.cells[UNDO_FIELD].data:
+            from participant.agents.calls import retry_point
+
+            retry_point.before_commit(state, self.envelope, context, keeps_undo=host.undo is not None)
         if host.undo is not None:
             host.undo.commits(self)
         if so_far:

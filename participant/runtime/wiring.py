@@ -347,6 +347,7 @@ class Wiring(ABC):
             backpressure=Backpressure(core, scheduler=self.scheduler, bytes_max=config.in_flight_bytes_max),
             turn_log=self.turn_log,
             about=lambda agent, message: self.failures.about(agent, message),
+            repeated=lambda agent, request: self.replies.repeated(agent, request, self.failures.retry_rejected),
             taken=lambda: self.departure.look(),
             wait_idle=self.wait_idle,
             deliver_here=observed_input(self.observer, self._deliver_here),

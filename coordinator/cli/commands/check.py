@@ -14,6 +14,7 @@ from coordinator.cli.by_time import by_time
 from coordinator.cli.commands.verify import verified
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.folder_copy import copy_of
+from coordinator.cli.interruptions import print_interruptions
 from coordinator.cli.kinds import EPOCH_OR_FILE
 from coordinator.cli.output import field, items, moment, plural, print_json, say
 from coordinator.cli.settings import looks_at_cluster
@@ -47,6 +48,7 @@ _LEVELS: Final = {"problem": "problem", "untried": "not tried", "warning": "warn
 @click.option(
     "--effects", metavar="URL", help="The participants' log= or effects=, to read the records of steps there."
 )
+@click.option("--tools", is_flag=True, help="Only list what a crash does to each tool and node. It needs no data.")
 @click.option("--allow-unclaimed", is_flag=True, help="Agents that --app lacks belong to another program.")
 @click.option("--allow-untried", is_flag=True, help="End with 0 although something could not be tried.")
 @click.option("--allow-cloudpickle", is_flag=True, help="Load pickled state. That runs code from the source.")
@@ -58,6 +60,7 @@ def check(
     number: int | str | Path | None,
     app: tuple[str, ...],
     effects: str | None,
+    tools: bool,
     allow_unclaimed: bool,
     allow_untried: bool,
     allow_cloudpickle: bool,
@@ -69,6 +72,8 @@ def check(
     EPOCH may also be a file of `cleancut epoch export`. Without it: all that a program's folder has, or a cluster's newest
     epoch. No step's function is called, and no sink is written to. --timeout is the time for each turn. Exit codes: 1 if the
     code cannot go on, 6 if something could not be tried.
+
+    For the kinds of framework adapters, it also lists what happens to each tool and node that a crash interrupts.
     """
     import msgspec
 
@@ -84,6 +89,16 @@ def check(
         # Records name steps by their module, which is `__main__` for a script. Nothing of the command needs its own.
         sys.modules["__main__"] = sys.modules[app[0].partition(":")[0]]
         trial = importlib.import_module(_TRIAL).Check(given, effects, allow_unclaimed, allow_cloudpickle, seconds)
+        interruptions = msgspec.to_builtins(trial.interruptions())
+    if not session.as_json:
+        print_interruptions(interruptions)
+    if tools:
+        if session.as_json:
+            print_json({"interruptions": interruptions})
+        elif not interruptions:
+            say("--app names no adapter's kind that has tools or nodes")
+        return
+    with redirect_stdout(sys.stderr):
         if number is None and folder and session.one_folder and (copy := copy_of(session.one_folder)):
             report, epoch, source, since = trial.of_copy(copy, read_last_program(copy)), None, str(folder), ""
         else:
@@ -111,7 +126,10 @@ def check(
         migrates = {kind: {"from": saved, "to": code} for kind, (saved, code) in report.versions.items()}
         fits = not (found["problem"] or found["untried"])
         findings = msgspec.to_builtins(report.findings)
-        print_json({"ok": fits, "epoch": epoch, "tried": report.tried, "migrates": migrates, "findings": findings})
+        document = {"ok": fits, "epoch": epoch, "tried": report.tried, "migrates": migrates, "findings": findings}
+        if interruptions:
+            document["interruptions"] = interruptions
+        print_json(document)
     else:
         _tell(report, found, since)
     if found["problem"]:

@@ -133,8 +133,18 @@ def drop(host: AgentHost, identity: bytes) -> Letter | None:
 def retry(host: AgentHost, identity: bytes) -> tuple[Envelope, bytes] | None:
     """Make a dead letter a message again, with all its attempts. The caller delivers it. None: there is no such letter."""
     letter = drop(host, identity)
-    if letter is None:
-        return None
+    return None if letter is None else _as_message(host, letter)
+
+
+def retry_rejected(host: AgentHost, letter: Letter) -> tuple[Envelope, bytes]:
+    """Withdraw the rejection of a call, and make it a message again. The caller delivers it."""
+    if host.replies is not None:
+        host.replies.remove(letter.message.id)
+    host.touch()
+    return _as_message(host, letter)
+
+
+def _as_message(host: AgentHost, letter: Letter) -> tuple[Envelope, bytes]:
     set_journal(host, letter.message.turn_id, tuple(map(_as_recorded, letter.steps)))
     message = msgspec.structs.replace(letter.message, attempts=0)
     note_fired(host, message)

@@ -19,6 +19,7 @@ from participant.agents.undo.values import way_back
 from protocol.calls import CALL, MOVE_TYPE, UNDO_PREFIX, decode_note, encode
 from protocol.envelope import MIGRATION_TYPE, START_TYPE, Envelope, Timer
 from protocol.epochs.journal import ROUND
+from protocol.headers import RETRY_OF
 from protocol.ids import AgentId
 from protocol.limits import UNDO_RESULTS_BYTES_MAX
 from protocol.undo.records import Effect, Handled, Record, Sent, Timers, Trees
@@ -66,6 +67,11 @@ class _Offers:
             old = self.assigned[made.position] = best_match(self.free, effect_of(made, ""))
             self.free = [effect for effect in self.free if effect is not old]
         return self.assigned.get(made.position)
+
+
+def _continues(message: Envelope) -> bool:
+    """Whether an earlier turn of this message already has a record."""
+    return bool(message.commits) or (RETRY_OF, message.turn_id.hex()) in message.headers
 
 
 class Keeper:
@@ -139,7 +145,7 @@ class Keeper:
             return None
         message = turn.envelope
         if self._offers is None or self._offers.run is not turn.context.run:
-            follows = bool(message.commits or timing.key_of(message))
+            follows = bool(_continues(message) or timing.key_of(message))
             offered = self.past().offered_to(message.source, message.origin, follows=follows)
             self._offers = _Offers(turn.context.run, offered)
             # A replay skips the calls inside finished steps, and those keep what they have taken.
@@ -237,7 +243,7 @@ class Keeper:
             ids = bytes(message.id), bytes(message.turn_id)
             trees = None if self._host.files is None else Trees("", 0, {}, {}, uncommitted=ids)
             record = self._record(message, steps, unended=unended, calls=calls)
-            past.add(record, goes_on=bool(message.commits), trees=trees)
+            past.add(record, goes_on=_continues(message), trees=trees)
 
     def commits(self, turn: Turn) -> None:
         """A turn is about to commit. Raises `Unsavable`."""
@@ -265,7 +271,7 @@ class Keeper:
             idle = not (record.changes or record.timers or context.calls or context.sends or context.outputs)
             if idle and message.timer is not None and not (files and any(files.change_sets.values())):
                 return  # a schedule has found nothing to do
-            past.add(record, goes_on=bool(message.commits), trees=trees)
+            past.add(record, goes_on=_continues(message), trees=trees)
         if past.undone.tasks:
             waiting = [pending for pending, _ in (*host.unhandled(), *context.sends)]
             waiting += (timer[2] for timer in host.timers)

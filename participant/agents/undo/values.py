@@ -75,11 +75,12 @@ def _is_users(cell: Any) -> bool:
     return cell.name != UNDO_FIELD and not isinstance(cell, WorkspaceCell)
 
 
-def way_back(state: AgentState) -> Changes:
-    """What undoes the open turn. Raises `Unsavable`, as its commit would."""
+def way_back(state: AgentState, to: OtherState | None = None) -> Changes:
+    """What undoes the open turn, or leads `to` a state that it has written. Raises `Unsavable`, as its commit would."""
     changes: Changes = {}
     for cell in filter(_is_users, state.touched):
-        for key, before, after in _written(cell):
+        for key, committed, after in _written(cell):
+            before = committed if to is None else to.forms.get((cell.name, key), committed)
             if before is not after and before != after:
                 changes.setdefault(cell.name, {})[key] = _change(state.cells[cell.name], after, before)
     return changes

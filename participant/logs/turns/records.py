@@ -198,6 +198,8 @@ class DecidedRecord(msgspec.Struct, array_like=True, tag=13, gc=False):
     agent: str
     message: bytes
     retried: bool
+    rejected: Letter | None = None
+    """The retried message and its journal, if it was a rejected call instead of a dead letter."""
 
 
 class ResumedRecord(msgspec.Struct, array_like=True, tag=14, gc=False):

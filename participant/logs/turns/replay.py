@@ -621,6 +621,8 @@ class Replay:
         elif isinstance(record, UndeliveredRecord):
             self._leaves(record.letter.message.id)
             dead_letters.put_aside(host, record.letter)
+        elif record.rejected is not None:
+            self._deliver(dead_letters.retry_rejected(self._agent(record.agent).host, record.rejected)[1])
         elif not record.retried:
             dead_letters.drop(host, record.message)
         elif (again := dead_letters.retry(host, record.message)) is not None:

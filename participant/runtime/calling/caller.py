@@ -24,7 +24,7 @@ from participant.runtime.connection.client import ControlClient
 from participant.runtime.outside.input_log import Taken
 from participant.runtime.outside.replies import Outcome
 from participant.state.fields import TURN_CONTEXT
-from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, PENDING
+from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, ONCE, PENDING
 from protocol.errors import LocalProtocolError, Overloaded, Refused
 from protocol.ids import agent_id
 
@@ -42,8 +42,6 @@ if TYPE_CHECKING:
     from protocol.headers import Headers
 
 
-ONCE: Final = "cleancut-once-"
-"""Begins a token that the program does not know. Nobody asks for its reply again, once that has arrived."""
 _NOT_YET: Final = Outcome(PENDING)
 _NOT_TOLD: Final = Outcome(PENDING)
 """Only the agent's host knows whether the message is a read, and it cannot be asked now."""
@@ -138,6 +136,7 @@ class OutsideCaller(Part):
         again = "Call again with the same token" if known else "With token=... you could ask for the reply again"
         outcome, taken, may_be_read = _NOT_YET, None, True
         remote: Remote | None = None
+        may_retry = True
         try:
             async with asyncio.timeout(seconds) as limit:
                 if not core.lifetime.member.is_set():
@@ -167,6 +166,12 @@ class OutsideCaller(Part):
                         remote = remote or Remote(self._link, agent)
                         remote.diagnose_before(limit.when(), taken.id, token)
                         outcome = await self._fetch(remote, taken.id, known, feed, wait)
+                        if may_retry and taken.duplicate and outcome.answer and outcome.answer.retryable:
+                            # The repetition has stopped at this participant's log, and only the host can retry.
+                            may_retry = False
+                            encoded = self._gate.encoded(message)
+                            await remote.post(encoded, seconds=_POST_SECONDS, call=True, token=token)
+                            outcome = _NOT_YET
                     elif remote is not None:
                         remote.reached()  # The agent has moved here.
         except TimeoutError:

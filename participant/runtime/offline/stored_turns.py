@@ -222,6 +222,7 @@ class _Work:
             case logged.UndeliveredRecord():
                 self._open[record.letter.message.id] = False
             case logged.DecidedRecord():
+                self._add([record.rejected.message] if record.rejected else ())
                 self._open[record.message] = record.retried
             case logged.ForgottenRecord() if record.with_mailbox:
                 gone = (each for each, _ in self._messages.values() if each.target == record.agent)

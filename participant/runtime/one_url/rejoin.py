@@ -17,8 +17,8 @@ from participant.agents.calls.errors import CallTimeout
 from participant.events import Lost
 from participant.runtime.base.backoff import Backoff
 from participant.runtime.calling.api_link import UNKNOWN_OUTCOME
-from participant.runtime.calling.caller import ONCE
 from participant.runtime.shared.lifetime import Lifetime
+from protocol.calls import ONCE
 from protocol.errors import FencedError, Refused, SnapshotError, StoreError
 from protocol.system.disk_space import SERVER_OLDER
 

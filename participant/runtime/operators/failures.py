@@ -283,6 +283,26 @@ class Failures(Part):
         else:
             self._core.feed(MessageIngested(delivery))
 
+    def retry_rejected(self, host: AgentHost, request: bytes) -> bool:
+        """Run a rejected call again from the agent's retry point. Returns False if it has none for this call."""
+        from participant.agents.calls import retry_point
+
+        point = retry_point.load(host.state)
+        if point is None or point.message.id != request or point.message.target != host.id:
+            return False
+        machine = self._core.machine
+        if not self._running or machine.leaving or machine.suspending or host.id in self._scheduler.held:
+            return False
+        letter = Letter(point.message, reason="", attempts=0, at=0, steps=point.steps)
+        self._log(DecidedRecord(host.id, request, retried=True, rejected=letter))
+        if host.history is not None:
+            host.history.decided(host, point.message, RETRIED, "", "its caller has repeated the token")
+        self._scheduler.deliver((dead_letters.retry_rejected(host, letter),))
+        if self._turn_log is None:
+            self._want_epoch()
+        self._core.wake()
+        return True
+
     async def resume(self, agent: str, *, seconds: float, by: str = PROGRAM) -> Decided:
         self._demand_running()
         self._demand_staying()

@@ -66,6 +66,7 @@ class InputGate:
         backpressure: Says whether there is room for more input.
         turn_log: The log of turns; None: turns are not logged.
         about: See `Failures.about`.
+        repeated: See `Replies.repeated`.
         taken: Called when an input does not wait for the log any more.
         wait_idle: See `Participant.wait_idle`.
         deliver_here: A shortcut for input without a token to an agent here.
@@ -84,6 +85,7 @@ class InputGate:
         backpressure: Backpressure,
         turn_log: TurnLog | None,
         about: Callable[[str, bytes], str],
+        repeated: Callable[[str, bytes], Awaitable[None]],
         taken: Callable[[], None],
         wait_idle: Callable[[], Awaitable[None]],
         deliver_here: Callable[[Delivery], None],
@@ -99,6 +101,7 @@ class InputGate:
         self._backpressure = backpressure
         self._turn_log = turn_log
         self._about = about
+        self._repeated = repeated
         self._taken = taken
         self._wait_idle = wait_idle
         self._deliver_here = deliver_here
@@ -277,6 +280,9 @@ class InputGate:
         taken = await self._logged(
             self.log.add(target, name, version, body, token=token, cancels=cancels, headers=headers)
         )
+        is_call = version < 0
+        if taken.duplicate and is_call and self._program.has_conversations:
+            await self._repeated(target, taken.id)
         if taken.duplicate and (sentence := self._about(target, taken.id)):
             log.warning("input with token %a: %s", token, sentence)
             taken = TakenInVain(*taken)

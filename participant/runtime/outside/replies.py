@@ -38,7 +38,7 @@ from protocol.headers import LEFT_OUT
 from protocol.limits import ANSWERED_CALLS_MAX, FORGOTTEN_REPLY_NS, REPLIES_BYTES_MAX, REPLIES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from participant.agents.agent import Agent
     from participant.agents.host import AgentHost
@@ -132,6 +132,27 @@ class Replies(Part):
         """Calls that are tried again -> the error of their last attempt."""
         self._waking: dict[str, dict[bytes, None]] = {}
         """Agent -> calls whose callers wait until it is awake."""
+        self._retried: dict[bytes, None] = {}
+        """Rejected calls that were retried, and whose new outcome no caller has seen yet."""
+
+    async def repeated(self, agent: str, request: bytes, retry: Callable[[AgentHost, bytes], bool]) -> None:
+        """Handle the repetition of a call's token: call `retry` if its rejection is retryable."""
+        # A client that polls by repeating its request would otherwise retry for ever, and never see a rejection.
+        if request in self._retried:
+            return
+        outcome = self._look(agent, request, new=True)
+        host = self._core.roster.get(agent)
+        if host is None or not host.agent.__cleancut_retry_points__:
+            return
+        if agent in self._waking:
+            await self.wait(agent, request, 0)
+            outcome = self._look(agent, request, new=True)
+            host = self._core.roster.get(agent)
+        if host is not None and outcome.answer is not None and outcome.answer.retryable and retry(host, request):
+            self._logged.pop(request, None)
+            self._retried[request] = None
+            if len(self._retried) > REPLIES_MAX:
+                del self._retried[next(iter(self._retried))]
 
     async def wait(self, agent: str, request: bytes, seconds: float, *, new: bool = False, token: str = "") -> Outcome:
         """Wait for the end of a call.
@@ -259,6 +280,7 @@ class Replies(Part):
         return not number
 
     def _note_answered(self, agent: str, request: bytes, token: str) -> None:
+        self._retried.pop(request, None)
         if (logged := self._logged.get(request)) is not None:
             core, name = self._core, token or request.hex()
             call = AnsweredCall(core.id, core.machine.session, core.machine.incarnation, logged[0], agent, name)
@@ -424,6 +446,7 @@ class Replies(Part):
         self._running = self.after_recover = False
         self._halts += 1
         self._unsaved.clear()
+        self._retried.clear()
         self._left.clear()
         self._left_bytes = 0
         self._cuts.clear()

@@ -87,6 +87,8 @@ class Program:
         classes = [*on_demand, *(each for each in self.factories.values() if isinstance(each, type))]
         self.classes: tuple[type[Agent], ...] = tuple(dict.fromkeys((*map(type, agents), *classes)))
         """Of its agents, as far as they are known before one is made."""
+        self.has_conversations = any(cls.__cleancut_retry_points__ for cls in self.classes)
+        """Whether any of these is the kind of a framework adapter."""
         self.declared_classes: dict[str, type[Agent]] = {agent.id: type(agent) for agent in agents}
         self.messages = tuple(messages)
         self.registry = MessageRegistry.of_agents((*agents, *classes), self.messages)

@@ -11,6 +11,8 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, cast
 
+from msgspec.structs import replace
+
 from participant.agents.calls.answers import rejection, rejection_in, signal
 from participant.agents.cancelling import has_tidied_up, is_due, later_turns, mark_of, why_left_out
 from participant.agents.turn import TurnResult
@@ -186,14 +188,17 @@ class Cancelling:
         return True
 
     def _end_turn(self, host: AgentHost, turn: Turn, rejected: Rejected | None = None) -> None:
+        from participant.runtime.turns import retryable
+
         context, steps = turn.context, turn.steps_for_log()
         if host.undo is not None:
             host.undo.closing(context)
+        retry_steps = None if rejected is None else retryable.journal_for_retry(host, turn)
         context.closed, host.turn = True, None
         if context.run is not None:
             self._withdraw(host, context.turn_id)
         host.end_calls(context, done=True)
-        self._end(host, host.mailbox.popleft(), steps, rejected)
+        self._end(host, host.mailbox.popleft(), steps, rejected, retry_steps=retry_steps)
 
     def _end(
         self,
@@ -203,7 +208,10 @@ class Cancelling:
         rejected: Rejected | None = None,
         *,
         first: bool = True,
+        retry_steps: tuple[FinishedStep, ...] | None = None,
     ) -> None:
+        from participant.runtime.turns import retryable
+
         message = delivery[0]
         host.forget_journal(message.turn_id)
         host.touch()
@@ -215,6 +223,11 @@ class Cancelling:
             answer = (
                 Answer(message.id, to, reason=why or CANCELLED) if rejected is None else rejection(message, rejected)
             )
+            # A retry would not know of steps that the handler has taken after the retry point.
+            if rejected is not None and (
+                retry_steps is not None or (not steps and retryable.was_just_saved(host, message))
+            ):
+                answer = replace(answer, retryable=True)
             sends.append(signal(host.id, target, ANSWER_TYPE, answer))
         if rejected is None:
             self.count += 1
@@ -227,4 +240,6 @@ class Cancelling:
         result = TurnResult(sends, None, (), steps=steps, past=host.past, version=host.agent.state_version)
         if host.undo is not None and first:
             result = host.undo.ends(message, result)
+        if retry_steps is not None:
+            result = retryable.save_after_rollback(host, message, retry_steps, result)
         self._ended(Committed(message, message.attempts + 1, result), len(delivery[1]))

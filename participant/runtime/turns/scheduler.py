@@ -775,6 +775,10 @@ class TurnScheduler(Part):
         turn = host.turn
         assert turn is not None, "its handler has asked"
         run, size, mark = run_of(turn.context), len(turn.data), mark_of(host, turn.envelope)
+        if turn.unclassified_error is not None:
+            from participant.runtime.turns import retryable
+
+            retryable.save_with_commit(host, turn)
         run.commits = True
         try:
             result = turn.commit(self._clock.now(), so_far=True)

@@ -34,6 +34,7 @@ from protocol.system.folder import LOCAL_NAME, local_root, read_description
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
+    from participant.agents.interruptions import Interruptions
     from protocol.ports import ObjectStore
     from protocol.restore.last_program import LastProgram
 
@@ -51,6 +52,12 @@ class Check(NamedTuple):
     allow_unclaimed: bool
     allow_cloudpickle: bool
     seconds: float
+
+    def interruptions(self) -> dict[str, Interruptions]:
+        """What a crash does to the tools and nodes of each kind that has any."""
+        classes = dict.fromkeys(item if _is_class(item) else type(item) for item, _ in _flat(self.given))
+        listings = {cls.kind: cls.__cleancut_interruptions__() for cls in classes}
+        return {kind: listing for kind, listing in listings.items() if listing is not None and listing.items}
 
     def of_epoch(self, store: ObjectStore, epoch: int, local: Path | None) -> Report:
         """Try an epoch. `local` has the folders of participants, whose effect ledgers are read. Raises `SnapshotError`."""
