@@ -131,7 +131,7 @@ statements: $(STAMP) ## which share of the product's statements the seeds run, b
 	@$(PY) -m tests.statements $(STATEMENT_SEEDS)
 
 .PHONY: chaos
-chaos: $(STAMP) ## real processes killed, frozen and doubled for two minutes; as root, then a fleet on one database for ten (CHAOS_ARGS=--help)
+chaos: $(STAMP) ## real processes killed, frozen and doubled for two minutes; as root, then a fleet on one database for ten (CHAOS_ARGS=--routine, or --help)
 	@$(PY) -m simulations.chaos $(CHAOS_ARGS)
 ifeq ($(CHAOS_ARGS),)
 	@if [ "$$(id -u)" = 0 ]; then $(MAKE) -s debian; $(PY) -m simulations.chaos --database; \

@@ -1,4 +1,4 @@
-"""Generates the runs of `--workload routine`: a fleet on one database, with production's limits and only routine events.
+"""Generates the runs of `--workload routine`: a fleet on one database that sees only routine events.
 
 The orchestrator carries out these operations one after the other. Pauses and database outages overlap with them.
 

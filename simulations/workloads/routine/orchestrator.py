@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from participant.runtime.life import LEAVE_SECONDS
 from protocol.errors import SnapshotError
+from protocol.limits import LEAVE_SECONDS
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
 from simulations.world.topologies import names_of
@@ -177,8 +177,8 @@ class Orchestrator:
         async def leave() -> None:
             try:
                 # What SIGTERM and the end of `async with` call. Neither reaches it in a simulated process.
-                after_signal = bool(self._random.chance(1, 2))
-                await life.participant._leave_if_there(LEAVE_SECONDS, after_signal=after_signal)  # noqa: SLF001 - see above
+                signalled = bool(self._random.chance(1, 2))
+                await life.participant._leave_if_there(LEAVE_SECONDS, after_signal=signalled)  # noqa: SLF001 - as said
             except (TimeoutError, SnapshotError) as error:
                 raise Violation("P16", f"worker {life.name} did not shut down gracefully: {error}") from error
 

@@ -1,4 +1,4 @@
-"""Connects the shop, its customers, the orchestrator and the oracle. `simulations.faults.routine` generates the runs."""
+"""Connects the shop, its customers, the orchestrator and the oracle. `simulations.faults.routine` generates runs."""
 
 from __future__ import annotations
 

@@ -88,7 +88,7 @@ class Customers:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def end_promotion(self) -> None:
-        """Turn the feature flag off, and wait for the messages that only the new release can read. The load continues."""
+        """Turn the feature flag off, and wait for the messages that only the new release can read."""
         self.promotion = False
         while any(order.promotion for order in self._open_orders):  # noqa: ASYNC110 - each order has a timeout
             await asyncio.sleep(_POLL_SECONDS)

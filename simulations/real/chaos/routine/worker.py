@@ -1,4 +1,4 @@
-"""A worker with default settings: ``python -m simulations.real.chaos.routine.worker DATABASE BANK RELEASE STYLE ADVERTISE``.
+"""A worker with default settings. Its command line has the arguments of `serve`.
 
 The new release adds a kind, a handler, a message field and a state field. No step is repeatable or has a resolver.
 """
