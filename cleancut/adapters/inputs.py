@@ -4,7 +4,10 @@
 
 from __future__ import annotations
 
+import json
+import textwrap
 from collections.abc import Hashable, Iterator, Mapping
+from contextvars import ContextVar
 from dataclasses import is_dataclass
 from datetime import date, datetime
 from decimal import Decimal
@@ -18,9 +21,9 @@ from uuid import NAMESPACE_OID, UUID, uuid5
 
 from blake3 import blake3
 
-from cleancut.adapters.recording.requests import shape_of, timeless
+from cleancut.adapters.recording.requests import has_ids, timeless, undated
 from cleancut.adapters.turns import Work, awaited, setting
-from cleancut.adapters.values import is_of_the_program
+from cleancut.adapters.values import is_of_the_program, stay_awake
 from participant import current
 from participant.agents.lanes import LANE
 from participant.agents.steps.rules import INNER
@@ -36,7 +39,11 @@ _SCALARS: Final = (str, bytes, int, float, Decimal, UUID, date, Enum, PurePath)
 _SAYS: Final = ("content", "parts", "url", "data", "file_id")
 """The fields of a message or a file that count. The others have ids and times."""
 _STEP: Final = "a {} gets its name"
+RUN_NAMED: Final = _STEP.format("run")
 _FIRST_STEPS: Final = {"graph": "node ", "task": "node ", "run": "model", "call": "tool "}
+_SHOWN_CHARS: Final = 200
+NAMES_ALL_RUNS: Final[ContextVar[object]] = ContextVar("cleancut step that names all runs", default=None)
+"""A step whose ``model`` records are its own requests, and not those of an unnamed run of an earlier release."""
 
 
 class Input(NamedTuple):
@@ -49,8 +56,17 @@ class Input(NamedTuple):
 def input_of(main: object, *also: object) -> Input:
     """The topic is made of `main`, such as the last message. The exact digest has `also`, too, such as the instructions."""
     text, rest = _text(main), _text(also)
-    ends = text if len(text) <= 2 * _TOPIC_CHARS else text[:_TOPIC_CHARS] + text[-_TOPIC_CHARS:]
-    return Input(timeless(f"{text}\n{rest}", datetime.now().astimezone()), shape_of(ends))
+    return Input(timeless(f"{text}\n{rest}", datetime.now().astimezone()), undated(_ends(text)))
+
+
+def stay_awake_for_ids(value: object) -> None:
+    """Keep the turn in memory if an input has an id. After sleep it could be a fresh one, and the call would diverge."""
+    if has_ids(_ends(_text(value))):
+        stay_awake()
+
+
+def _ends(text: str) -> str:
+    return text if len(text) <= 2 * _TOPIC_CHARS else text[:_TOPIC_CHARS] + text[-_TOPIC_CHARS:]
 
 
 def _text(value: object, *, whole: bool = False) -> str:
@@ -103,11 +119,17 @@ def _fields(value: Any) -> Mapping[str, Any]:
     return {each.__name__: getattr(value, each.__name__, None) for each in slots}
 
 
+def _preview(value: object) -> str:
+    """The start of an input, for operators. No word is cut, so that a secret is still recognized and hidden."""
+    text = textwrap.shorten(_text(value)[:_TOPIC_CHARS], _SHOWN_CHARS, break_long_words=False, break_on_hyphens=False)
+    return f"({text!r})"
+
+
 class _Name(Work):
     __cleancut_no_files__ = True
 
     async def drawn(self, _exact: str, token: str) -> str:
-        return str(uuid5(NAMESPACE_OID, token))
+        return f"{uuid5(NAMESPACE_OID, token)} {self.blocking()}".rstrip()
 
 
 class _NameOfGraph(_Name):
@@ -123,24 +145,51 @@ class Naming:
     def __init__(self, sort: str) -> None:
         self._sort, self._step, self._context = sort, _STEP.format(sort), INNER.get()
         self._lane = None if self._context is None else self._context.current_lane()
+        self.memo: dict[str, str] = {}
+        """Recorded with the name. After `name`, it has the value of the first run."""
 
-    async def name(self, main: object, *also: object, settings: object = None, blocks: bool = False) -> str:
-        """See `input_of`. `settings` only tell runs apart that are equal in all else.
+    async def name(
+        self,
+        main: object,
+        *also: object,
+        subject: object = None,
+        settings: object = None,
+        blocks: bool = False,
+        secret: bool = False,
+    ) -> str:
+        """The run's name, or "" if it is known by its place because a handler or an earlier release started it.
 
-        "": the run is known by its place, since a handler has started it, or a released version.
+        Args:
+            main: As for `input_of`.
+            also: As for `input_of`.
+            subject: The part of `also` that says what the run is about. Default: all of it. A caller that gives it
+                calls `stay_awake_for_ids` itself.
+            settings: They only distinguish runs that are otherwise equal.
+            blocks: The caller is a thread.
+            secret: Operators must not see `main`.
         """
         if self._context is None or self._context is not INNER.get() or self._is_stored():
             return ""
+        if subject is None:
+            subject = also
+            stay_awake_for_ids([main, subject])
         given = input_of(main, *also)
-        function = (_NameOfGraph if self._sort == "graph" else _Name)(str, shown="()", topic=given.topic).drawn
+        topic = given.topic + input_of(subject).topic
+        memo = json.dumps(self.memo) if self.memo else ""
+        shown = "()" if secret else _preview(main)
+        function = (_NameOfGraph if self._sort == "graph" else _Name)(lambda: memo, shown=shown, topic=topic).drawn
         texts = (_text(each, whole=True) for each in (main, *also, settings))
         whole = timeless("\n".join([given.exact, *texts]), datetime.now().astimezone())
         self._warn_of_twins(whole)
         options: dict[str, Any] = {"name": self._step, "repeatable": True, "intent": whole, "diverged": "replay"}
         with setting(LANE, self._lane):
             if blocks:
-                return current().blocking.step(function, given.exact, **options)
-            return cast("str", await awaited(current().step, function, given.exact, **options))
+                record: str = current().blocking.step(function, given.exact, **options)
+            else:
+                record = await awaited(current().step, function, given.exact, **options)
+        name, _, recorded_memo = record.partition(" ")
+        self.memo = json.loads(recorded_memo or "{}")
+        return name
 
     def _warn_of_twins(self, digest: str) -> None:
         """Two runs may differ in what cannot be read, such as a tool's closure or a library's object."""
@@ -155,6 +204,8 @@ class Naming:
     def _is_stored(self) -> bool:
         """Whether steps of this sort are recorded without a name before them, as those of 3126c19 are."""
         context: Any = self._context
+        if self._sort == "run" and NAMES_ALL_RUNS.get() is context:
+            return False
         names = context.before.names.get(context.within, ()) if context.before else ()
         first = _FIRST_STEPS[self._sort]
         named = any(_STEP.format(sort) in names for sort, each in _FIRST_STEPS.items() if each == first)

@@ -1,11 +1,11 @@
 """LangGraph: `kind` makes a compiled graph a kind of agents, and `Saver` is only a checkpointer."""
 
-from cleancut.adapters import tried_with
+from cleancut.langgraph.framework import LANGGRAPH as _LANGGRAPH
 
-with tried_with("langgraph", "1.3.6", extra="langgraph"):
+with _LANGGRAPH.importing():
     from cleancut.langgraph.agent import GetState, GraphAgent, Run, kind
     from cleancut.langgraph.saver import Saver
-    from cleancut.langgraph.steps import install as _install
+    from cleancut.langgraph.steps.hooks import install as _install
     from cleancut.langgraph.threads import Threads
 
     _install()

@@ -17,19 +17,15 @@ from typing import Any, ClassVar, Final
 import msgspec
 from langchain_core.messages import BaseMessage
 from langchain_core.runnables import RunnableConfig
-from langgraph._internal import _constants as keys
-from langgraph._internal._config import merge_configs
 from langgraph.channels import DeltaChannel, UntrackedValue
 from langgraph.checkpoint.base import CheckpointTuple, empty_checkpoint
 from langgraph.constants import START
 from langgraph.errors import EmptyInputError, GraphRecursionError, InvalidUpdateError
 from langgraph.pregel import Pregel
-from langgraph.pregel._checkpoint import achannels_from_checkpoint
-from langgraph.pregel._messages import ensure_message_ids, input_message_id
 from langgraph.pregel.protocol import StreamProtocol
 from langgraph.runtime import Runtime
 from langgraph.store.memory import InMemoryStore
-from langgraph.types import Command
+from langgraph.types import Command, Interrupt
 
 from cleancut.adapters import (
     UNKNOWN,
@@ -40,20 +36,23 @@ from cleancut.adapters import (
     ToolRules,
     Transcript,
     in_turn,
-    tried_with,
     verdict,
     watch_model_calls,
 )
+from cleancut.adapters.settings import Configure, options_for
 from cleancut.adapters.transcript import Answer
 from cleancut.adapters.turns import setting
-from cleancut.adapters.values import Changes
+from cleancut.adapters.values import Changes, stay_awake
+from cleancut.langgraph import pinned
 from cleancut.langgraph.folders import lead_back_ends
+from cleancut.langgraph.framework import LANGGRAPH
 from cleancut.langgraph.listing import list_graph
 from cleancut.langgraph.memory import ANSWERED, MESSAGES, Part, Writes, closed, list_in, message_of, messages_in, plain
+from cleancut.langgraph.output import Output
+from cleancut.langgraph.pinned import achannels_from_checkpoint, keys, merge_configs, only_writes
 from cleancut.langgraph.recent import Recent
 from cleancut.langgraph.running import RUNNING, Running
 from cleancut.langgraph.saver import Local
-from cleancut.langgraph.steps import only_writes
 from cleancut.langgraph.threads import Find, Key, Rows, Saved, Thread, Write
 from cleancut.langgraph.tuples import with_lists
 from cleancut.langgraph.values import Values, ref_of
@@ -124,7 +123,7 @@ class _Commits(Local):
     def __init__(self, agent: GraphAgent, ctx: Context) -> None:
         serde = getattr(agent.graph.checkpointer, "serde", None)
         super().__init__(serde, Thread(agent.checkpoints, agent.writes, agent.blobs))
-        self.serde = agent.graph._apply_checkpointer_allowlist(self).serde  # type: ignore[union-attr]  # noqa: SLF001
+        self.serde = pinned.allowed_serializer(agent.graph, self)
         self.agent, self.ctx, self.written = agent, ctx, Transcript()
         kind: object = type(agent)
         blobs, self.recent = _warm(id(ctx.host.caller), kind, agent.id) if in_turn() else ({}, Recent())
@@ -149,10 +148,10 @@ class _Commits(Local):
             begun.stop = loop.stop = begun.stop or loop.stop
         # LangGraph would give a new message the same id, but only after a look at each old one.
         said = loop.input.get("messages") if isinstance(loop.input, dict) else None
-        if isinstance(said, list) and len(said) == 1:
+        if pinned.ensure_message_ids and isinstance(said, list) and len(said) == 1:
             taken = self.run.recent.by_id(list_in(loop.channels, "messages"))
-            if input_message_id(run_id, "messages", 0) not in taken:
-                ensure_message_ids(loop.specs, [("messages", said)], input_run_id=run_id)
+            if pinned.input_message_id(run_id, "messages", 0) not in taken:
+                pinned.ensure_message_ids(loop.specs, [("messages", said)], input_run_id=run_id)
 
     def tidy(self, *also: Key) -> None:
         """Delete all checkpoints but the newest and these."""
@@ -187,7 +186,7 @@ class _Commits(Local):
                 checkpoint["channel_values"][name] = each
         if self._input is not None:
             lists = (channels[name] for name in new_versions if isinstance(state.get(name), list))
-            own_reducers = all(getattr(each, "_indexed_reducer", None) for each in lists)
+            own_reducers = all(map(pinned.has_indexed_reducer, lists))
             self.run.recent.untouched = own_reducers and START in graph.nodes and only_writes(graph.nodes[START])
             config, new_versions, self._input = self._input[0], self._input[1] | new_versions, None
         try:
@@ -241,6 +240,9 @@ class GraphAgent(Conversation):
 
     graph: ClassVar[Pregel[Any, Any, Any, Any]]
     cut_off: ClassVar[CutOff | Mapping[str, CutOff] | None] = None
+    _shared_context: ClassVar[object] = None
+    _streams: ClassVar[bool] = True
+    _make_question: ClassVar[Any] = None
     _app: ClassVar[Pregel[Any, Any, Any, Any]]
     __cleancut_not_previewed__ = ("begun", "runs_digest", "checkpoints", "writes", "blobs")
 
@@ -268,8 +270,8 @@ class GraphAgent(Conversation):
             )
         ToolRules(cls.cut_off)
         watch_model_calls()
-        with tried_with("langgraph", "1.3.6", extra="langgraph"):
-            cls._app = given.copy({"checkpointer": None, "interrupt_before_nodes": (), "interrupt_after_nodes": ()})
+        LANGGRAPH.check()
+        cls._app = given.copy({"checkpointer": None, "interrupt_before_nodes": (), "interrupt_after_nodes": ()})
         for name, graph in (("", given), *given.get_subgraphs(recurse=True)):
             if any(type(each).__name__ == "TranscriptChannel" for each in getattr(graph, "channels", {}).values()):
                 raise ValueError(f"graph {name or given.name} has a TranscriptChannel, which is not supported; use add_messages")  # fmt: skip
@@ -349,7 +351,12 @@ class GraphAgent(Conversation):
             written.answered("", [(*call, self.lines.pop(at).text) for call, at in zip(self.open_calls.items(), places, strict=True)])  # fmt: skip
 
     async def _invoke(self, run: Running, given: Any, config: RunnableConfig, context: Any) -> Any:
-        watch = Changes(context)
+        run.streams = self._streams
+        run.question = self._make_question or run.question
+        run.shared_context = self._shared_context
+        watch = Changes(context, shared=context is run.shared_context)
+        if config.get("callbacks") or (self.graph.config or {}).get("callbacks"):
+            stay_awake()  # after sleep they would see the run start again
         try:
             with setting(RUNNING, run):
                 output = await self._app.ainvoke(given, config, context=context, durability="sync")
@@ -374,7 +381,10 @@ class GraphAgent(Conversation):
 
     @handler(read_only=True)
     async def _on_get_state(self, ctx: Context, get: GetState) -> Any:
-        return plain((await self._app.aget_state(self._config(_Commits(self, ctx)))).values)
+        return plain(await self._graph_state(ctx))
+
+    async def _graph_state(self, ctx: Context) -> Any:
+        return (await self._app.aget_state(self._config(_Commits(self, ctx)))).values
 
 
 def _node_functions(graph: Any) -> list[object]:
@@ -409,6 +419,9 @@ def kind(
     history: bool | Callable[[str], str] = True,
     workspace: Folder | None = None,
     undo: int = 0,
+    configure: Configure | None = None,
+    stream: bool = True,
+    question: Callable[[Interrupt], Any] | None = None,
 ) -> type[GraphAgent]:
     """Make a compiled graph a kind of agents, one for each thread, for ``Participant(hosts=[...])``.
 
@@ -419,26 +432,41 @@ def kind(
         graph: It is not changed. Of its checkpointer, only the serializer is used.
         cut_off: What happens to a tool call that was cut off; see `cleancut.adapters.CutOff`.
         input: Makes the graph's input of the text of a `Say`. Default: a user's message in ``messages``.
-        reply: Makes the reply to a `Say` of the graph's output. Default: ``structured_response``, or the last text.
+        reply: Makes the reply to a `Say` from the graph's output, in which it can also look up any other key of the
+            state. Default: ``structured_response``, or the last text.
         context: The graph's runtime context, or a function that makes it of the turn's ``ctx``.
         config: For each run, as with ``{"recursion_limit": 100}``.
         history: As for `Agent`: False, or a function that takes the secrets out of a text.
         workspace: A folder for each conversation, such as ``"./projects/{name}"``, whose content is its state. Tools
             find it with `cleancut.current_workspace`. It may also be a `cleancut.workspace`.
         undo: Each conversation can go back behind so many of its last messages, to edit one or to answer it again.
+        configure: Takes the turn's ``ctx`` and the settings of a `SayWith`, and returns options for that message:
+            ``context`` replaces the kind's, and ``config`` is merged into the kind's.
+        stream: Whether models are asked for streams, and listeners get their words and the tool calls.
+        question: Makes the question from an ``Interrupt``, for example to include its ``response_schema``.
+            Default: its ``value``.
 
     Raises:
         ValueError: The graph has something that is not supported. The text names it.
     """
     given, rules = graph, cut_off
 
-    def context_of(ctx: Context) -> Any:
-        return context(ctx) if inspect.isroutine(context) else context
+    async def run_options(ctx: Context, say: Say | None, own_context: Any = None) -> dict[str, Any]:
+        options = await options_for(ctx, say, configure, ("config", "context"))
+        options["config"] = merge_configs(config, options.get("config"))
+        if own_context is not None:
+            options.setdefault("context", own_context)
+        if "context" not in options:
+            options["context"] = context(ctx) if inspect.isroutine(context) else context
+        return options
 
     class Graph(GraphAgent, kind=name, history=history, undo=undo):
         if workspace is not None:
             files = as_field(workspace)
         graph, cut_off = given, rules
+        _streams = stream
+        _shared_context = context
+        _make_question = staticmethod(question) if question else None
 
         @handler
         async def on_say(self, ctx: Context, say: Say) -> Any:
@@ -447,12 +475,15 @@ def kind(
             if input is not None and say.parts:
                 raise Rejected(f"the input= of {name} takes only a text: send files with Run(input)")
             made = {"messages": [message_of(say)]} if input is None else input(say.text)
-            answer = reply(await self.run(ctx, made, context=context_of(ctx), config=config, said=say))
+            output = await self.run(ctx, made, said=say, **await run_options(ctx, say))
+            hides_state = isinstance(given.output_channels, list) and given.output_channels != given.stream_channels
+            if reply is not _last_words and hides_state:
+                output = Output(output or {}, await self._graph_state(ctx))
+            answer = reply(output)
             return tuple(with_lists(answer)) if type(answer) is tuple else with_lists(answer)
 
         @handler
         async def on_run(self, ctx: Context, run: Run) -> Any:
-            made = context_of(ctx) if run.context is None else run.context
-            return plain(await self.run(ctx, run.input, context=made, config=config))
+            return plain(await self.run(ctx, run.input, **await run_options(ctx, None, run.context)))
 
     return Graph

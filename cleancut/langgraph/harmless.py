@@ -10,9 +10,8 @@ from contextlib import suppress
 from types import FunctionType
 from typing import Any, Final
 
-from langchain_core.tools import BaseTool
-
 from cleancut.adapters import CutOff, ToolRules
+from cleancut.langgraph import pinned
 from cleancut.langgraph.folders import is_saved
 
 _KNOWN: Final = {
@@ -44,7 +43,7 @@ def shared_by(tool: Any, channels: Iterable[str]) -> set[str]:
 
 def function_of(tool: Any, *, blocks: bool = False) -> object:
     """The function behind a tool. `blocks`: the tool is called with ``run``, and not with ``arun``."""
-    function = tool._run if blocks or type(tool)._arun is BaseTool._arun else tool._arun  # noqa: SLF001
+    function = pinned.tool_method(tool, blocks=blocks)
     if function.__module__.startswith("langchain_core.tools"):
         return (not blocks and getattr(tool, "coroutine", None)) or getattr(tool, "func", None)
     return function

@@ -19,7 +19,7 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMe
 from langgraph.types import Overwrite
 
 from cleancut.adapters import UNKNOWN, Attachment, Say, current_transcript
-from cleancut.adapters.transcript import Answer, Call
+from cleancut.adapters.transcript import Answer, Call, Transcript
 from cleancut.langgraph.recent import Recent
 from cleancut.langgraph.tuples import with_lists
 
@@ -158,6 +158,18 @@ def calls_so_far() -> Notes:
         notes += [["call", call.id, call.arguments, call.tool], ["made", call.id, ""]]
         if call.result is not None and len(call.result) <= _RESULT_CHARS_MAX:
             notes.append(["result", call.id, call.result, call.tool])
+    return notes
+
+
+def notes_of_nested_runs(transcripts: list[Transcript], prefix: str) -> Notes:
+    """The tool calls of other frameworks' runs in a node, as calls of the node itself. `prefix` makes ids unique."""
+    notes: Notes = []
+    calls = (call for transcript in transcripts for call in transcript.done())
+    for number, call in enumerate(calls):
+        key = f"~{prefix} {number}"
+        notes += [["call", key, call.arguments, call.tool], ["made", key, ""]]
+        if call.result is not None:
+            notes.append(["result", key, call.result, call.tool])
     return notes
 
 

@@ -18,6 +18,8 @@ from typing import Any, Final
 
 from langchain_core.messages import AIMessage, HumanMessage, SystemMessage, ToolMessage
 
+from cleancut.langgraph import pinned
+
 PLAIN_MESSAGES: Final = {cls: set(cls.model_fields) for cls in (AIMessage, HumanMessage, SystemMessage, ToolMessage)}
 """With their fields. A message that was loaded has set them all, so all such messages share that set."""
 _EMPTY: Final[dict[type, object]] = {dict: {}, list: []}
@@ -173,12 +175,12 @@ class Recent:
 
     def share_index(self, channel: Any) -> None:
         """Give the channel of a new run the index of the last one. ``add_messages`` would make it anew, of all messages."""
-        if not hasattr(getattr(channel, "_idx", None), "snapshot") or not channel.is_available():
+        if pinned.message_index(channel) is None or not channel.is_available():
             return
         now, then = channel.get(), self.ref and self._index and self._index.snapshot
         if then and type(now) is list and len(now) == len(then) and all(map(is_, now, then)):
-            channel._idx, self._index.tracked_list = self._index, now  # noqa: SLF001 - it has no public name
-        self._index = channel._idx  # noqa: SLF001 - as above
+            pinned.set_message_index(channel, self._index)
+        self._index = pinned.message_index(channel)
 
 
 def _by_id(messages: list[Any]) -> dict[str, Any]:

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextvars import ContextVar
+from operator import attrgetter
 from typing import Any
 
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 
 from cleancut import adapters
 from cleancut.adapters import ToolRules
-from cleancut.langgraph.memory import Part
+from cleancut.langgraph.memory import Part, list_in
 from cleancut.langgraph.recent import Recent
 from cleancut.langgraph.saver import running_loop
 
@@ -21,7 +22,7 @@ class Running:
     """What the steps of a run need to know of it."""
 
     graph: Any
-    """None: the run is inside the tool of another framework."""
+    """None: the run is inside a model, or a tool of another framework."""
     serde: Any
     rules: ToolRules
     loop: object = dataclasses.field(default_factory=running_loop)
@@ -45,13 +46,31 @@ class Running:
     None: the run has not committed yet, so only its steps can tell.
     """
 
+    streams: bool = False
+    """Whether the turn's listeners get the models' words and the tool calls."""
+    question: Callable[[Any], Any] = attrgetter("value")
+    """Makes a question from an ``Interrupt``."""
+    shared_context: object = None
+    """The runtime context of all conversations of the kind. It outlives a sleeping turn."""
+    in_model: bool = False
+    """The code runs directly inside a model's request."""
+
+    @property
+    def may_encrypt(self) -> bool:
+        """Whether the graph has a custom serializer, so that no record may contain its prompts in plain text."""
+        return type(self.serde) is not JsonPlusSerializer
+
+    def saved_messages(self) -> Mapping[str, Any]:
+        """The messages in the state of the graph whose node runs here, by id."""
+        return self.recent.by_id(list_in(self.channels, "messages"))
+
     def is_on_the_loop(self) -> bool:
         """Whether this thread is that of the agents."""
         return self.loop is not None and running_loop() is self.loop
 
 
 RUNNING: ContextVar[Running | None] = ContextVar("cleancut graph")
-"""None inside a request to a model."""
+"""None inside a blocking call on the event loop."""
 
 
 def running() -> Running | None:

@@ -180,6 +180,9 @@ class Local(Checkpointer):
         super().__init__(serde)
         self.thread = thread
 
+    def meet(self, loop: Any) -> None:
+        """Called before LangGraph reads the input of a run that has this checkpointer."""
+
     async def ask(self, thread: str, message: Any) -> Any:
         how: Any = {Rows: self.thread.add, Find: self.thread.find, Fetch: self.thread.fetch}
         return how[type(message)](message)

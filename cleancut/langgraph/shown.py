@@ -22,6 +22,8 @@ _STEERING: Final = ("branch:", "join:", "__pregel_", "__no_writes__")
 
 def node(result: Any) -> Any:
     """What a node has written, by channel. A channel that it has written twice has a list of both."""
+    if isinstance(result, dict):  # it has stopped with a question
+        return dict([result["outcome"]])
     _, writes, packed, *_ = result
     blobs, written = msgpack.decode(packed), dict[str, list[Any]]()
     for name, ref in writes:

@@ -8,6 +8,8 @@ from typing import Any, Final
 
 from langgraph.types import Command, Overwrite, Send
 
+from cleancut.langgraph.output import Output
+
 _WRAPS: Final[dict[type, str]] = {Send: "arg", Command: "update", Overwrite: "value"}
 _HOLDERS: Final = {tuple, list, dict, *_WRAPS}
 
@@ -37,6 +39,6 @@ def with_tuples(value: Any, found: list[Any]) -> Any:
 
 def with_lists(value: Any) -> Any:
     """A value with lists in place of its tuples. A message without a declared type cannot have those."""
-    if type(value) is dict:
+    if type(value) in {dict, Output}:
         return {key: with_lists(each) for key, each in value.items()}
     return [*map(with_lists, value)] if type(value) in {list, tuple} else value

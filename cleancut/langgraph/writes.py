@@ -10,12 +10,12 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from langgraph._internal import _constants as keys
 from langgraph.channels import UntrackedValue
-from langgraph.pregel._algo import sanitize_untracked_values_in_send
 from langgraph.types import Command, Send
 from msgspec import msgpack
 
+from cleancut.adapters.values import stay_awake
+from cleancut.langgraph.pinned import keys, sanitize_untracked_values_in_send
 from cleancut.langgraph.values import Values
 from participant import Rejected
 from participant.state.warn_once import warn_once
@@ -30,6 +30,7 @@ def can_keep(values: Values, name: str, value: Any, channels: Mapping[str, Any])
     with suppress(Exception):  # it may be any object, with any code of its own
         if not isinstance(channels.get(name), UntrackedValue) or values.load(values.dump(value)) == value:
             return True
+    stay_awake()
     warn_once(
         f"the untracked value {name} of a graph is a {type(value).__name__} that cannot be saved, so a run that goes on "
         "after a crash does not have it. The code that reads it must make it anew then"
@@ -53,6 +54,7 @@ def kept(values: Values, value: Any, channels: Mapping[str, Any], what: str, *, 
     try:
         return (values.dump if whole else values.keep)(_keepable(values, value, channels))
     except TypeError as error:
+        stay_awake()
         warn_once(
             why := f"{what} cannot be saved ({error}), so a run that needs its record cannot go on. Make it plain data, or "
             "compile the graph with a checkpointer whose serde= takes it, such as JsonPlusSerializer(pickle_fallback=True)"

@@ -17,7 +17,7 @@ import marshal
 import sys
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
@@ -32,6 +32,7 @@ from cleancut import adapters
 from cleancut.adapters import UNKNOWN, Line, Shown, ToolRules, current_transcript, in_turn
 from cleancut.adapters.inputs import Naming
 from cleancut.adapters.models import can_stream, in_client
+from cleancut.adapters.nested import nested_runs, own_transcript
 from cleancut.adapters.recording.shown import asked
 from cleancut.adapters.second_call import run_has_ended
 from cleancut.adapters.tools import is_plain
@@ -159,7 +160,7 @@ def _begun(agent: agents.Agent[Any], given: Any, options: dict[str, Any]) -> Ite
             if inside != "step":
                 raise
             run = None
-    with setting(RUN, run), nullcontext() if inside or run is outer else adapters.aside():
+    with setting(RUN, run), own_transcript() if inside or run is outer else adapters.aside():
         yield run
 
 
@@ -259,7 +260,7 @@ class _Model:
 
         async def recorded() -> Any:
             """Only what the runner reads. A whole response repeats the instructions and all tools."""
-            with in_client(self._model):
+            with in_client(self._model), nested_runs(run.rules):
                 response_id, output, usage = await request()
             if usage:
                 report_usage(

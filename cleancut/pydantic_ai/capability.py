@@ -7,7 +7,6 @@ from __future__ import annotations
 import asyncio
 import functools
 from collections.abc import Mapping, Sequence
-from contextlib import nullcontext
 from types import UnionType
 from typing import Any, Union, cast, get_args, get_origin
 
@@ -50,6 +49,7 @@ from cleancut.adapters import (
     rules_around,
 )
 from cleancut.adapters.inputs import Naming
+from cleancut.adapters.nested import own_transcript
 from cleancut.adapters.patches import patch
 from cleancut.adapters.second_call import run_has_ended
 from cleancut.adapters.tools import ask_about
@@ -157,7 +157,7 @@ class Cleancut(pinned.InProcessDurability):
         pinned.FRAMEWORK.warn_if_untested()
         if ctx.root_capability and any(map(_has_hooks, pinned.capabilities_in(ctx.root_capability))):
             stay_awake()
-        with aside() if RUN.get() else nullcontext(), setting(RUN, Run(ctx, self._rules, self._streams)):
+        with aside() if RUN.get() else own_transcript(), setting(RUN, Run(ctx, self._rules, self._streams)):
             result = await super().wrap_run(ctx, handler=handler)
             for last in result.new_messages()[-1:]:
                 if last.kind == "request":  # it has the result of an output tool

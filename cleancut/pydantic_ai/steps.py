@@ -41,6 +41,7 @@ from cleancut.adapters import (
 )
 from cleancut.adapters.inputs import input_of
 from cleancut.adapters.models import in_client
+from cleancut.adapters.nested import nested_runs
 from cleancut.adapters.recording.streams import complete_streams
 from cleancut.adapters.tools import is_plain, runs_in_steps
 from cleancut.adapters.turns import setting
@@ -219,6 +220,10 @@ async def _step(operation: Any, params: Any, *, config: object = None) -> Any:
             _report(answer)
         return operation.result_codec.dump(result)
 
+    async def of_a_model() -> Any:
+        with nested_runs(run.rules if run else ToolRules()):
+            return await body()
+
     async def of_the_program() -> Any:
         """It is repeated after a crash. That must not repeat the payments of an agent that it runs."""
         with runs_in_steps(run.rules if run else rules_around() or ToolRules()), aside():
@@ -230,7 +235,7 @@ async def _step(operation: Any, params: Any, *, config: object = None) -> Any:
     name = "model" if operation.config_role == "model" else getattr(what, "operation", "check of arguments")
     capability = re.sub(rf"{pinned.UNNAMED}\d{{9,}}$", "", getattr(what, "capability_id", ""))
     about = [ctx.run_id, ctx.run_step, ctx.tool_call_id, capability]
-    work = body if operation.config_role == "model" else of_the_program
+    work = of_a_model if operation.config_role == "model" else of_the_program
     with current().lane(repr(about)):  # pydantic-ai need not start the same tasks in each run.
         record = await model_step(
             work, about=about, asked=_asked(getattr(params, "messages", ())), name=name, retry=None

@@ -79,6 +79,8 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     """After an interruption its turn repeats it or asks its resolver, without a person."""
     equal_by: bytes = b""
     """Digest of what was declared to identify it after an undo: ``intent=``, or a tool call without its id."""
+    disputed: bool = False
+    """It has ended, and a call with another input waits for an operator's decision about that result."""
 
 
 class Made(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -1501,6 +1501,11 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=at_same_way.new_token_loses_record,
         **_ANY_ORDER,
     ),
+    "borrows-without-decision": Mutant(
+        what="a request gets the record of another input without an operator",
+        patch=at_same_way.borrows_without_decision,
+        **_ANY_ORDER,
+    ),
     "known-by-place": Mutant(
         what="a request takes the record of another input", patch=at_same_way.known_by_place, **_ANY_ORDER
     ),

@@ -148,6 +148,11 @@ def known_by_input_alone(patcher: Patcher) -> None:
     patcher.method(guesses, "_may_have_acted", lambda _: lambda context: False)
 
 
+def borrows_without_decision(patcher: Patcher) -> None:
+    """A request gets the record of another input, and no operator is asked."""
+    patcher.method(Inputs, "needs_decision", lambda _: lambda self, call, made: False)
+
+
 def new_token_loses_record(patcher: Patcher) -> None:
     """A run whose client has a new token looks for its record only in its own lane."""
     patcher.method(Inputs, "alike", lambda _: lambda self, call: None)

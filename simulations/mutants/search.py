@@ -369,6 +369,7 @@ MEANT_FOR: Final = {
     "steps-outrun-the-cancellation": "I47",
     "parking-cuts-tools-off": "I47",
     "new-token-loses-record": "I47",
+    "borrows-without-decision": "I47",
     "known-by-place": "I47",
     "known-by-input-alone": "I47",
     "places-count-after-a-move": "I47",

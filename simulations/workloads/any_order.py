@@ -6,9 +6,11 @@ Each must get the answer to its own request, and nobody is paid twice (`particip
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from participant import current
+from participant import TakeRecorded, current
+from protocol.errors import SnapshotError
 from simulations.workloads.cancels import Cancels
 from simulations.workloads.sub_agents import Part
 
@@ -16,11 +18,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from participant import Context
+    from participant.effects.parked import Parked
     from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
     from simulations.oracles.delivery.cancels import JobRun
     from simulations.workloads.cancels import Work
 
 _PEOPLE: Final = ("ann", "bob", "cid", "dan")
+_REWORDED: Final = "in other words"
 _WAYS: Final = ("shuffled", "together", "ids", "reworded", "unpaid", "objects", "tokens")
 """In turn: a loop over a set, which only asks; a ``gather`` over it; a random id in each prompt; new words in each run; a
 list of those who are not done yet; and two more of ``gather``: one prompt with an object for each, and a client's new token."""
@@ -35,10 +40,10 @@ class _Request:
     def __cleancut_parts__(self) -> tuple[object, ...]:
         return (self._topic,)
 
-    async def ask(self, _prompt: str, token: str) -> list[str]:
+    async def ask(self, prompt: str, token: str) -> list[str]:
         self._begins()
         await asyncio.sleep(self._seconds)
-        return [self._who, token]
+        return [self._who, token, prompt]
 
 
 class AnyOrder(Cancels):
@@ -48,6 +53,23 @@ class AnyOrder(Cancels):
         super().connected(cluster)
         self._answers: dict[tuple[str, str], str] = {}
         """By job and person: the token of the answer that a node has seen."""
+        self._accepted: set[str] = set()
+        """Tokens of the records that the operator has given to reworded requests."""
+
+    def parked(self, life: ParticipantLife, turn: Parked) -> None:
+        """Only a reworded request may need an operator."""
+        if turn.cause != "diverged" or not turn.step.startswith("model") or _REWORDED not in turn.call:
+            super().parked(life, turn)
+        life.run(self._accept(life, turn.token), name="operator")
+
+    async def _accept(self, life: ParticipantLife, token: str) -> None:
+        self._accepted.add(token)
+        while True:
+            await asyncio.sleep(0.1)
+            if all(turn.token != token for turn in life.participant.parked):
+                return
+            with suppress(SnapshotError):  # the next round tries again
+                await life.settle(token, TakeRecorded())
 
     async def book_and_wait(self, ctx: Context, work: Work, run: JobRun) -> None:
         way, job, expect = _WAYS[ctx.message_id[2] % len(_WAYS)], work.name, self.judged.expect
@@ -57,13 +79,17 @@ class AnyOrder(Cancels):
         async def one(who: str) -> None:
             prompt = f"{who} {self._random.between(0, 10**9)}" if way in {"ids", "reworded"} else who
             prompt = "pay" if way == "objects" else prompt
+            if way == "reworded":
+                prompt = f"{prompt}, {_REWORDED}"
             whole = {"objects": who, "tokens": f"{who} {self._random.between(0, 10**9)}"}.get(way)
             options: dict[str, Any] = {"intent": whole, "diverged": "replay"} if whole else {}
             request = _Request(
                 who if way == "ids" else prompt, who, self._seconds(300), lambda: self._answers.update(unsynced)
             )
-            about, token = await current().step(request.ask, prompt, name="model", repeatable=True, **options)
+            about, token, asked = await current().step(request.ask, prompt, name="model", repeatable=True, **options)
             expect(about == who, f"{job} ({way}) asks about {who}, and gets the answer about {about}")
+            is_allowed = way != "reworded" or asked == prompt or token in self._accepted
+            expect(is_allowed, f"{job} gets the answer to another prompt, and no operator has agreed")
             first = self._answers.get((job, who), token)
             (unsynced if way == "ids" else self._answers)[job, who] = first
             expect(first == token or way in {"reworded", "tokens"}, f"{job} ({way}) asks about {who} twice")

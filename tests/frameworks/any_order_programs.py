@@ -12,7 +12,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from pydantic_ai import ModelRequest, direct
 
 import cleancut.langgraph
-from cleancut import CallCancelled, DidNotHappen, History, Participant, Rejected, current
+from cleancut import CallCancelled, DidNotHappen, History, Participant, Rejected, TakeRecorded, current
 from tests.frameworks.nested_programs import buy, made
 from tests.frameworks.rig import act
 from tests.waiting import until
@@ -78,7 +78,7 @@ async def settling(host, reply):
     while not reply.done():
         for each in host.parked:
             print("asked:", each.reason)
-            await host.settle(each.token, DidNotHappen())
+            await host.settle(each.token, DidNotHappen() if "left over" in each.reason else TakeRecorded())
         await asyncio.wait([reply], timeout=0.02)
     await reply
 
@@ -117,6 +117,28 @@ async def talk(folder, how, prompt, names, together=False, stop=False):
     return found
 
 
+async def until_parked(folder, how, names, resend=False):
+    """Pay each name. Returns why the turn waits for an operator, and the names that got an answer in the end."""
+    ask = asker(how)
+    answered = []
+
+    async def work() -> str:
+        """Pay all."""
+        for name in names.split():
+            await ask(f"DO buy({name})")
+            answered.append(name)
+            await current().step(act, "between", repeatable=True)
+        return "done"
+
+    async with Participant(hosts=[desk(how, work)], folder=folder) as host:
+        await host.ingest("desk/ann", "DO work()", token="1")
+        (parked,) = await until(lambda: host.parked)
+        if resend:
+            await host.cancel("desk/ann")
+            await host.call("desk/ann", "DO work()", token="2")
+        return parked.reason, answered
+
+
 async def reworded(folder, how, why):
     """A sub-agent gets other words each time that its turn runs. Returns how often it has run, and how many questions it has asked."""
     ask, runs, asked = asker(how), [], 0
@@ -131,10 +153,11 @@ async def reworded(folder, how, why):
 
     async with Participant(hosts=[desk(how, work)], folder=folder, idle_after=0.05) as host:
         reply = asyncio.create_task(host.call("desk/ann", "DO work()"))
+        operator = asyncio.create_task(settling(host, reply))
         while await until(lambda: reply.done() or (host.questions() and not host.agents)) and not reply.done():
             asked += 1
             await host.answer(host.questions()[0].token, "yes")
-        await reply
+        await operator
     return len(runs), asked
 
 
@@ -148,7 +171,7 @@ async def in_parts(folder, parts):
             found.append(str(await (asyncio.create_task(asking) if in_task else asking)))
 
     async with Participant(hosts=[desk("graph", work)], folder=folder) as host:
-        await host.call("desk/ann", "go", token="1")
+        await settling(host, asyncio.create_task(host.call("desk/ann", "go", token="1")))
     return found
 
 

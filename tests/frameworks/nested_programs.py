@@ -6,7 +6,13 @@ import contextlib
 import agents
 import pydantic_ai
 from langchain.agents import create_agent
+from langchain_core.language_models import BaseChatModel
+from langchain_core.messages import AIMessage
+from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_openai import ChatOpenAI
+from langgraph.graph import START, MessagesState, StateGraph
+from openai.types.responses import ResponseOutputMessage, ResponseOutputText
+from pydantic_ai.models.function import FunctionModel
 
 import cleancut.langgraph
 import cleancut.openai_agents
@@ -95,6 +101,65 @@ async def stopped(folder, outer, inner, how):
         with contextlib.suppress(CallCancelled):
             await host.call("desk/ann", f"DO {inner}()", token="1")
         return [each.text for each in await host.call("desk/ann", History())], len(host.questions())
+
+
+def host_of(place, inner):
+    """A kind whose node or custom model has an agent of the framework `inner` buy tea."""
+    clerk = made(inner, [buy])
+    text = "DO buy(tea)"
+
+    async def ask():
+        if inner == "langgraph":
+            return str((await clerk.ainvoke({"messages": text}))["messages"][-1].text)
+        if inner == "pydantic_ai":
+            return (await clerk.run(text)).output
+        return (await agents.Runner.run(clerk, text)).final_output
+
+    async def node(_):
+        return {"messages": [("ai", await ask())]}
+
+    def sync_node(_):
+        said = (
+            clerk.run_sync(text).output if inner == "pydantic_ai" else agents.Runner.run_sync(clerk, text).final_output
+        )
+        return {"messages": [("ai", said)]}
+
+    class ChatModel(BaseChatModel):
+        _llm_type = "custom"
+
+        def _generate(self, *_, **__):
+            raise NotImplementedError
+
+        async def _agenerate(self, *_, **__):
+            return ChatResult(generations=[ChatGeneration(message=AIMessage(await ask()))])
+
+    class SdkModel(agents.Model):
+        stream_response = None
+
+        async def get_response(self, *_, **__):
+            content = [ResponseOutputText(type="output_text", text=await ask(), annotations=[])]
+            message = ResponseOutputMessage(
+                id="m", type="message", role="assistant", status="completed", content=content
+            )
+            return agents.ModelResponse([message], agents.Usage(), None)
+
+    async def respond(*_):
+        return pydantic_ai.ModelResponse([pydantic_ai.TextPart(await ask())])
+
+    if place == "langgraph":
+        return cleancut.langgraph.kind("desk", create_agent(ChatModel()))
+    if place == "pydantic_ai":
+        return cleancut.pydantic_ai.kind("desk", pydantic_ai.Agent(FunctionModel(respond)))
+    if place == "openai_agents":
+        return cleancut.openai_agents.kind("desk", agents.Agent("desk", model=SdkModel()))
+    graph = StateGraph(MessagesState).add_node("node", node if place == "node" else sync_node)
+    return cleancut.langgraph.kind("desk", graph.add_edge(START, "node").compile())
+
+
+async def outside_tools(folder, place, inner):
+    async with Participant(hosts=[host_of(place, inner)], folder=folder) as host:
+        reply = await host.call("desk/ann", "go", token="1")
+        return reply, [line.role for line in await host.call("desk/ann", History())]
 
 
 async def talk(folder, outer, inner, tool):

@@ -5,16 +5,17 @@ import re
 
 import pytest
 
-from cleancut import Agent, Backoff, Context, Participant, Retry, Say, current, handler, once
+from cleancut import Agent, Backoff, Context, Participant, Retry, Say, TakeRecorded, current, handler, once
 from cleancut.adapters.inputs import Naming
 from cleancut.testing import Cluster
 from tests.frameworks.rig import act
+from tests.waiting import until
 
 TALK = "tests.frameworks.team_programs:tests.frameworks.any_order_programs:talk"
 RUNS = ["graph", "graph_in_task", "graph_in_tool", "pydantic_ai", "openai_agents"]
 WAYS = ["request", "request_in_thread", "tool", "direct", "graph_in_thread", *RUNS]
 BUY = "DO buy({name})"
-GUESS = "has another input than the one at its place"
+DECIDED = "asked:"
 
 
 def names_in(text):
@@ -54,21 +55,35 @@ def test_each_is_paid_once_if_the_paid_have_left_the_list_or_all_come_in_another
 
 @pytest.mark.thorough(but=["request", "graph"])
 @pytest.mark.parametrize("how", WAYS)
-def test_a_random_id_in_the_input_costs_no_second_request(rig, how):
+def test_a_request_with_another_id_is_made_again_if_nothing_rests_on_it(rig, how):
     talk = TALK, how, "Case {id}: who is {name}?", "ann bob"
     rig.kill_at(lambda label: "bob" in label, *talk)
     assert_own(rig.run(*talk), "ann bob")
-    assert asked(rig) == ["ann", "bob"]
+    assert asked(rig) == ["ann", "ann", "bob"]
+
+
+@pytest.mark.thorough(but=["graph-INV00000001-INV00000002", "pydantic_ai-ann-bob"])
+@pytest.mark.parametrize(("paid", "unpaid"), [("ann", "bob"), ("INV00000001", "INV00000002")])
+@pytest.mark.parametrize("how", RUNS)
+def test_an_open_invoice_never_gets_the_record_of_a_paid_one(rig, how, paid, unpaid):
+    program = TALK.replace(":talk", ":until_parked"), how
+    rig.kill_at("between", *program, f"{paid} {unpaid}")
+    reason, answered = rig.run(*program, unpaid)
+    assert answered == []
+    assert paid in reason
+    assert unpaid in reason
+    assert rig.run(*program, unpaid, True) == [reason, [unpaid]]
+    assert rig.tool_calls() == {f"buy {paid}": 1, f"buy {unpaid}": 1, "between": 1}
 
 
 @pytest.mark.thorough(but=["graph"])
 @pytest.mark.parametrize("how", RUNS)
-def test_after_a_deploy_with_a_new_prompt_a_run_that_has_paid_goes_on_and_the_log_says_so(rig, how):
+def test_after_a_deploy_with_a_new_prompt_a_run_that_has_paid_continues_once_an_operator_agrees(rig, how):
     rig.kill_at("DO buy(bob) #1", TALK, how, BUY, "ann bob cid")
     process = rig.start(TALK, how, f"Please {BUY}", "ann bob cid")
     assert_own(process.result(), "ann bob cid")
     assert rig.tool_calls() == {"buy ann": 1, "buy bob": 1, "buy cid": 1}
-    assert GUESS in process.output
+    assert DECIDED in process.output
 
 
 @pytest.mark.thorough(but=["graph", "openai_agents"])
@@ -95,7 +110,7 @@ def test_a_stop_after_the_kill_knows_all_payments_in_any_order(rig, how):
 @pytest.mark.parametrize("why", ["outage", "sleep"])
 @pytest.mark.parametrize("how", ["graph", "graph_in_task", "graph_in_tool", "pydantic_ai"])
 def test_a_reworded_run_keeps_its_payment_through_retries_and_its_question_through_sleep(rig, how, why):
-    assert rig.run(TALK.replace(":talk", ":reworded"), how, why) == {"outage": [3, 0], "sleep": [2, 1]}[why]
+    assert rig.run(TALK.replace(":talk", ":reworded"), how, why) == {"outage": [3, 0], "sleep": [3, 1]}[why]
     assert rig.tool_calls() == {"buy tea": 1}
 
 
@@ -125,6 +140,14 @@ async def test_a_tool_with_once_that_may_be_repeated_gets_no_result_of_other_arg
         assert (await cluster.call("desk/ann", Say("go")), made) == (["bob", "ann"], ["ann", "bob"])
 
 
+async def call_and_take_records(host):
+    """Send a message, and settle each step that diverges with its recorded result."""
+    reply = asyncio.create_task(host.call("desk/ann", Say("go"), token="1"))
+    while await until(lambda: reply.done() or host.parked) and not reply.done():
+        await host.settle(host.parked[0].token, TakeRecorded())
+    return await reply
+
+
 async def orders(folder, words):
     @once(cut_off="repeat")
     async def order(text):
@@ -144,7 +167,11 @@ def test_such_a_tool_that_was_cut_off_finds_its_payment_although_its_words_are_o
     program = TALK.replace("any_order_programs:talk", "test_any_order:orders")
     rig.kill_at("tell", program, "tea")
     process = rig.start(program, "tea, please")
-    assert (process.result(), rig.tool_calls(), GUESS in process.output) == ("did tell", {"pay": 1, "tell": 1}, True)
+    assert (process.result(), rig.tool_calls(), "has another input" in process.output) == (
+        "did tell",
+        {"pay": 1, "tell": 1},
+        True,
+    )
 
 
 PARTS = TALK.replace(":talk", ":in_parts")
@@ -154,7 +181,7 @@ def test_a_graph_that_a_deploy_has_reworded_and_put_into_a_task_does_not_pay_aga
     rig.kill_at("DO buy(ann) #1", PARTS, [["graph", "DO buy(ann)", False]])
     process = rig.start(PARTS, [["graph", "Please DO buy(ann)", True]])
     process.result()
-    assert (rig.tool_calls(), GUESS in process.output) == ({"buy ann": 1}, True)
+    assert (rig.tool_calls(), DECIDED in process.output) == ({"buy ann": 1}, True)
 
 
 def test_graphs_that_follow_a_killed_task_are_known_by_their_input(rig):
@@ -235,7 +262,7 @@ async def test_what_tells_two_runs_with_one_prompt_apart(make, follows):
     assert found[1] == (found[0][::-1] if follows else found[0])
 
 
-async def test_a_reworded_run_keeps_its_name_if_the_step_around_it_has_its_end():
+async def test_a_reworded_run_keeps_its_name_if_the_step_around_it_has_its_end(tmp_path):
     found = []
 
     async def node():
@@ -249,8 +276,8 @@ async def test_a_reworded_run_keeps_its_name_if_the_step_around_it_has_its_end()
             if ctx.attempt == 1:
                 raise ConnectionError
 
-    async with Cluster(hosts=[Desk]) as cluster:
-        await cluster.call("desk/ann", Say("go"))
+    async with Participant(hosts=[Desk], folder=tmp_path / "data") as host:
+        await call_and_take_records(host)
     assert found == found[:1] * 2
 
 
@@ -264,7 +291,7 @@ class Bank(Agent, kind="bank"):
     ("what", "names"),
     [("nothing", 3), ("a call", 1), ("a payment in the second attempt", 2), ("a run without a name", 0)],
 )
-async def test_a_reworded_run_in_a_retried_step_keeps_its_name_once_something_rests_on_it(what, names):
+async def test_a_reworded_run_in_a_retried_step_keeps_its_name_once_something_rests_on_it(what, names, tmp_path):
     found = []
 
     async def tool():
@@ -283,6 +310,6 @@ async def test_a_reworded_run_in_a_retried_step_keeps_its_name_once_something_re
         async def on_say(self, ctx: Context, say: Say) -> None:
             await ctx.step(tool, repeatable=True, retry=Retry(attempts=3, backoff=Backoff(first=0)))
 
-    async with Cluster(hosts=[Desk, Bank]) as cluster:
-        await cluster.call("desk/ann", Say("go"))
+    async with Participant(hosts=[Desk, Bank], folder=tmp_path / "data") as host:
+        await call_and_take_records(host)
     assert (len(found), len({*found} - {""})) == (3, names)

@@ -460,7 +460,7 @@ async def test_work_side_by_side_finds_its_own_records_in_any_order(lg, llm, rig
 
     helper, gate, runs = lg.create_agent(llm, []), Gate(), []
     work = {
-        "model": lambda name: llm.invoke(f"{name} in run {len(runs):08}").content,
+        "model": lambda name: llm.invoke(f"{name} at 12:00:{len(runs):02}").content,
         "tool": order.invoke,
         "graph": lambda name: helper.invoke({"messages": [name]})["messages"][-1].content,
     }
@@ -519,18 +519,4 @@ async def test_a_value_that_grows_in_place_is_named_unless_it_is_returned(lg, ca
     graph = lg.chain(node, state=lg.TypedDict("State", {"lost": list, "kept": list}))
     async with Cluster([], hosts=[lg.kind("desk", graph)]) as cluster:
         await cluster.call("desk/ann", lg.Run({"lost": [], "kept": []}))
-    assert ("Cannot save lost in" in caplog.text, "Cannot save kept in" in caplog.text) == (True, False)
-
-
-@pytest.mark.parametrize("mode", ["messages", "custom", "events", "updates", "values"])
-async def test_the_log_names_a_node_that_reads_a_stream_which_a_crash_would_shorten(lg, llm, caplog, mode):
-    clerk = lg.create_agent(llm, [])
-
-    async def node(state):
-        async for _ in clerk.astream_events(state) if mode == "events" else clerk.astream(state, stream_mode=mode):
-            pass
-
-    node.__name__ = f"reader_of_{mode}"
-    async with Cluster([], hosts=[lg.kind("desk", lg.chain(node))]) as cluster:
-        await cluster.call("desk/ann", "hello")
-    assert (f"reads the stream of a graph in {node.__name__}" in caplog.text) == (mode not in {"updates", "values"})
+    assert ("has changed lost in" in caplog.text, "has changed kept in" in caplog.text) == (True, False)

@@ -1,4 +1,6 @@
-"""A kill in a tool that runs an agent of any framework, and also pays by itself."""
+"""A kill in a tool, a node or a custom model that runs an agent of any framework."""
+
+from itertools import product
 
 import pytest
 
@@ -34,3 +36,17 @@ def test_a_stop_of_a_turn_that_does_not_run_keeps_a_sub_agent_s_payment(rig, fra
     lines, questions = rig.run(TALK.replace(":talk", ":stopped"), framework, framework, how)
     assert "did buy tea" in lines[-1]
     assert (questions, rig.tool_calls(), rig.model_calls().total()) == (0, {"buy tea": 1}, 3)
+
+
+@pytest.mark.thorough(but=["node-pydantic_ai", "sync_node-openai_agents", *ONE_OF_EACH[:3]])
+@pytest.mark.parametrize(
+    ("place", "inner"), [*product(("node", "sync_node"), FRAMEWORKS[1:]), *product(FRAMEWORKS, FRAMEWORKS)]
+)
+def test_a_run_in_a_node_or_a_custom_model_pays_once(rig, place, inner):
+    program = TALK.replace(":talk", ":outside_tools"), place, inner
+    rig.kill_at("DO buy(tea) #1", *program)
+    reply, roles = rig.run(*program)
+    assert "did buy tea" in reply
+    assert rig.tool_calls() == {"buy tea": 1}
+    assert list(rig.model_calls().values()) == [1, 1]
+    assert roles == (["user", "call", "result", "assistant"] if "node" in place else ["user", "assistant"])

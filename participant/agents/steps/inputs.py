@@ -1,11 +1,12 @@
 """Which record a request to a model, or the run of an agent, gets if none has its input (P14). Pure.
 
 A framework's node or tool need not take the same way each time. It may loop over a set, or over the invoices that are still
-open. So its place alone does not make a call the same as an earlier one. Each has a *topic*: its input without times and
-ids, as `Traits.objects`. It takes a record of its lane
+open. So its place alone does not make a call the same as an earlier one. Each has a *topic*: what it is about, without
+dates and times, as `Traits.objects`. It is matched with a record of its lane
 
-1. that has the same topic, since the ids may be random ones;
-2. or on which an act or a question may rest, since a deploy may have reworded the prompt, and a new run would pay again.
+1. that has the same topic, since a deploy may have changed the instructions around it;
+2. or on which an act or a question may rest. The call may be a reworded one, which must not pay again, or another one,
+   which must not get that result. So it has diverged, and an operator decides (`Inputs.needs_decision`).
 
 Neither holds once a call has found its own record at another place, which shows that the order has changed.
 
@@ -23,6 +24,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -44,7 +47,9 @@ class Inputs:
     """For one run. `ends` has the intents with which the `earlier` calls have ended."""
 
     def __init__(self, earlier: Mapping[Position, Made], ends: Mapping[Position, bytes]) -> None:
-        self._ends = {**ends}
+        # A parked run has taken a disputed end from the effect ledger without putting it into the journal.
+        self._ends = {position: made.intent for position, made in earlier.items() if made.traits.disputed} | {**ends}
+        self._unfinished = earlier.keys() - self._ends.keys()
         self._ahead: defaultdict[tuple[str, str], dict[int, Made]] = defaultdict(dict)
         """By name and lane: the newest record of each slot to which this run has not come."""
         newest = {(position[1], _slot(made)): made for position, made in sorted(earlier.items()) if not position[3]}
@@ -91,7 +96,8 @@ class Inputs:
         # If two calls have the same input now, the first may have taken the record of the second without having moved.
         moved = set() if (call.name, call.intent) in self._found else self._moved.get(call.name, set())
         shared = call.holds if _is_alike(call, made) else call.objects
-        may_take = shared not in moved if made.traits.objects == call.objects else has_acted and not moved
+        is_same = made.traits.objects == call.objects or _is_alike(call, made)
+        may_take = shared not in moved if is_same else has_acted and not moved
         # A claim without an end keeps its intent, so it would pass this call's result off as that of the other input.
         if may_take and made.position in self._ends:
             return made
@@ -113,6 +119,19 @@ class Inputs:
         call.slot = made.traits.slot
         self._alike[call.name, made.traits.holds].pop(made.position, None)
         self._ahead[call.name, made.traits.lane].pop(_slot(made), None)
+
+    def needs_decision(self, call: Call, made: Made) -> bool:
+        """Whether a call was matched with the result of another topic."""
+        if made.position in self._unfinished:
+            return False  # its function runs with the new input, and the steps inside are matched one by one
+        if not made.traits.code:
+            return False  # releases before 0.4.0 computed topics differently
+        return made.traits.objects not in {b"", call.objects} and not _is_alike(call, made)
+
+    @staticmethod
+    def disputed(made: Made) -> Made:
+        """How such a record is stored. It keeps its own input, or the next run would take it without a decision."""
+        return replace(made, traits=replace(made.traits, disputed=True))
 
     def is_guess(self, call: Call, made: Made) -> bool:
         """Whether a record has the end of another input."""

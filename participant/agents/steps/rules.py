@@ -369,6 +369,8 @@ class Call(msgspec.Struct, kw_only=True):
     harmless: bool = False
     slot: int | None = None
     equal_by: bytes = b""
+    borrows: bool = False
+    """It was matched with the record of another input, which it gets only if an operator agrees."""
     by_input: bool = False
     any_lane: bool = False
     """This and the one before: see `participant.agents.steps.inputs`."""

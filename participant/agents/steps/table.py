@@ -473,7 +473,14 @@ def _why_in_doubt(claim: Entry) -> str:
 
 
 def _diverged(agent: str, call: Call, token: str, recorded: str) -> StepDiverged:
-    return StepDiverged(agent, name_of(call), token, call.intent, call.result, recorded=recorded, wanted=call.shown)
+    error = StepDiverged(agent, name_of(call), token, call.intent, call.result, recorded=recorded, wanted=call.shown)
+    if call.borrows:
+        remedy = (
+            f"If both inputs mean the same, run `cleancut effects settle {token} --take-recorded`. "
+            "Otherwise cancel the message and send it again"
+        )
+        error.saying(error.why, remedy, error.call)
+    return error
 
 
 def _unclear(agent: str, call: StepCall, entry: Entry) -> StepUndecided:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from participant.agents.calls.errors import Rejected
 from participant.agents.inner import InnerContext
-from participant.effects.entries import plain_name
+from participant.effects.entries import intent_digest, plain_name
 from participant.state.warn_once import warn_once
 from protocol.calls import CALL
 
@@ -38,7 +38,12 @@ def place_by_input(context: Context, call: Call) -> Rejected | None:
         if token in run.top.have_run:
             matcher.inputs.has_steps(here)
     made = matcher.at_last(call, has_acted=here is not None and _may_have_acted(context))
-    if here is not None and matcher.inputs.is_guess(call, here):
+    if made is not None and matcher.inputs.needs_decision(call, made):
+        call.borrows = True
+        call.diverged = "refuse"
+        # An operator accepts an intent. This one is the same in the next run, even if the input changes again.
+        call.intent = intent_digest(b"another input")
+    elif here is not None and matcher.inputs.is_guess(call, here):
         warn_once(
             f"a turn of an agent {context.self_id.partition('/')[0]} runs again, and {what} has another input than the one at "
             f"its place. {'It is done anew' if made is None else 'It gets that record, which is wrong if it is about something else'}. "

@@ -283,6 +283,10 @@ class Run:
 
         return self.matcher.left_over(counts)
 
+    def has_unversioned_records(self) -> bool:
+        """Whether a release before 0.4.0 recorded some of the earlier calls."""
+        return any(not made.traits.code for made in self.matcher.earlier.values())
+
     def is_current(self, traits: Traits) -> bool:
         """Whether the running code version first made a call. A record without a version counts as changed (P14)."""
         return traits.code == self._versions[traits.named or traits.owner]
@@ -599,7 +603,10 @@ class Run:
             code=self._versions[call.named or call.owner] if earlier is None else earlier.traits.code,
             recovers=isinstance(call, StepCall) and (call.idempotent or call.resolve is not None),
         )
-        trail.calls.append(Made(call.position, call.intent, call.traits))
+        if earlier is not None and call.borrows:
+            trail.calls.append(self.matcher.inputs.disputed(earlier))
+        else:
+            trail.calls.append(Made(call.position, call.intent, call.traits))
 
     def moved(self, begun: Begun) -> None:
         """A step or question has got another name or key, which an earlier run may have had for it."""

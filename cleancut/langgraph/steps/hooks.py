@@ -1,0 +1,106 @@
+"""Routes nodes, tools and models through their steps.
+
+A compiled graph hides these in closures, and LangGraph has no hook around them. So `install` wraps the few functions
+that all of them pass through. Outside a turn, each wrapper only calls the original.
+"""
+
+# ruff: noqa: ANN401 - the values of any graph
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any
+
+from langchain_core.language_models import BaseChatModel
+from langchain_core.tools.base import BaseTool
+from langgraph.pregel import Pregel
+
+from cleancut.adapters import show_results
+from cleancut.adapters.turns import setting
+from cleancut.langgraph import pinned, shown
+from cleancut.langgraph.pools import follow_pools, warn_of_a_stray_thread, watching_threads
+from cleancut.langgraph.running import RUNNING, running
+from cleancut.langgraph.saver import Local, at_once
+from cleancut.langgraph.steps.caller import Caller
+from cleancut.langgraph.steps.inner_graphs import prepare_inner_graph
+from cleancut.langgraph.steps.models import decide, generate, stream_chunks
+from cleancut.langgraph.steps.nodes import run_node
+from cleancut.langgraph.steps.tools import OUTCOME, run_tool
+from participant.agents.lanes import OF_A_TASK
+from participant.agents.steps.rules import INNER
+from participant.state.warn_once import warn_once
+
+
+async def _graph(caller: Caller, inner: Callable[..., Any], *arguments: Any, **settings: Any) -> Any:
+    with watching_threads():
+        output = await caller.wait(inner(*arguments, **settings))
+    return await caller.ended(output)
+
+
+def _wrap(owner: Any, name: str, how: Callable[..., Any]) -> None:
+    inner = getattr(owner, name)
+    blocks = not (inspect.iscoroutinefunction(inner) or inspect.isasyncgenfunction(inner))
+
+    def begin(*arguments: Any, **keywords: Any) -> Any:
+        if (run := running()) is None:
+            warn_of_a_stray_thread()
+            return inner(*arguments, **keywords)
+        if run.in_model and how in {generate, stream_chunks, decide}:  # a model that uses another is one request
+            return inner(*arguments, **keywords)
+        if run.stalled or (blocks and run.is_on_the_loop()):
+            warn_once(
+                "an async node calls invoke(), batch() or stream(), which blocks all agents and is no step, so a crash in "
+                "that node repeats the call. Await ainvoke(), or make the node a plain function"
+            )
+            with setting(RUNNING, None):
+                return inner(*arguments, **keywords)
+        work = how(Caller(run, blocks=blocks), inner, *arguments, **keywords)
+        if how is stream_chunks:
+            return (each for each in at_once(work)) if blocks else _each(work)
+        return at_once(work) if blocks else work
+
+    async def awaiting(*arguments: Any, **keywords: Any) -> Any:
+        return await begin(*arguments, **keywords)
+
+    setattr(owner, name, functools.wraps(inner)(awaiting if inspect.iscoroutinefunction(inner) else begin))
+
+
+async def _each(chunks: Awaitable[Any]) -> AsyncIterator[Any]:
+    for chunk in await chunks:
+        yield chunk
+
+
+def _before_run(loop: Any) -> None:
+    if isinstance(loop.checkpointer, Local):
+        loop.checkpointer.meet(loop)
+    run = running()
+    if run is not None and INNER.get() is not None:
+        prepare_inner_graph(loop, run)
+
+
+def _mark_task(future: Any) -> None:
+    if running() is not None:
+        setattr(future, OF_A_TASK, True)
+
+
+def install() -> None:
+    """Wrap LangGraph's and LangChain's functions."""
+    for owner, name in pinned.NODE_HOOKS:
+        _wrap(owner, name, run_node)
+    for model, name in pinned.GENERATE_HOOKS:
+        _wrap(model, name, generate)
+    decisions = pinned.decisions_module()
+    for prefix in ("", "a"):
+        _wrap(Pregel, f"{prefix}invoke", _graph)
+        _wrap(BaseTool, f"{prefix}run", run_tool)
+        _wrap(BaseChatModel, f"{prefix}stream", stream_chunks)
+        if decisions is not None:
+            _wrap(decisions.BaseDecisionModel, f"{prefix}invoke", decide)
+    follow_pools()
+    pinned.before_each_run(_before_run)
+    pinned.after_each_task_call(_mark_task)
+    show_results("node ", shown.node)
+    show_results("tool ", lambda result: shown.tool(result[OUTCOME]))
+    show_results("model", shown.model)

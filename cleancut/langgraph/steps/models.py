@@ -1,0 +1,189 @@
+"""Runs a request to a LangChain model as a step, and streams its words where that changes no result."""
+
+# ruff: noqa: ANN401 - the values of any graph
+
+from __future__ import annotations
+
+import copy
+import functools
+import itertools
+import json
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext, suppress
+from typing import Any
+
+from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.messages import AIMessageChunk, HumanMessage, ToolMessage
+from langchain_core.outputs import ChatGeneration, ChatGenerationChunk, ChatResult
+from langchain_core.runnables import ensure_config
+from langgraph.constants import TAG_NOSTREAM
+
+from cleancut import adapters
+from cleancut.adapters.inputs import input_of, stay_awake_for_ids
+from cleancut.adapters.models import in_client
+from cleancut.adapters.nested import nested_runs
+from cleancut.adapters.values import is_of_the_program
+from cleancut.langgraph import pinned
+from cleancut.langgraph.running import RUNNING, Running
+from cleancut.langgraph.steps.caller import Caller
+from cleancut.langgraph.values import ref_of
+from participant import report_usage
+
+
+class _Words(BaseCallbackHandler):
+    """A model streams if a handler has the two ``tap`` methods."""
+
+    run_inline = True
+    tap_output_iter = tap_output_aiter = staticmethod(lambda _, output: output)
+
+    def __init__(self, show: Callable[[str], None]) -> None:
+        self._show = show
+
+    def on_llm_new_token(self, token: Any, *, chunk: Any = None, **_: Any) -> None:
+        self._show(str(token if chunk is None else chunk.text))
+
+
+async def _model(
+    caller: Caller, model: Any, asked: list[Any], tags: Any, request: Callable[[Any], Awaitable[Any]]
+) -> Any:
+    """`asked` has the messages, or whatever else the model is given. `request` gets a function that shows words."""
+    speaker, live = caller.run.part.begin("").path, []
+
+    async def work() -> bytes:
+        run = caller.run
+        RUNNING.set(Running(None, run.serde, run.rules, run.loop, question=run.question, in_model=True))
+        heard = run.streams and TAG_NOSTREAM not in tags
+        with (
+            adapters.showing(speaker) if heard else nullcontext(id) as show,
+            in_client(model),
+            adapters.aside(),
+            nested_runs(run.rules),
+        ):
+            live.append(await request(show))
+        return caller.whole.dump(live[-1])
+
+    about: object = (
+        None if caller.blocks else str(caller.ctx.uuid())
+    )  # later UUIDs of the lane rest on this one being drawn
+    # Threads may share a lane, so there the whole prompt must tell requests apart.
+    whole = repr([getattr(each, "content", each) for each in asked]) if caller.blocks else ""
+    if asked and isinstance(asked[-1], HumanMessage) and asked[-1].id not in caller.run.saved_messages():
+        stay_awake_for_ids(asked[-1])
+    if not caller.run.stored:
+        which = vars(model).get("model_name") or vars(model).get("model")
+        about = input_of(asked[-1:], which, caller.run.part.answers, whole or asked)
+    elif caller.blocks:
+        about = ref_of(whole.encode()).hex()
+    new = itertools.takewhile(lambda each: isinstance(each, HumanMessage | ToolMessage), reversed(asked))
+    words = "\n".join([each.text for each in new][::-1]) if not caller.run.may_encrypt else ""
+    step = adapters.model_step_blocking if caller.blocks else adapters.model_step
+    result = await caller.wait(step(caller.function(work), about=about, asked=words, retry=None))
+    return live[-1] if live else caller.whole.load(result)
+
+
+def _report(answers: list[Any]) -> None:
+    """Of a stream, each chunk has the tokens that it adds."""
+    for answer in answers:
+        used = getattr(answer, "usage_metadata", None) or {}
+        report_usage(
+            input_tokens=max(0, used.get("input_tokens") or 0),
+            output_tokens=max(0, used.get("output_tokens") or 0),
+            model=answer.response_metadata.get("model_name") or "",
+        )
+
+
+def _as_invoked(message: Any) -> None:
+    """Give Anthropic's streamed answer the content that `invoke` gives."""
+    for block in (each for each in message.content if isinstance(each, dict)):
+        block.pop("index", None)
+        with suppress(KeyError, ValueError):  # it is no call, or was cut short
+            block["input"] = json.loads(block["partial_json"] or "{}")
+            del block["partial_json"]
+    match message.content:
+        case [{"type": "text", "text": text, **rest}] if not rest:
+            message.content = text
+
+
+def _stream_is_equivalent(model: Any, settings: dict[str, Any], *, blocks: bool) -> bool:
+    """Whether a stream runs the same code of the program, and gives the same answer, as a plain request."""
+    if any(settings.get(name, getattr(model, name, 1)) not in (1, None) for name in ("n", "candidate_count")):
+        return False  # a stream would run several answers together
+    generator = pinned.implementer(model, "generate", blocks=blocks)
+    streamer = pinned.implementer(model, "stream", blocks=blocks)
+    return streamer is generator or (issubclass(streamer, generator) and not is_of_the_program(streamer))
+
+
+async def _request(caller: Caller, model: Any, invoke: Callable[..., Any], settings: dict[str, Any], show: Any) -> Any:
+    """Make the request of ``model.invoke``. `show` is `id` if nobody is to see its words."""
+    listening = settings
+    manager = copy.copy(settings.get("run_manager"))
+    if manager is not None and show is not id:
+        manager.handlers = [*manager.handlers, _Words(show)]
+        listening = settings | {"run_manager": manager}
+    streams_alone = pinned.would_stream(model, settings, blocks=caller.blocks)
+    if streams_alone or not pinned.would_stream(model, listening, blocks=caller.blocks):
+        return await caller.wait(invoke(**listening))
+    if _stream_is_equivalent(model, settings, blocks=caller.blocks):
+        result = await caller.wait(invoke(**listening))
+        if pinned.is_anthropic(model) and model.output_version != "v1":
+            _as_invoked(result.generations[0].message)
+        return result
+    result = await caller.wait(invoke(**settings))
+    if len(result.generations) == 1:
+        show(str(result.generations[0].message.text))
+    return result
+
+
+async def generate(
+    caller: Caller, inner: Callable[..., Any], model: Any, messages: Any, *more: Any, **settings: Any
+) -> Any:
+    """Replaces the method behind ``model.invoke``."""
+    manager = settings.get("run_manager")
+    replayed = True
+
+    async def request(show: Any) -> Any:
+        nonlocal replayed
+        replayed = False
+        result = await _request(caller, model, functools.partial(inner, model, messages, *more), settings, show)
+        _report([first.message for first in result.generations[:1]])  # each has the usage of the whole request
+        return [[[answer.message, answer.generation_info] for answer in result.generations], result.llm_output]
+
+    answers, output = await _model(caller, model, messages, getattr(manager, "tags", ()), request)
+    if replayed and manager is not None and pinned.would_stream(model, settings, blocks=caller.blocks):
+        # Code that collects the tokens gets the recorded answer as one chunk.
+        chunk = ChatGenerationChunk(message=AIMessageChunk(**answers[0][0].model_dump(exclude={"type"})))
+        await caller.wait(manager.on_llm_new_token(chunk.text, chunk=chunk))
+    generations = [ChatGeneration(message=message, generation_info=info) for message, info in answers]
+    return await caller.ended(ChatResult(generations=generations, llm_output=output))
+
+
+async def stream_chunks(
+    caller: Caller,
+    inner: Callable[..., Any],
+    model: Any,
+    input: Any,  # noqa: A002 - LangChain's name
+    config: Any = None,
+    **more: Any,
+) -> Any:
+    """Replaces ``model.stream``. Returns all chunks."""
+
+    async def request(show: Any) -> Any:
+        found, chunks = [], inner(model, input, config, **more)
+        while (chunk := next(chunks, None) if caller.blocks else await anext(chunks, None)) is not None:
+            found.append(chunk)
+            show(str(chunk.text))
+        _report(found)
+        return found
+
+    tags = [*ensure_config(config)["tags"], *(model.tags or ())]
+    return await _model(caller, model, pinned.prompt_messages(model, input), tags, request)
+
+
+async def decide(caller: Caller, inner: Callable[..., Any], model: Any, *more: Any, **settings: Any) -> Any:
+    """Replaces ``invoke`` of a decision model."""
+
+    async def request(_: Any) -> Any:
+        return (await caller.wait(inner(model, *more, **settings))).model_dump()
+
+    answer = await _model(caller, model, [model.model, *more[:1]], [TAG_NOSTREAM], request)
+    return pinned.decisions_module().ClassifierResponse.model_validate(answer)

@@ -1,0 +1,262 @@
+"""Runs a node as a step that contains steps.
+
+Its result is ``[command, writes, blobs, held sends, *notes]``. If the node interrupts, the result is a dict with the
+question, and the attempt after the answer is another step. So waiting for an answer never reruns the node.
+"""
+
+# ruff: noqa: ANN401, TC002 - the values of any graph, and names for help()
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any, Final
+
+from langgraph.constants import START
+from langgraph.errors import ParentCommand
+from langgraph.types import Command
+
+from cleancut.adapters import Approval
+from cleancut.adapters.nested import nested_runs, own_transcript
+from cleancut.adapters.turns import Work
+from cleancut.adapters.values import Changes, stay_awake
+from cleancut.langgraph import pinned
+from cleancut.langgraph.inner_streams import StreamRecorder
+from cleancut.langgraph.memory import (
+    add_notes,
+    calls_so_far,
+    notes_of,
+    notes_of_nested_runs,
+    plain,
+)
+from cleancut.langgraph.message_ids import assign_ids
+from cleancut.langgraph.pinned import keys, only_writes
+from cleancut.langgraph.running import RUNNING
+from cleancut.langgraph.steps.caller import Caller
+from cleancut.langgraph.steps.inner_graphs import INNER_GRAPH, name_of_task
+from cleancut.langgraph.steps.interrupts import QUESTIONS, Interrupts, Outcome, outcome_of
+from cleancut.langgraph.values import Values, reach
+from cleancut.langgraph.writes import attach, check_targets, detached, kept, loaded, packed, unpacked
+from participant import Rejected, current
+from participant.agents.steps.rules import INNER
+
+_FEW: Final = 4
+_STREAM: Final = "stream"
+"""The note that holds a `StreamRecorder`'s record."""
+
+
+async def run_node(caller: Caller, inner: Callable[..., Any], task: Any, *more: Any, **settings: Any) -> Any:
+    """Replaces LangGraph's function that runs a task."""
+    with own_transcript() if caller.run.graph is None and caller.run.part.outer is None else nullcontext():
+        return await _Node(caller, task, lambda: inner(task, *more, **settings)).run()
+
+
+class _Node:
+    """One task of a superstep."""
+
+    def __init__(self, caller: Caller, task: Any, invoke: Callable[[], Any]) -> None:
+        self._caller = caller
+        self._run = caller.run
+        self._task = task
+        self._invoke = invoke
+        self._conf = task.config[keys.CONF]
+        self._channels = pinned.channels_of(task.config)
+        self._write = self._conf[keys.CONFIG_KEY_SEND]
+        self._outermost = self._run.part.outer is None and self._run.graph is not None
+        self._part = self._run.part.begin(task.name)
+        self._interrupts = Interrupts(caller, task.config, self._part)
+        self._replayed = True
+        self._parent_command: Command[Any] | None = None
+
+    async def run(self) -> Any:
+        run = self._run
+        task = self._task
+        only_input = task.name == START and only_writes(task)
+        if only_input:
+            with self._caller.ctx.lane("input of a graph"):
+                await self._caller.wait(self._invoke())
+            if not pinned.ensure_message_ids:
+                assign_ids(self._channels, task.writes, self._conf.get("run_id") if self._outermost else None)
+        where, place = await self._place()
+        with self._caller.ctx.lane(f"{where} {place}"):
+            notes = []
+            if not only_input:
+                await self._breakpoint("before")
+                notes = await self._steps(place)
+            if task.name != START or (self._outermost and not run.input_is_noted):
+                writes = [*task.writes, *(pinned.updates_of(self._parent_command) if self._parent_command else ())]
+                notes += add_notes(notes_of(writes, self._channels, run.state, run.recent, users=self._outermost))
+            self._part.end(task.writes if task.name != START else [], notes)
+            await self._breakpoint("after")
+        if self._parent_command:
+            raise ParentCommand(self._parent_command)
+        return next((value for name, value in task.writes if name == keys.RETURN), None)
+
+    async def _place(self) -> tuple[str, list[Any]]:
+        """The lane's prefix and the step's argument. Both are stored, and must be the same on replay."""
+        task = self._task
+        if name := await name_of_task(self._caller, task):
+            return task.name, [name]
+        namespace = self._conf["checkpoint_ns"]
+        place = [str(task.path), self._conf[keys.CONFIG_KEY_SCRATCHPAD].step if keys.NS_SEP in namespace else 0]
+        graph = self._conf.get(INNER_GRAPH)
+        if graph and (name := await graph.name(self._caller, task)):
+            return task.name, [*place, name]
+        return re.sub(r":[0-9a-f-]{36}", "", namespace), place
+
+    async def _breakpoint(self, when: str) -> None:
+        """Ask for approval if ``interrupt_before`` or ``interrupt_after`` names this node."""
+        name = self._task.name
+        nodes = getattr(self._run.graph, f"interrupt_{when}_nodes") if self._outermost else ()
+        if name == START or (nodes != "*" and name not in nodes):
+            return
+        answer = await self._caller.ask({when: name}, answer=bool | Approval)
+        if not getattr(answer, "approved", answer):
+            reason = getattr(answer, "reason", "")
+            raise Rejected(f"the graph was stopped {when} its node {name}" + (f": {reason}" if reason else ""))
+
+    async def _steps(self, place: list[Any]) -> list[Any]:
+        """Run or replay the node to its end, and return its notes."""
+        run = self._run
+        sends = []
+        result = await self._step(place)
+        while isinstance(result, dict):
+            sends += result["sends"]
+            self._part.notes = self._restore(result["notes"])
+            await self._interrupts.ask(*result["outcome"])
+            result = await self._step([*place, self._part.answers])
+        command, writes, blobs, held, *notes = result
+        self._caller.release([*sends, *held])
+        for _, ref in writes:
+            if self._outermost and ref[:1] == b"!":
+                loaded(self._caller.whole, ref)  # raises, as the checkpoint would, but with the value's name
+        if self._replayed:
+            self._task.writes.clear()
+            self._task.writes.extend(unpacked(run.serde, run.blobs, writes, blobs))
+            self._parent_command = loaded(self._caller.whole, command) if command else None
+            check_targets(self._task.writes, self._channels)
+        return self._restore(notes)
+
+    def _restore(self, recorded: list[Any]) -> list[Any]:
+        """Apply the notes of a replayed step. Returns those that belong to the transcript."""
+        notes = [note for note in recorded if note[0] != _STREAM]
+        if self._replayed:
+            add_notes(notes)
+            self._recorder().replay(next((note[2] for note in recorded if note[0] == _STREAM), b""))
+        return notes
+
+    def _recorder(self) -> StreamRecorder:
+        return StreamRecorder(self._task.config, self._run.serde, f"node {self._part.path}")
+
+    async def _step(self, place: list[Any]) -> Any:
+        self._replayed = True
+        try:
+            return await self._record(f"node {ascii(self._task.name)[1:-1][:100]}", self._body, place)
+        except Exception as error:
+            self._run.part.notes += add_notes(detached(error))
+            raise
+
+    async def _record(self, name: str, body: Callable[[], Awaitable[Any]], argument: object) -> Any:
+        """Take a step that runs again if a rollback has changed the graph's state."""
+        caller = self._caller
+        work = Work(caller.function(body), shown="()")
+        function = work.blocking if caller.blocks else work.awaiting
+        options = {"intent": self._run.state, "repeatable": True, "diverged": "again", "timeout": None}
+        return await caller.wait(caller.ctx.step(function, argument, name=name, **options))
+
+    async def _body(self) -> Any:
+        run = self._run
+        part = self._part
+        writes = self._task.writes
+        await self._caller.enter(part, self._channels)
+        recorder = self._recorder()
+        try:
+            with recorder.recording():
+                how, what = await self._attempt()
+                if how in QUESTIONS and self._must_wait_inside():
+                    how, what = await self._wait_inside(how, what)
+        except Exception as error:
+            attach(error, calls_so_far())  # a replay of this error does not reach the calls
+            raise
+        self._replayed = False
+        notes = [*part.notes]
+        if stream := recorder.record():
+            notes.append([_STREAM, "", stream])
+        if how in QUESTIONS:
+            return {"outcome": [how, plain(what)], "sends": part.settled, "notes": notes}
+        assign_ids(self._channels, writes)
+        # A subgraph writes the whole conversation. The result need not repeat what the state has.
+        long = any(isinstance(value, list | dict) and len(value) > _FEW for _, value in writes)
+        values = Values(run.serde, reach(run.refs.values(), run.blobs)[0] if long else {})
+        command = b""
+        if how == "parent":
+            self._parent_command = what
+            command = kept(values, what, self._channels, f"the command of node {self._task.name}")
+        return [command, *packed(values, writes, self._channels), part.held, *notes]
+
+    async def _attempt(self) -> Outcome:
+        """Call the node's function once."""
+        part = self._part
+        given = self._interrupts.next_attempt()
+        self._conf.update(given | {keys.CONFIG_KEY_SEND: self._send})
+        part.held[:] = part.settled
+        part.just_answered = False
+        with self._watching_context(), nested_runs(self._run.rules) as transcripts:
+            try:
+                how, what = await outcome_of(self._caller, self._invoke, given, part)
+            finally:
+                self._conf[keys.CONFIG_KEY_SEND] = self._write
+                part.notes += add_notes(notes_of_nested_runs(transcripts, f"{current().within} {part.answers}"))
+        if how == "unusable" and transcripts:  # asking again would repeat the tool calls of those runs
+            raise what
+        return self._interrupts.checked(how, what)
+
+    @contextmanager
+    def _watching_context(self) -> Iterator[None]:
+        """Keep the turn awake if the node changes the runtime context, since its record does not have that change."""
+        context = getattr(self._conf.get(keys.CONFIG_KEY_RUNTIME), "context", None)
+        if context is None or context is self._run.shared_context:
+            yield
+            return
+        watch = Changes(context)
+        try:
+            yield
+        finally:
+            if watch.found():
+                stay_awake()
+
+    def _must_wait_inside(self) -> bool:
+        """Whether the next attempt needs something of this step: subgraphs, tasks, keyed steps or questions.
+
+        Releases before 0.4.0 asked every question inside the step.
+        """
+        if self._interrupts.has_subgraph_state() or self._conf[keys.CONFIG_KEY_SCRATCHPAD].call_counter():
+            return True
+        step: Any = INNER.get()
+        if step.before is not None and "" in step.before.names.get(step.within, ()):  # questions have no name
+            return True
+        positions = step.calls.asked if step.calls else ()
+        return any(key or kind != "step" for kind, _, _, key in positions)
+
+    async def _wait_inside(self, how: str, what: Any) -> Outcome:
+        """Ask inside the step. A replay reruns the node, so each question is recorded: it may contain a fresh id."""
+
+        async def question() -> Any:
+            return plain(what)
+
+        while how in QUESTIONS:
+            with self._caller.ctx.lane("interrupts"):
+                recorded = await self._record("interrupt", question, self._part.answers)
+            await self._interrupts.ask(how, recorded)
+            how, what = await self._attempt()
+        return how, what
+
+    def _send(self, writes: Any) -> None:
+        """Write to the state, and credit the writes to the tools that are running here."""
+        self._write(writes)
+        tool = (RUNNING.get(None) or self._run).part
+        self._part.just_answered |= tool is self._part and any(name == keys.RESUME for name, _ in writes)
+        while tool.sent is not None and tool.outer is not None:
+            tool.sent += writes
+            tool = tool.outer

@@ -1,0 +1,153 @@
+"""Runs a call of a LangChain tool as a step."""
+
+# ruff: noqa: ANN401 - the values of any graph
+
+from __future__ import annotations
+
+import copy
+import functools
+from collections.abc import Callable
+from typing import Any, Final
+
+from langchain_core.messages import ToolMessage
+from langchain_core.runnables import ensure_config
+from langgraph.errors import ParentCommand
+from langgraph.types import Command
+
+from cleancut import adapters
+from cleancut.adapters import Line, calling, tool_step, tool_step_blocking
+from cleancut.adapters.inputs import Naming
+from cleancut.adapters.tools import ANSWERS, is_plain
+from cleancut.adapters.turns import setting
+from cleancut.langgraph import pinned
+from cleancut.langgraph.harmless import function_of, rule_of, shared_by
+from cleancut.langgraph.inner_streams import StreamRecorder
+from cleancut.langgraph.memory import (
+    ANSWERED,
+    add_notes,
+    as_json,
+    notes_of,
+    plain,
+)
+from cleancut.langgraph.pinned import keys, patch_configurable
+from cleancut.langgraph.steps.caller import Caller
+from cleancut.langgraph.steps.interrupts import QUESTIONS, Interrupts, outcome_of
+from cleancut.langgraph.values import Values
+from cleancut.langgraph.writes import attach, detached, kept, loaded, packed, unpacked
+from participant import current
+
+OUTCOME: Final = "langgraph outcome"
+
+
+async def run_tool(
+    caller: Caller, inner: Callable[..., Any], tool: Any, tool_input: Any, *more: Any, **settings: Any
+) -> Any:
+    """A tool's step has its outcome, what it has sent, and what it has written to the graph's state."""
+    config, call_id, run = ensure_config(settings.get("config")), settings.get("tool_call_id"), caller.run
+    try:
+        pinned.validate_arguments(tool, copy.copy(tool_input), call_id)
+    except (TypeError, ValueError):  # the tool refuses these arguments, so it does nothing that could be in doubt
+        return await caller.wait(inner(tool, tool_input, *more, **settings))
+    arguments = plain(pinned.without_injected(tool, tool_input))
+    rule = rule_of(tool, run.rules, blocks=caller.blocks)
+    step = functools.partial(tool_step_blocking if caller.blocks else tool_step, cut_off=rule, rules=run.rules)
+    if not caller.blocks:
+        step = functools.partial(step, in_thread=is_plain(function_of(tool)))
+    lane, part, text = call_id or str(caller.ctx.uuid()), run.part.begin(tool.name), as_json(arguments)
+    if not (call_id or run.stored):
+        lane = (
+            await Naming("call").name(
+                [tool.name, arguments], run.part.answers, blocks=caller.blocks, secret=run.may_encrypt
+            )
+            or lane
+        )
+    noted, show = call_id or f"~{lane}", current().stream if run.streams else id
+    part.shares = shared_by(tool, run.channels)
+
+    def write_again(writes: list[Any] | None) -> None:
+        if writes:
+            part.sent = unpacked(run.serde, {}, *writes)
+            config[keys.CONF][keys.CONFIG_KEY_SEND](part.sent)
+
+    async def attempt(given: dict[str, Any], number: int) -> Any:
+        live: list[Any] = []
+        recorder = StreamRecorder(config, run.serde, f"tool {tool.name}")
+
+        async def work() -> Any:
+            await caller.enter(part, run.channels)
+            mine, part.sent = {**settings, "config": patch_configurable(config, given)}, []
+            live[:] = [None]
+            try:
+                with recorder.recording():
+                    outcome = await outcome_of(caller, lambda: inner(tool, tool_input, *more, **mine), given, part)
+            except Exception as error:
+                if part.sent:
+                    attach(error, packed(Values(run.serde, {}), part.sent, run.channels))
+                raise
+            if not (ended := outcome[0] in {"value", "parent"}) and part.sent:  # it will write all that again
+                writes = pinned.pending_writes_of(config)
+                stay = [each for each in writes if not any(each is own for own in part.sent or ())]
+                writes.clear(), writes.extend(stay)
+            result: dict[str, Any] = {"sends": part.held if ended else []}
+            result[OUTCOME] = kept(caller.whole, [*outcome], run.channels, f"the result of tool {tool.name}")
+            if ended and part.sent:
+                result["writes"] = packed(Values(run.serde, {}), part.sent, run.channels)
+            if stream := recorder.record():
+                result["stream"] = stream
+            live[:] = result[OUTCOME], outcome
+            return result
+
+        answers = tuple(given[keys.CONFIG_KEY_SCRATCHPAD].resume) if given else ()
+        try:
+            with calling(noted, tool.name, text) as call, setting(ANSWERS, answers):
+                result = await caller.wait(step(tool.name, f"{lane} {number}", arguments, caller.function(work)))
+        except Exception as error:
+            written = detached(error)
+            write_again(None if live else written)
+            part.writes = part.sent or ()
+            raise
+        if not (isinstance(result, dict) and OUTCOME in result):  # it was cut off, or a person has settled it
+            return "value", pinned.tool_output(tool, result, call_id)
+        caller.release(result["sends"])
+        if not live:
+            write_again(result.get("writes"))
+            recorder.replay(result.get("stream", b""))
+        how, what = live[1] if live[:1] == [result[OUTCOME]] else loaded(caller.whole, result[OUTCOME])
+        call.begun = how in {"value", "parent"}
+        if call_id and call.begun and not live:
+            _address_to(call_id, what)
+        return how, what
+
+    asked = adapters.current_transcript().find(noted)
+    notes = add_notes([] if asked and asked.arguments == text else [["call", noted, text, tool.name]])
+    show(Line("call", text, tool.name))
+    with caller.ctx.lane(lane):
+        interrupts = Interrupts(caller, config, part)
+        while True:
+            how, what = await attempt(interrupts.next_attempt(), part.answers)
+            if how not in QUESTIONS:
+                break
+            await interrupts.ask(how, what)
+    update = pinned.updates_of(what) if isinstance(what, Command) else [("messages", what)] if call_id else []
+    results = [each for each in notes_of(update, run.channels, run.state, run.recent) if each[:2] == ["result", noted]]
+    add_notes(results := results or [["result", noted, "" if isinstance(what, Command) else str(what), tool.name]])
+    notes = [*(notes and notes + results), ["made", noted, ""], *[ANSWERED] * (ANSWERED in part.notes)]
+    part.end([*(part.sent or ()), *update], notes)
+    if how == "parent":
+        raise ParentCommand(what)
+    if isinstance(what, ToolMessage):
+        show(Line("result", str(what.text), tool.name))
+    return what
+
+
+def _address_to(call_id: str, outcome: Any) -> None:
+    """Make a recorded outcome answer this call. One that is reused after an undo has the id of the undone call."""
+    found: list[Any] = []
+    for part in outcome if isinstance(outcome, list) else [outcome]:
+        values = [value for _, value in pinned.updates_of(part)] if isinstance(part, Command) else [part]
+        for value in values:
+            found += value if isinstance(value, list) else [value]
+    results = [vars(item) if isinstance(item, ToolMessage) else item for item in found]
+    results = [fields for fields in results if isinstance(fields, dict) and "tool_call_id" in fields]
+    if results and all(fields["tool_call_id"] != call_id for fields in results):
+        results[-1]["tool_call_id"] = call_id
