@@ -145,7 +145,7 @@ class Cleancut(pinned.InProcessDurability):
                 name == leaf.id and isinstance(leaf, FunctionToolset | DynamicToolset)
             ):
                 return leaf
-            return DynamicToolset(lambda _: leaf, per_run_step=False, id=name)
+            return pinned.with_id(leaf, name)
 
         toolset = toolset.visit_and_replace(known)
         return super(Cleancut, of_run).for_agent(_WithToolsets(self.agent, toolset)).get_wrapper_toolset(toolset)

@@ -39,6 +39,7 @@ with FRAMEWORK.importing():
     from pydantic_ai.capabilities.abstract import leaf_capabilities
     from pydantic_ai.durable_exec import BaseDurabilityCapability
     from pydantic_ai.durable_exec._capability_operation import collect_capability_operations
+    from pydantic_ai.toolsets import AbstractToolset, DynamicToolset
 
 if TYPE_CHECKING:
     from pydantic_ai.agent import AbstractAgent
@@ -90,6 +91,15 @@ def capabilities_in(root: AbstractCapability[Any]) -> Iterator[AbstractCapabilit
         yield capability
         if isinstance(capability, WrapperCapability):
             yield from capabilities_in(capability.wrapped)
+
+
+def with_id(toolset: AbstractToolset[Any], name: str | None) -> DynamicToolset[Any]:
+    """Wrap any toolset in one that has an id and a class that durable engines accept."""
+    wrapper = DynamicToolset[Any](lambda _: toolset, per_run_step=False, id=name)
+    if not hasattr(wrapper, "_factory_toolset"):
+        # In 2.68 the wrapper forwards neither `for_run` nor `for_run_step`, so the run must hold the toolset itself.
+        vars(wrapper)["for_run"] = toolset.for_run
+    return wrapper
 
 
 class InProcessDurability(BaseDurabilityCapability[Any]):

@@ -4,9 +4,10 @@ import agents
 import pydantic_ai
 import pytest
 
-from cleancut import Participant, Rejected, SayWith, openai_agents
+from cleancut import Participant, Rejected, Say, SayWith, openai_agents
 from cleancut import pydantic_ai as pydantic_adapter
 from cleancut.testing import Cluster
+from participant.agents.messages import MessageRegistry, json_body
 from tests.waiting import until
 
 MODELS = {"fast": "small", "best": "large"}
@@ -56,6 +57,13 @@ async def test_settings_survive_a_restart_and_apply_to_one_message(rig, tmp_path
         await approve(host)
     requests = [(call.body["model"], *call.results) for call in rig.model.calls]
     assert requests == [("large",), ("large", "hello ann"), ("small",), ("small", "bye guest")]
+
+
+def test_settings_can_be_posted_as_json():
+    registry = MessageRegistry()
+    registry.add(Say)
+    body = json_body(b'{"text": "Hi.", "settings": {"user": "ann"}}')
+    assert registry.decode("SayWith", 1, body) == SayWith("Hi.", settings={"user": "ann"})
 
 
 async def test_a_kind_without_configure_rejects_settings():

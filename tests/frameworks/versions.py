@@ -13,6 +13,7 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
+from tests.frameworks.compare import programs_of
 from tests.lowest import ROOT, at_lower_bound
 
 FRAMEWORKS = ("langgraph", "pydantic-ai", "openai-agents")
@@ -24,6 +25,7 @@ USED_BY_PROGRAMS = {
 }
 # The adapter also has hooks in these packages, which are released together with LangGraph.
 WITH_OLDEST_LANGGRAPH = ("langchain-core==1.4.0", "langgraph-checkpoint==4.1.0", "langgraph-prebuilt==1.1.0")
+REFUSED_BY_OLDEST = {"message_that_a_tool_enqueues": "pydantic-ai 2.68 refuses ctx.enqueue() in any durable engine"}
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 
 
@@ -53,8 +55,13 @@ def compare(folder: Path, age: str, framework: str, kills: str) -> bool:
     show_version = f"from importlib.metadata import version; print('=== {age}: {package}', version('{package}'))"
     subprocess.run([python, "-c", show_version], check=True)
     module = f"tests.frameworks.compared_{framework.replace('-', '_')}"
-    command = [python, "-m", "tests.frameworks.compare", module, "--kills", kills]
+    command = [python, "-m", "tests.frameworks.compare", "--kills", kills, module]
     if age == "oldest":
+        for name in programs_of(module):
+            if name in REFUSED_BY_OLDEST:
+                print(f"{name}: skipped, {REFUSED_BY_OLDEST[name]}", flush=True)
+            else:
+                command.append(name)
         command.append("--skip-unavailable")
     return subprocess.run(command, cwd=ROOT, check=False).returncode == 0
 
