@@ -25,6 +25,7 @@ from protocol.channels.fifo import digest_text
 from protocol.control.messages import (
     AbortEpoch,
     Consult,
+    Consulted,
     EpochCommitted,
     Heartbeat,
     Ingest,
@@ -40,6 +41,7 @@ from protocol.control.messages import (
     decode_from_coordinator,
     encode_control,
 )
+from protocol.control.operator_requests import SaveOutsideEdits
 from protocol.epochs.digests import digest, snapshot_key
 from protocol.epochs.documents import encode_local_snapshot
 from protocol.epochs.manifest import AgentSnapshot, IncomingCut, LocalSnapshot, OutgoingCut
@@ -394,6 +396,10 @@ class Scripted:
                 async for received in socket:
                     if received.type is aiohttp.WSMsgType.BINARY:
                         message = decode_from_coordinator(received.data)
+                        if isinstance(message, Consult) and isinstance(message.what, SaveOutsideEdits):
+                            body = b'{"failures":[]}'
+                            await self.send(Consulted(session=message.session, request=message.request, body=body))
+                            continue
                         if isinstance(message, Ingest | Inspect | Consult):
                             return  # it hangs up, so nobody waits for an answer
                         await self._take(message)
