@@ -49,10 +49,7 @@ async def take_undone(
         return Reuse(doubt="not all arguments and objects are known to be the same")
     notes = REUSED + old.token
     if files and context.host.files is not None:
-        written = await files_of(context).manager.steps.write_again(context, call, token, files)
-        if written is None:
-            return Reuse(doubt="the undo has reverted files that it may have written, which cannot be restored")
-        if not written:
-            return Reuse()  # the workspace is this step's input, so it is another step
+        if not await files_of(context).manager.steps.write_again(context, call, token, files):
+            return Reuse(doubt="the files that it may have written have changed since, or cannot be restored")
         notes += f"\n{call.files}"
     return Reuse(result=result, notes=notes)

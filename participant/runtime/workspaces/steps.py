@@ -217,28 +217,29 @@ class StepHooks:
             note = UNATTRIBUTED if step in self._overlapped else msgspec.json.encode(written).decode()
             call.files += f"\n{WROTE}{note}"
 
-    async def write_again(self, context: Context, call: StepCall, token: str, note: str) -> bool | None:
-        """Make the changes of an undone step as those of `call`, without calling its function.
+    async def write_again(self, context: Context, call: StepCall, token: str, note: str) -> bool:
+        """Make the changes of an undone step as those of `call`, path by path, without calling its function.
 
-        Returns False if the folders are not as that step found them, and None if its changes are unknown or lost.
+        Returns False if they are unknown or lost, or if one of their paths has changed in another way.
         """
         if note == UNATTRIBUTED:
-            return None
-        written = written_trees(note)
-        present = await self._folders.for_all(ChangeTracker.present_tree)
-        # A shared folder still has the result if a crash has interrupted this method.
-        if any(present.get(name) not in trees for name, trees in written.items()):
             return False
+        written = written_trees(note)
+
+        def conflicts(tracker: ChangeTracker) -> bool:
+            return tracker.name in written and tracker.conflicts_with(written[tracker.name])
 
         def write(tracker: ChangeTracker) -> None:
             if tracker.name in written:
                 tracker.write(written[tracker.name])
 
         try:
+            if any((await self._folders.for_all(conflicts)).values()):
+                return False
             await self.call(context, call, token, call.function, lambda _: self._folders.for_all(write))
         except LOST:
             call.files = ""
-            return None
+            return False
         call.files = f"{call.files.splitlines()[0]}\n{WROTE}{note}"
         return True
 

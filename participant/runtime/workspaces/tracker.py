@@ -245,6 +245,10 @@ class ChangeTracker:
             self.copy.write_note()
         return self.copy.tree
 
+    def conflicts_with(self, change_set: ChangeSet) -> bool:
+        """Whether `write` would have to leave a path out. Raises one of `LOST`."""
+        return bool(merge.apply(self._store, change_set, self.present_tree()).conflicts)
+
     def write(self, change_set: ChangeSet) -> None:
         """Apply a change set as the work of the running step. Raises one of `LOST`."""
         self.copy.checkout(merge.apply(self._store, change_set, self.present_tree()).tree, "")

@@ -272,17 +272,30 @@ class SharedPrinter(Printer, kind="shared", undo=3):
 
 
 @pytest.mark.parametrize("agent", ["printer/ann", "shared/ann"])
-async def test_a_reused_step_writes_its_files_again_and_on_other_files_it_is_another_step(agent):
+async def test_a_reused_step_writes_its_files_again_although_other_files_differ(agent):
     async with Cluster(hosts=[Printer, SharedPrinter]) as team:
-        for cents, paid in ((5, [5]), (5, [5]), (5, [5]), (6, [5, 6])):
+        for cents in (5, 5, 6, 7):
             await team.epoch()
-            assert (await team.call(agent, Do("", cents)), Bank.paid) == (str(cents), paid)
+            assert (await team.call(agent, Do("", cents)), Bank.paid) == ("5", [5])
             await team.restore()
             await team.wait_quiet()
             invoice = team[agent].files.path / "invoice"
-            assert (invoice.read_text(), Bank.paid) == (str(cents), paid), "the turn was replayed"
+            assert (invoice.read_text(), Bank.paid) == ("5", [5]), "the turn was replayed"
+            assert invoice.with_name("amount").read_text() == str(cents)
             await team.undo(agent)
             assert not invoice.exists()
+
+
+async def test_a_payment_whose_own_file_has_changed_is_in_doubt_and_overwrites_nothing():
+    async with Cluster(hosts=[Printer]) as team:
+        await team.call("printer/ann", Do(""))
+        await team.undo("printer/ann")
+        invoice = team["printer/ann"].files.path / "invoice"
+        invoice.write_text("by hand")
+        await team.send("printer/ann", Do(""))
+        await team.idle()
+        assert (len(team.participant_of("printer/ann").parked), Bank.paid) == (1, [5])
+        assert invoice.read_text() == "by hand"
 
 
 async def test_what_the_handler_wrote_before_a_payment_does_not_make_it_another_payment():
