@@ -7,6 +7,9 @@ Shards go at once to the members that host their kind and lack their fair share,
 The member loads them first, and the ledger places them afterwards. So code that does not fit their state costs nothing:
 they stay suspended, and the status says why.
 
+A member *declines* shards with an agent that it could only carry as bytes. They are then offered to the other hosts. When
+none is left to try, they are offered again as a last resort, so that only this agent waits.
+
 `Undeclared` finds agents that messages wait for, of a kind that participants take and none declares. A taker begins them.
 
 They are then placed by name, as if they had been taken over from a participant that never came. If it comes after all, it
@@ -78,6 +81,8 @@ class Handovers:
         """Each part as this leader has first seen it."""
         self._failures: dict[tuple[int, int], tuple[Instant, str]] = {}
         """Sessions of part and member -> when it is tried again, and why it failed."""
+        self._declined: set[tuple[int, int]] = set()
+        """Sessions of part and member."""
         self._since: dict[tuple[int, int], Instant] = {}
         """Sessions of part and member -> since when both are there."""
         self._awaited: set[int] = set()
@@ -135,7 +140,10 @@ class Handovers:
         if attempt is None or attempt.order.ticket != message.ticket or attempt.loaded:
             return
         pair = attempt.order.part.key, lease.session
-        if message.failure:
+        if message.declined and not attempt.order.last_resort:
+            self._declined.add(pair)
+            self.ended(lease.session)
+        elif message.failure:
             cause = sentence(f"{lease.participant} cannot load them: {message.failure}")
             self._failures[pair] = Instant(now + RESUME_RETRY_NS), cause
             self.ended(lease.session)
@@ -244,6 +252,7 @@ class Handovers:
         pairs = [(part.key, record.session) for part in state.suspended for record in members]
         self._since = {pair: self._since.get(pair, now) for pair in pairs}
         self._failures = {pair: failure for pair, failure in self._failures.items() if pair in self._since}
+        self._declined.intersection_update(pairs)
         loading = {attempt.order.part.key for attempt in self._attempts.values()}
         not_ready = frozenset(self._context.leases.not_ready())
         self._awaited.clear()
@@ -306,7 +315,19 @@ class Handovers:
     def _not_failed(
         self, part: SuspendedPart, members: list[ParticipantRecord], now: Instant
     ) -> list[ParticipantRecord]:
+        if self._declined and not self._all_hosts_tried(part):
+            members = [record for record in members if (part.key, record.session) not in self._declined]
         return [each for each in members if self._failures.get((part.key, each.session), (now, ""))[0] <= now]
+
+    def _all_hosts_tried(self, part: SuspendedPart) -> bool:
+        """Whether each member that could take shards of a part has declined them, or has failed to load them."""
+        kinds = set((part.shards - part.bound).kinds)
+        for member in self._context.ledger.state.topology.members:
+            pair = part.key, member.session
+            has_tried = pair in self._declined or pair in self._failures
+            if not has_tried and self._able(member.session) and not kinds.isdisjoint(member.hosts):
+                return False
+        return True
 
     def _waited(self, part: SuspendedPart, record: ParticipantRecord, now: Instant) -> bool:
         former = self._context.ledger.participants.by_session(part.session)
@@ -341,6 +362,7 @@ class Handovers:
             shards=shards,
             elapsed_ns=context.ages.of(epoch_started(part.epoch), now) or 0,
             ancestry=context.ledger.lineage.ancestry,
+            last_resort=(part.key, record.session) in self._declined,
         )
         self._attempts[record.session] = _Attempt(order, adopt)
         context.send(record.session, order)

@@ -1,7 +1,8 @@
 """State that the code in this process cannot read is carried as bytes. Pure.
 
 An agent is carried if its saved state has a higher version than its class. A kind without a class here counts as
-version 0 (`MissingKind`), so the same rule covers it.
+version 0 (`MissingKind`), so the same rule covers it. An agent on demand is also carried if its class has the right
+version but cannot decode the state, or if it has outputs for a sink that this process lacks.
 
 A carried agent runs no turn and answers no read. It collects messages, and epochs save it with its own state version.
 Its record is therefore an ordinary one, which compatible code loads as usual.
@@ -27,6 +28,8 @@ class CarriedState(msgspec.Struct, frozen=True):
 
     version: int
     fields: dict[str, SavedField]
+    problem: str = ""
+    """Why code of this same version cannot run it; empty if it needs a newer version."""
 
     def digests(self) -> dict[str, list[str]]:
         """The digests in each field that has any. Without the class, each of them may name a workspace tree."""

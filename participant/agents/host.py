@@ -47,7 +47,7 @@ from participant.agents.failures.policies import (
     Stopped,
 )
 from participant.agents.failures.retries import Fired, Retries, as_timer
-from participant.agents.loading import load_fields
+from participant.agents.loading import load_fields, needs_other_code
 from participant.agents.message_types import nearest
 from participant.agents.messages import JSON_PREFIX, RESERVED_PREFIX, encode_envelope
 from participant.agents.migration_turn import (
@@ -67,7 +67,7 @@ from protocol.calls import UNDO_PREFIX
 from protocol.envelope import BY_START, MIGRATION_TYPE, Envelope
 from protocol.envelope import START_TYPE as START_TYPE  # noqa: PLC0414 - others take it from here
 from protocol.epochs.journal import FinishedStep, OpenQuestion
-from protocol.errors import LocalProtocolError, UndecodableMessage, describe
+from protocol.errors import LocalProtocolError, RecoveryError, UndecodableMessage, describe
 from protocol.headers import RETRY_OF
 from protocol.ids import MESSAGE_ID_BYTES, AgentId
 
@@ -222,6 +222,7 @@ class AgentHost:
         """It only holds outputs (`participant.agents.forgetting`)."""
         self.state = agent._cc_state  # noqa: SLF001 - the agent's state is ours
         self.state.adopt(clock)
+        self.state.known_defaults = registry.state_defaults
         self.state_is_logged = False
         """A replay of the log of turns finds this state without this code (`participant.agents.logged_state`)."""
         self.unmigrated: OldState | None = None
@@ -619,7 +620,7 @@ class AgentHost:
         if self.must_carry(version):
             self.carry(CarriedState(version, dict(fields)))
         elif migrate or version in {NO_STATE, self.agent.state_version} or self.migrating:
-            self.take_state(fields, version, allowed)
+            self._take_or_carry(fields, version, allowed)
         else:
             self.unmigrated = OldState(version, dict(fields))
         self.timers, self.timer_keys = [], None
@@ -640,6 +641,14 @@ class AgentHost:
         self.wait_until = 0
         self.retries = Retries()
 
+    def _take_or_carry(self, fields: Mapping[str, SavedField], version: int, allowed: PickleAllowed | None) -> None:
+        try:
+            self.take_state(fields, version, allowed)
+        except RecoveryError as error:
+            if not (self.may_carry_own_version and needs_other_code(self.agent, fields, version, allowed)):
+                raise
+            self.carry(CarriedState(version, dict(fields), str(error).removeprefix(f"agent {self.id}: ")))
+
     def take_state(self, fields: Mapping[str, SavedField], version: int, allowed: PickleAllowed | None) -> None:
         """Make saved fields the agent's state, now or by a migration as its next turn. Raises as `load`."""
         self.unmigrated = None
@@ -654,6 +663,19 @@ class AgentHost:
     def must_carry(self, version: int) -> bool:
         """Whether state of this version is carried instead of loaded."""
         return self.may_carry and version > self.agent.state_version
+
+    @property
+    def may_carry_own_version(self) -> bool:
+        """Whether it may be carried although the version fits. Refusing an agent on demand would refuse whole shards."""
+        return self.may_carry and self.on_demand
+
+    def carry_loaded_state(self, problem: str) -> None:
+        """Carry the state that the fields hold, because the agent turns out to need other code."""
+        from participant.agents.logged_state import committed_fields
+
+        fields = committed_fields(self.agent)
+        assert fields is not None, "no limit was given"
+        self.carry(CarriedState(self.agent.state_version, fields, problem))
 
     def carry(self, state: CarriedState) -> None:
         """Keep state that the class cannot read. The agent runs no turn in this process."""
@@ -678,7 +700,7 @@ class AgentHost:
 
     @property
     def lacks_code(self) -> bool:
-        """Whether this process cannot run the agent, because its class is missing or too old."""
+        """Whether this process cannot run the agent, because its class is missing or incompatible."""
         return self.carried is not None or isinstance(self.agent, MissingKind)
 
     @property
@@ -696,7 +718,7 @@ class AgentHost:
     @property
     def must_succeed(self) -> bool:
         """Whether the message at the head is tried until it succeeds, before any other."""
-        return self.beginning or (self.undo is not None and self.undo.is_bound())
+        return self.beginning or self.state.would_lose_fields or (self.undo is not None and self.undo.is_bound())
 
     @property
     def may_have_slept(self) -> bool:

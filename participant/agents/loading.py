@@ -143,6 +143,21 @@ def check_fields(
         load_fields(agent, fields, state_version, allowed)
 
 
+def needs_other_code(
+    agent: Agent, fields: Mapping[str, SavedField], version: int, allowed: PickleAllowed | None
+) -> bool:
+    """Whether a class cannot decode state of its own version. Its ``restore`` does not count, since that is retried."""
+    if version != agent.state_version:
+        return False
+    if allowed is None and any(field.serializer == "cloudpickle" for field in fields.values()):
+        return False  # carrying would sign pickles that this process does not trust
+    try:
+        check_fields(type(agent), agent.id, fields, version, allowed)
+    except RecoveryError:
+        return True
+    return False
+
+
 def stand_in(cls: type[Agent], agent_id: str) -> Agent:
     """An agent that only holds fields. Neither its ``__init__`` nor its ``restore`` is called."""
     agent = cls.__new__(cls)

@@ -37,18 +37,24 @@ _pairs: Final = msgspec.msgpack.Decoder(list[tuple[msgspec.Raw, msgspec.Raw]]).d
 
 def committed_state(agent: Agent) -> bytes:
     """The encoded `OldState` from before the open turn; empty: it is larger than `LOGGED_STATE_BYTES_MAX`."""
+    fields = committed_fields(agent, LOGGED_STATE_BYTES_MAX)
+    return b"" if fields is None else msgspec.msgpack.encode(OldState(agent.state_version, fields))
+
+
+def committed_fields(agent: Agent, bytes_max: float = float("inf")) -> dict[str, SavedField] | None:
+    """The encoded fields from before the open turn; None if they have more than `bytes_max`."""
     fields = dict(agent._cc_state.unknown)  # noqa: SLF001 - the agent's state is ours
-    room = LOGGED_STATE_BYTES_MAX - sum(len(segment) for field in fields.values() for segment in field.segments)
+    room = bytes_max - sum(len(segment) for field in fields.values() for segment in field.segments)
     if room < 0:
-        return b""
+        return None
     for name, cell in agent._cc_cells.items():  # noqa: SLF001 - the agent's state is ours
         pieces = []
         for piece in _pieces(cell):
             if (room := room - len(piece)) < 0:
-                return b""
+                return None
             pieces.append(piece)
         fields[name] = SavedField(cell.shape, cell.serializer, [b"".join(pieces)] if pieces else [])
-    return msgspec.msgpack.encode(OldState(agent.state_version, fields))
+    return fields
 
 
 def _pieces(cell: Any) -> Iterator[bytes]:  # noqa: ANN401 - any cell

@@ -108,6 +108,8 @@ class MessageRegistry:
         self.fields_elsewhere: dict[str, set[str]] = {}
         """By message name, the fields that other versions of the code have. Ignoring one needs no warning, because a
         message reaches its handler only if such a field has its default (`participant.agents.versions.policy`)."""
+        self.state_defaults: set[bytes] = set()
+        """Shared by all agents here as their `AgentState.known_defaults`."""
         self.hasher: Final = blake3()
         """Used again for the id of each message, since making one is slow. Only the participant's event loop may use
         it."""

@@ -46,7 +46,9 @@ class Arrivals:
         order = self.order
         if order is not None and order.ticket == event.ticket:
             self._loaded = event
-            answer = ResumeReady(session=order.session, ticket=order.ticket, failure=event.failure[:4096])
+            answer = ResumeReady(
+                session=order.session, ticket=order.ticket, failure=event.failure[:4096], declined=event.declined
+            )
             out.append(SendControl(message=answer))
 
     def loaded_before(self, order: Resume, event: SuspendedLoaded) -> None:

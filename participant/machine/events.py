@@ -157,6 +157,8 @@ class SuspendedLoaded(Plain, frozen=True, kw_only=True):
     """Outside input with tokens that the agents have received."""
     failure: str = ""
     """Why the agents cannot be loaded; "": they are loaded."""
+    declined: bool = False
+    """See `ResumeReady.declined`."""
 
 
 class LeaveRequested(Plain, frozen=True, kw_only=True):

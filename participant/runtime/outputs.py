@@ -212,21 +212,22 @@ class OutputDelivery(Part):
         return self._outbox.newest
 
     def check(self, hosts: Iterable[AgentHost]) -> None:
-        """Check before a restore that each output of these agents has a sink here.
+        """Check that each output of these loaded agents has a sink here. An agent on demand is carried otherwise.
 
         Raises:
-            RecoveryError: A sink is missing. The error names agent and sink.
+            RecoveryError: A sink of another agent is missing. The error names agent and sink.
         """
         for host in hosts:
-            if self._keeps_outputs(host):
+            missing = [output.sink for output in host.outputs.values() if output.sink not in self._sinks]
+            if not missing or self._keeps_outputs(host):
                 continue
-            for output in host.outputs.values():
-                if output.sink not in self._sinks:
-                    known = ", ".join(sorted(self._sinks)) or "none"
-                    raise RecoveryError(
-                        f"agent {host.id} holds outputs for sink {output.sink!r}, and {self._participant} has no such sink "
-                        f"(its sinks: {known})"
-                    )
+            known = ", ".join(sorted(self._sinks)) or "none"
+            problem = (
+                f"holds outputs for sink {missing[0]!r}, and {self._participant} has no such sink (its sinks: {known})"
+            )
+            if not host.may_carry_own_version:
+                raise RecoveryError(f"agent {host.id} {problem}")
+            host.carry_loaded_state(f"it {problem}")
 
     def _keeps_outputs(self, host: AgentHost) -> bool:
         """Whether an agent's outputs wait for its next host: it does not run here, and one of its sinks is missing."""

@@ -229,6 +229,7 @@ class Wiring(ABC):
         self.roster.serve(self._parts)
 
     def _awake(self, agent: str) -> None:
+        self.roster.woken(agent)
         self.replies.look_again(agent)
         self.release.woken(agent)
 
@@ -242,6 +243,7 @@ class Wiring(ABC):
         )  # fmt: skip
         self.epoch_writer.write_files, self.forgetting.files_forgotten = service.write, service.forgotten
         self.roster.on_files = None
+        self.roster.add_workspaces = service.added
         self.roster.save_outside_edits = self.operator_answers.save_outside_edits = service.save_outside_edits
         self.alerts.sources += (service.alerts,)
         self._parts.append(service)

@@ -96,8 +96,6 @@ def form_of(record: AgentSnapshot) -> tuple[object, ...]:
 def waking(host: AgentHost, record: AgentSnapshot) -> AgentHost:
     """Let a new host stand for a sleeping agent."""
     host.stored = record
-    if host.must_carry(record.state_version):
-        host.track_files()  # before the host enters the roster
     host.away = host.slept_in = turn_of(record)
     host.descend(record.was or record.id)
     host.has_done(record.ledgers)

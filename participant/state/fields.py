@@ -20,7 +20,7 @@ Long lists and dicts are the exception (`participant.state.long.values`).
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextvars import ContextVar
 from types import GenericAlias
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, cast, overload
@@ -70,6 +70,16 @@ is told from the next turn, which may be open by then."""
 _step_watch: Final = STEP_WATCH.get
 
 
+class RecordExtras(Protocol):
+    """Keeps the unknown fields of an agent's records (`participant.state.preserving`)."""
+
+    def clear(self) -> None:
+        """Forget the records that the last turn has decoded."""
+
+    def check_commit(self) -> None:
+        """Raise `Unsavable` if the prepared changes may lose an unknown field."""
+
+
 class AgentState:
     """The fields of one agent and whether a turn is open."""
 
@@ -81,11 +91,13 @@ class AgentState:
         "changes",
         "clock",
         "kept",
+        "known_defaults",
         "logged",
         "open",
         "record_extras",
         "touched",
         "unknown",
+        "would_lose_fields",
     )
 
     def __init__(self, agent_id: str, specs: Iterable[tuple[Field[Any], Serializer]]) -> None:
@@ -105,9 +117,12 @@ class AgentState:
         self.cells: dict[str, Any] = {spec.name: spec.make_cell(self, serializer) for spec, serializer in specs}
         self.unknown: tuple[tuple[str, Any], ...] = ()
         """The name and `SavedField` of each saved field that the class lacks. They are written back unchanged."""
-        self.record_extras: dict[int, tuple[object, dict[str, Any]]] | None = None
-        """The records that the turn has decoded, by ``id``, with their unknown fields (`participant.state.preserving`).
-        None unless the agent has loaded such a record."""
+        self.record_extras: RecordExtras | None = None
+        """None unless the agent has loaded a record with an unknown field."""
+        self.known_defaults: Container[bytes] = ()
+        """The `default_key` of the record fields that other versions of the code have."""
+        self.would_lose_fields = False
+        """The last turn could not commit without losing an unknown field, so it has to wait for other code."""
 
     def adopt(self, clock: CutClock) -> None:
         """Make what ``__init__`` set the first committed state, on the participant's clock.
@@ -145,8 +160,9 @@ class AgentState:
         """Open a turn."""
         assert not self.open, "one turn at a time per agent"
         self.open = True
-        if self.record_extras:
+        if self.record_extras is not None:
             self.record_extras.clear()
+            self.would_lose_fields = False
         if self.kept.references:
             self.kept.begin()
 
@@ -157,7 +173,7 @@ class AgentState:
             Unsavable: A value grew in place into something that cannot be saved; the turn is still open, nothing changed.
         """
         touched = self.touched
-        if len(touched) == 1 and not self.logged:
+        if len(touched) == 1 and not self.logged and self.record_extras is None:
             # Most turns write one field, and the loops below would cost more than its change.
             cell = touched[0]
             cell.prepare()
@@ -166,6 +182,8 @@ class AgentState:
         elif touched:
             for cell in touched:
                 cell.prepare()
+            if self.record_extras is not None:
+                self.record_extras.check_commit()
             if self.logged:
                 self.changes = [change for cell in touched if (change := cell.change()) is not None]
             for cell in touched:

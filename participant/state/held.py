@@ -45,6 +45,8 @@ def commit_and_keep(state: AgentState) -> None:
     """As `AgentState.commit`. Then open the next turn, with the working copies that the handler may hold."""
     for cell in state.touched:
         cell.prepare()
+    if state.record_extras is not None:
+        state.record_extras.check_commit()
     state.changes = [change for cell in state.touched if state.logged and (change := cell.change()) is not None]
     touched, state.touched = state.touched, []
     for cell in touched:

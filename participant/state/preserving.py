@@ -1,8 +1,11 @@
 """Preserves unknown fields of the records inside an agent's state, such as a new field of a dataclass in a list. Pure.
 
-As in protobuf, unknown fields belong to the decoded object. They stay with it when a turn changes or moves it, and a
-record that the turn constructs has none. An agent switches to `PreservingForm` only when it loads such a field, because
-that form encodes a whole value for each change.
+As in protobuf, unknown fields belong to the decoded object. They stay with it when a turn changes or moves it, and are
+deleted with it. But a copy, as from ``dataclasses.replace``, cannot be told from an unrelated new record. So a turn does
+not commit if it both drops a record with an unknown value and writes one of the same class without that field.
+
+An agent switches to `PreservingForm` only when it loads such a field, because that form encodes a whole value for each
+change.
 """
 
 # ruff: noqa: ANN401 - values of any declared type, and their committed forms
@@ -10,18 +13,22 @@ that form encodes a whole value for each change.
 from __future__ import annotations
 
 import dataclasses
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from participant.state.encoding.fingerprints import default_key, fingerprint
 from participant.state.encoding.model_fields import TYPE, VALUE
 from participant.state.encoding.models import is_pydantic
 from participant.state.encoding.schema import UnknownFieldsError
 from participant.state.forms import BlocksForm, WholeForm
+from participant.state.keyed_state import KeyedState
 from participant.state.long.blocks import Blocks, joined_blocks
 from participant.state.long.split import as_blocks
 from participant.state.long.values import LongCell
 from participant.state.warn_once import warn_once
+from protocol.errors import Unsavable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -36,41 +43,115 @@ def preserve_record_fields(state: AgentState) -> None:
     """Switch all of an agent's fields that hold records, since a turn may move a record from one field to another."""
     if state.record_extras is not None:
         return
-    state.record_extras = {}
+    extras = _Extras(state)
+    state.record_extras = extras
     for cell in state.cells.values():
         form: Any = getattr(cell, "form", None)
         if type(form) in {WholeForm, BlocksForm} and cell.spec.schema.has_records:
-            cell.form = PreservingForm(form, cell.spec.schema, state)
+            cell.form = PreservingForm(form, cell.spec.schema, extras)
             if isinstance(cell, LongCell):
                 cell.keep_whole()
+
+
+class _Census:
+    """The records in some committed forms."""
+
+    def __init__(self) -> None:
+        self.records: Counter[tuple[type, frozenset[str], bytes]] = Counter()
+        """By class, saved field names and fingerprint."""
+        self.unknown: Counter[tuple[type, frozenset[str], str, bytes]] = Counter()
+        """By the record's class and keys (for a TypedDict), and the unknown field's name and fingerprint."""
+
+    def add(self, form: PreservingForm, stored: object) -> None:
+        if not isinstance(stored, bytes | Blocks):
+            return  # not set, or deleted
+        data = form.joined(stored)
+        value = form.schema.decode(data)
+        for record, fields in _records_in(value, msgspec.msgpack.decode(data)):
+            self.records[type(record), frozenset(fields), fingerprint(fields)] += 1
+        for record, extras in _extras_in(value, data, form.schema.unknown_fields(data, value)):
+            keys = frozenset(record if isinstance(record, dict) else ())
+            self.unknown.update((type(record), keys, name, fingerprint(item)) for name, item in extras.items())
+
+
+class _Extras:
+    """The `RecordExtras` of one agent."""
+
+    def __init__(self, state: AgentState) -> None:
+        self.state = state
+        self.decoded: dict[int, tuple[object, dict[str, Any]]] = {}
+        """The records that the turn has decoded, by ``id``, with their unknown fields."""
+
+    def clear(self) -> None:
+        self.decoded.clear()
+        # Immutable values are cached across turns, so their records would not be decoded again.
+        for cell in self.state.cells.values():
+            if isinstance(getattr(cell, "form", None), PreservingForm) and not cell.mutable:
+                cell.drop()
+                if isinstance(cell, KeyedState):
+                    cell.live.clear()
+
+    def check_commit(self) -> None:
+        before = _Census()
+        after = _Census()
+        for cell in self.state.touched:
+            for form, old, new in _prepared_changes(cell):
+                if old != new:
+                    before.add(form, old)
+                    after.add(form, new)
+        written = {(cls, names) for cls, names, _ in after.records - before.records}
+        for cls, keys, name, value in before.unknown - after.unknown:
+            if default_key(cls.__name__, name, value) in self.state.known_defaults:
+                continue
+            # All TypedDicts have the class dict, so only common keys relate two of them.
+            if any(other is cls and name not in names and (not keys or keys & names) for other, names in written):
+                self.state.would_lose_fields = True
+                raise Unsavable(
+                    self.state.agent_id,
+                    name,
+                    cls.__name__,
+                    "the turn replaces a record that has this field, which its class lacks, so the value would be lost. "
+                    "Run code that has the field, or raise state_version, with a migration that deletes it",
+                )
+
+
+def _prepared_changes(cell: Any) -> Iterator[tuple[PreservingForm, object, object]]:
+    """The old and new committed forms of a field whose turn is about to commit."""
+    form = getattr(cell, "form", None)
+    if not isinstance(form, PreservingForm):
+        return
+    if isinstance(cell, KeyedState):
+        for key, prepared in cell.prepared.items():
+            yield form, cell.data.get(key), prepared
+    else:
+        yield form, cell.stored, cell.prepared
 
 
 class PreservingForm:
     """A `Form` that wraps another, and writes the unknown fields of the records that it has decoded back."""
 
-    def __init__(self, form: Any, schema: Schema, state: AgentState) -> None:
+    def __init__(self, form: Any, schema: Schema, extras: _Extras) -> None:
         self._form = form
-        self._schema = schema
-        self._state = state
+        self.schema = schema
+        self._extras = extras
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._form, name)
 
     def load(self, stored: bytes | Blocks) -> Any:
-        data = self._joined(stored)
-        value = self._schema.decode(data)
-        if self._state.in_turn():
-            assert self._state.record_extras is not None
-            for record, extras in _extras_in(value, data, self._schema.unknown_fields(data, value)):
-                self._state.record_extras[id(record)] = (record, extras)
+        data = self.joined(stored)
+        value = self.schema.decode(data)
+        if self._extras.state.in_turn():
+            for record, extras in _extras_in(value, data, self.schema.unknown_fields(data, value)):
+                self._extras.decoded[id(record)] = (record, extras)
         return value
 
     def save(self, value: Any, agent: str, path: str) -> Any:
         stored = self._form.save(value, agent, path)
-        remembered = self._state.record_extras
+        remembered = self._extras.decoded
         if not remembered:
             return stored
-        plain = msgspec.msgpack.decode(self._joined(stored))
+        plain = msgspec.msgpack.decode(self.joined(stored))
         found = [(record, fields) for record, fields in _records_in(value, plain) if id(record) in remembered]
         for record, fields in found:
             for name, item in remembered[id(record)][1].items():
@@ -79,7 +160,7 @@ class PreservingForm:
 
     def again(self, value: Any, before: Any, agent: str, path: str) -> Any:
         stored = self.save(value, agent, path)
-        return before if self._joined(stored) == self._joined(before) else stored
+        return before if self.joined(stored) == self.joined(before) else stored
 
     # Unknown fields are remembered for one turn, so the next two methods make each turn decode its own working copy.
 
@@ -98,9 +179,9 @@ class PreservingForm:
 
     def check(self, stored: bytes | Blocks) -> None:
         """Raise `ValueError` if a value has unknown fields that ordinary turns would lose."""
-        data = self._joined(stored)
-        value = self._schema.decode(data)
-        unknown = self._schema.unknown_fields(data, value)
+        data = self.joined(stored)
+        value = self.schema.decode(data)
+        unknown = self.schema.unknown_fields(data, value)
         if not unknown:
             return
         found = list(_extras_in(value, data, unknown))
@@ -108,20 +189,18 @@ class PreservingForm:
             problem = "The class also has a new field, so this looks like a rename"
         elif sum(len(extras) for _, extras in found) != len(unknown):
             problem = "It cannot be preserved in this kind of container"
-        elif any(_is_frozen(record) and any(extras.values()) for record, extras in found):
-            problem = "Its record is frozen, so any update would lose the value"
         else:
             warn_once(
-                f"A saved {self._schema.shown} holds records with the unknown field {unknown[0].name}. It is preserved in "
-                "these records, but not in copies of them. To delete it, raise state_version and add a migration",
-                self._schema,
+                f"A saved {self.schema.shown} holds records with the unknown field {unknown[0].name}. It is preserved, and a "
+                "turn that would lose it waits. To delete it, raise state_version and add a migration",
+                self.schema,
             )
             return
         raise ValueError(
             f"{unknown[0].sentence}. {problem}: run code that has it, or raise state_version, with a migration"
         )
 
-    def _joined(self, stored: bytes | Blocks) -> bytes:
+    def joined(self, stored: bytes | Blocks) -> bytes:
         if isinstance(stored, Blocks):
             return b"".join(joined_blocks(stored, is_map=self._form.is_map))
         return stored
@@ -168,10 +247,3 @@ def _attributes(record: Any) -> dict[Any, Any]:
     if dataclasses.is_dataclass(record):
         return {field.name: getattr(record, field.name, None) for field in dataclasses.fields(record)}
     return dict(record) if is_pydantic(type(record)) else {}
-
-
-def _is_frozen(record: Any) -> bool:
-    if is_pydantic(type(record)):
-        return bool(record.model_config.get("frozen"))
-    config = getattr(record, "__struct_config__", None) or getattr(record, "__dataclass_params__", None)
-    return getattr(config, "frozen", False)

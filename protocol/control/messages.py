@@ -347,6 +347,8 @@ class ResumeReady(Control, frozen=True, kw_only=True, tag="resume-ready"):
     ticket: str
     failure: str = ""
     """Why the agents cannot be loaded; "": they are loaded."""
+    declined: bool = False
+    """Despite the failure, it would accept an order with `Resume.last_resort`."""
 
 
 class StandInFailed(Control, frozen=True, kw_only=True, tag="stand-in-failed"):
@@ -558,6 +560,8 @@ class Resume(Control, frozen=True, kw_only=True, tag="resume"):
     elapsed_ns: int
     """From the start of the part's epoch to this order."""
     ancestry: Ancestry
+    last_resort: bool = False
+    """No other host is left to try, so agents on demand that the member cannot run are to be carried as bytes."""
 
 
 class NewMember(msgspec.Struct, frozen=True, kw_only=True):

@@ -100,7 +100,7 @@ _WORDS: Final = {
     MISSING_CODE: Words(
         "agent waits for newer code",
         "agents wait for newer code",
-        "deploy code with that state_version again; {agent} keeps its state and messages, and resumes by itself",
+        "deploy the code that it needs again; {agent} keeps its state and messages, and resumes by itself",
     ),
     CANNOT_WAKE: Words(
         "agent cannot wake",

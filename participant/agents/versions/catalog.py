@@ -12,9 +12,11 @@ import msgspec
 import msgspec.inspect as types
 
 from participant.agents.message_types import MessageType, is_message_type, nearest, subclasses_of
-from participant.agents.versions.shapes import Field, Node, Shape, fingerprint
+from participant.agents.versions.shapes import Field, Node, Shape
 from participant.state.encoding.describing import described
+from participant.state.encoding.fingerprints import default_key, fingerprint
 from participant.state.encoding.models import aliases_of, is_pydantic
+from participant.state.encoding.protobuf import is_protobuf
 from participant.state.encoding.unknown_fields import name_of
 from participant.state.warn_once import warn_once
 from protocol.errors import ConfigError
@@ -30,7 +32,12 @@ MessageKey: TypeAlias = tuple[str, str, int]
 """An agent kind, and the registered name and version of a message type."""
 Shapes: TypeAlias = dict[MessageKey, Shape]
 
+STATE_ENTRY: Final = "cleancut.state"
+"""The name of the entry that summarizes a kind's state types. Its one node has their digest as its `name`, and the
+`default_key` of each field of their records as its `values`."""
+
 _ANY: Final = Node("any")
+_PROTOBUF_SCALAR: Final = types.AnyType()
 _SCALARS: Final[dict[type, Node]] = {
     types.NoneType: Node("none"),
     types.BoolType: Node("bool"),
@@ -46,6 +53,8 @@ def encode_catalog(classes: Iterable[type[Agent]]) -> str:
     """The catalog of these agent classes. If it is too large, the largest types are listed without their fields."""
     shapes: Shapes = {}
     for cls in classes:
+        for kind in cls.__cleancut_kinds__:
+            shapes.setdefault((kind, STATE_ENTRY, 0), _state_summary(cls))
         for handled in _handled_types(cls):
             for kind in cls.__cleancut_kinds__:
                 for name in (handled.name, *handled.old_names):
@@ -73,6 +82,19 @@ def decode_catalog(data: str) -> Shapes:
         return dict(msgspec.msgpack.decode(packed, type=list[tuple[MessageKey, Shape]]))
     except (ValueError, RecursionError, zlib.error, msgspec.MsgspecError):
         return {}
+
+
+def _state_summary(cls: type[Agent]) -> Shape:
+    builder = _ShapeBuilder(None)
+    roots = [(name, builder.add(field.schema.info)) for name, field in sorted(cls.__cleancut_fields__.items())]
+    digest = fingerprint(msgspec.msgpack.encode((roots, builder.nodes, cls.__cleancut_captures__)))
+    defaults = {
+        default_key(node.name, field.names[0], field.default)
+        for node in builder.nodes
+        for field in node.fields
+        if field.default
+    }
+    return (Node("any", name=digest.hex(), values=tuple(sorted(defaults))),)
 
 
 def _handled_types(cls: type[Agent]) -> Iterator[MessageType]:
@@ -137,6 +159,8 @@ class _ShapeBuilder:
                 return self._record(info, coerces=coerces)
             case types.CustomType() if is_pydantic(info.cls):
                 return self._model(info.cls)
+            case types.CustomType() if is_protobuf(info.cls) and hasattr(info.cls, "DESCRIPTOR"):
+                return Node("union", (self._protobuf(info.cls.DESCRIPTOR),))
             case types.AnyType() | types.CustomType():
                 return _ANY
             case _ if type(info) in _SCALARS and not coerces:
@@ -154,6 +178,25 @@ class _ShapeBuilder:
             fields.append(Field((field.encode_name,), self.add(field.type, coerces=coerces), field.required, default))
         positional = isinstance(info, types.NamedTupleType) or getattr(info, "array_like", False)
         return Node("tuple" if positional else "record", fields=tuple(fields), name=name_of(info))
+
+    def _protobuf(self, descriptor: Any) -> int:  # noqa: ANN401 - a protobuf descriptor
+        """Add a protobuf message type, and return its index."""
+        if descriptor in self._indexes:
+            return self._indexes[descriptor]
+        index = self._indexes[descriptor] = len(self.nodes)
+        self.nodes.append(_ANY)  # reserves the index, since the type may contain itself
+        fields = []
+        for field in descriptor.fields:
+            if field.type == field.TYPE_MESSAGE:
+                node = self._protobuf(field.message_type)
+            elif field.type == field.TYPE_ENUM:
+                # The wire format has negative numbers as unsigned 64-bit integers.
+                node = self.add(types.LiteralType(tuple(value.number % 2**64 for value in field.enum_type.values)))
+            else:
+                node = self.add(_PROTOBUF_SCALAR)
+            fields.append(Field((field.name, str(field.number)), node, required=False))
+        self.nodes[index] = Node("protobuf", fields=tuple(fields))
+        return index
 
     def _model(self, cls: Any) -> Node:  # noqa: ANN401 - a pydantic model's class
         fields = []

@@ -28,7 +28,8 @@ import msgspec
 from participant.agents.message_types import RESERVED_PREFIX, nearest
 from participant.agents.messages import json_body, json_in
 from participant.agents.versions.catalog import decode_catalog, encode_catalog, shape_of
-from participant.agents.versions.shapes import fields_read, is_default
+from participant.agents.versions.shapes import fields_read, is_default, unknown_protobuf_fields
+from participant.agents.versions.state_types import StateTypes
 from participant.state.encoding.unknown_fields import listed
 from protocol.calls import UNDO_PREFIX
 from protocol.epochs.contents import decode_value
@@ -90,6 +91,7 @@ class MessageVersions:
         self._grace_ends: dict[Catalog, int] = {}
         self._others: dict[MessageKey, dict[Shape, bool]] = {}
         """The other shapes that matter for each message type, each with its `Mismatch.in_rollout`."""
+        self.state_types = StateTypes({}, {}, ())
 
     @cached_property
     def catalog(self) -> str:
@@ -124,6 +126,8 @@ class MessageVersions:
             self._registry.fields_elsewhere.pop(name, None)
         self._others = {}
         own = decode_catalog(self.catalog) if self._catalogs else {}
+        self.state_types = StateTypes(own, self._catalogs, self._live)
+        self._registry.state_defaults.update(self.state_types.defaults)
         for catalog, shapes in self._catalogs.items():
             kinds = self._kinds.intersection(catalog.kinds)
             for key, shape in shapes.items():
@@ -172,7 +176,12 @@ class MessageVersions:
         if handled is None or self.mismatch(message.target, message.type, message.version, message.body):
             return False
         # The undone release's catalog may have been dropped since, so the lack of a mismatch is not enough.
-        return _ignored_fields(handled, message.body) == []
+        if _ignored_fields(handled, message.body) != []:
+            return False
+        try:
+            return not unknown_protobuf_fields(shape_of(handled.schema), decode_value(message.body, message.type))
+        except (ObjectCorrupt, ValueError, RecursionError):
+            return False
 
     def _problem(self, key: MessageKey, body: bytes, other: Shape) -> str:
         """What this code misses of a message, compared to another shape; empty if nothing."""

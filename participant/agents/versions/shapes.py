@@ -10,13 +10,13 @@ from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 import msgspec
-from blake3 import blake3
 
+from participant.state.encoding.fingerprints import fingerprint
 from participant.state.encoding.model_fields import TYPE, VALUE
-from participant.state.encoding.schema import encode
+from participant.state.encoding.protobuf import packed_varints, wire_fields
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
 _SCALAR_TYPES: Final[dict[str, tuple[type, ...]]] = {
     "none": (type(None),),
@@ -31,7 +31,7 @@ class Field(msgspec.Struct, frozen=True, array_like=True):
     """One field of a record."""
 
     names: tuple[str, ...]
-    """Its name, followed by its aliases."""
+    """Its name, followed by its aliases. The last alias of a protobuf field is its number."""
     node: int
     required: bool
     default: bytes = b""
@@ -42,7 +42,20 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     """One type inside a shape. A ``scalar`` has several encodings, as a date has. A ``tuple`` is a positional record."""
 
     kind: Literal[
-        "any", "none", "bool", "int", "float", "str", "scalar", "enum", "list", "map", "union", "record", "tuple"
+        "any",
+        "none",
+        "bool",
+        "int",
+        "float",
+        "str",
+        "scalar",
+        "enum",
+        "list",
+        "map",
+        "union",
+        "record",
+        "tuple",
+        "protobuf",
     ]
     children: tuple[int, ...] = ()
     """The item type of a list or map, or the members of a union."""
@@ -60,17 +73,16 @@ FieldsRead: TypeAlias = dict[tuple[int, str | int], tuple[Field, object]]
 """Maps a position in decoded data (the ``id`` of a container, and a key) to the field that reads it, and its value."""
 
 
-def fingerprint(value: object) -> bytes:
-    """A short digest of a value's encoding. It keeps long or confidential defaults out of the ledger."""
-    try:
-        return blake3(encode(value)).digest(6)
-    except OverflowError:  # JSON allows larger integers than msgpack
-        return b"too large"
-
-
 def fields_read(shape: Shape, data: object) -> FieldsRead | None:
     """The fields of decoded msgpack or JSON that code with this shape reads; None if the data does not fit the shape."""
     return _Reader(shape).read(0, data)
+
+
+def unknown_protobuf_fields(shape: Shape, data: object) -> list[str]:
+    """The paths of the protobuf fields and enum values in decoded msgpack that this shape lacks."""
+    reader = _Reader(shape)
+    reader.read(0, data)
+    return reader.unknown_protobuf_fields
 
 
 def is_default(field: Field, value: object) -> bool:
@@ -81,6 +93,7 @@ def is_default(field: Field, value: object) -> bool:
 class _Reader:
     def __init__(self, shape: Shape) -> None:
         self._shape = shape
+        self.unknown_protobuf_fields: list[str] = []
         # Without this cache, nested unions would take exponential time.
         self._results: dict[tuple[int, int], FieldsRead | None] = {}
 
@@ -101,6 +114,11 @@ class _Reader:
                 return self._read_all(zip(repeat(node.children[0]), items))
             case "map", dict(entries):
                 return self._read_all(zip(repeat(node.children[0]), entries.values()))
+            case "protobuf", {"protobuf": str(), "data": bytes(serialized)}:
+                return {(id(data), path): (field, None) for path, field in self._read_protobuf(node, serialized, "")}
+            case "protobuf", _:
+                # Protobuf refuses JSON with an unknown field, so code that can decode it has read all of it.
+                fits = True
             case ("record", dict()) | ("tuple", list()):
                 return self._read_record(node, data)
             case _, dict() | list():
@@ -110,6 +128,26 @@ class _Reader:
             case _:
                 fits = node.kind == "scalar" or type(data) in _SCALAR_TYPES.get(node.kind, ())
         return {} if fits else None
+
+    def _read_protobuf(self, node: Node, data: bytes, prefix: str) -> Iterator[tuple[str, Field]]:
+        """The known fields and enum values, by their paths of numbers. Protobuf serializes only fields that are set."""
+        by_number = {int(field.names[-1]): field for field in node.fields}
+        for number, value in wire_fields(data):
+            path = f"{prefix}{number}"
+            field = by_number.get(number)
+            if field is None:
+                self.unknown_protobuf_fields.append(path)
+                continue
+            yield path, field
+            inner = self._shape[field.node]
+            if inner.kind == "protobuf" and isinstance(value, bytes):
+                yield from self._read_protobuf(inner, value, f"{path}.")
+            elif inner.kind == "enum":
+                for member in packed_varints(value) if isinstance(value, bytes) else (value,):
+                    if fingerprint(member) in inner.values:
+                        yield f"{path}={member}", field
+                    else:
+                        self.unknown_protobuf_fields.append(f"{path}={member}")
 
     def _read_all(self, parts: Iterable[tuple[int, object]]) -> FieldsRead | None:
         found: FieldsRead = {}

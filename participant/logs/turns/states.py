@@ -7,6 +7,7 @@ the turn                                                       its changes go to
 =============================================================  ================================================
 brings its state along                                         that state, which replaces what the agent has
 has changed no field, as a cancelled one                       no state, so each fits
+has the version of carried state                               the carried bytes
 has the version of the class                                   the agent's fields, after their migration if due
 has the version of the saved state                             the saved bytes; `finish` migrates them
 has another one, or is of a release that logged no version     nothing: the code does not fit
@@ -120,6 +121,8 @@ class ReplayedState:
         held = self._version if host.unmigrated is None else host.unmigrated.version
         logged = record.version or noted or held
         migration_continues = in_migration and type(record) is CommitRecord
+        if host.carried is not None and record.version == held and not in_migration:
+            return
         if logged == self._version or (migration_continues and logged < self._version):
             self._migrate()
             if host.migrating and not in_migration:
@@ -157,6 +160,7 @@ class ReplayedState:
         old, self._old = host.unmigrated if self._old is None else self._old.state(), None
         if old.version > self._version:
             raise RecoveryError(version_needed(host.id, old.version, self._version))
+        host.stop_carrying()
         host.take_state(old.fields, old.version, self._allowed)
         if not host.migrating:
             return Tried(host.id, old.version, "loads")
@@ -169,9 +173,10 @@ class ReplayedState:
     def finish(self) -> Tried | None:
         """Give the agent what the turns have come to. Returns what came of its migration; None: it needs none."""
         host = self._host
-        if host.unmigrated is not None and host.must_carry(host.unmigrated.version):
+        if host.unmigrated is not None and (host.carried is not None or host.must_carry(host.unmigrated.version)):
             state = host.unmigrated if self._old is None else self._old.state()
-            host.carry(CarriedState(state.version, state.fields))
+            problem = host.carried.problem if host.carried and state.version == self._version else ""
+            host.carry(CarriedState(state.version, state.fields, problem))
         if host.carried is not None:
             return None
         if isinstance(host.agent, MissingKind) and host.stored is None and not host.beginning:
@@ -193,7 +198,10 @@ class ReplayedState:
             try:
                 preserving_records(host.state, cell.check_replayed)
             except Exception as error:  # noqa: BLE001 - a model's own validation may raise anything
-                # Newer code may have dropped a field inside of a value. Such a start has always gone on.
+                if host.may_carry_own_version:
+                    host.carry_loaded_state(f"field {field} does not fit its declared type: {describe(error)}")
+                    break
+                # Nobody else can run this agent, and its code may have dropped a nested field on purpose.
                 log.warning(
                     "agent %s: not all that is logged of field %s fits its class: %s. Raise its state_version, with a migration",
                     host.id,

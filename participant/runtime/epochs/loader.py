@@ -93,6 +93,8 @@ class Loaded(NamedTuple):
     """Agents on demand that stay in the store. Their timers count in this driver's time."""
     filed: Filed
     """More of them."""
+    carried_samples: Sequence[AgentHost] = ()
+    """Throwaway copies of the sleeping agents that were tried, and that will be carried when they wake."""
 
 
 class Own(NamedTuple):
@@ -235,7 +237,7 @@ class EpochLoader:
         if sources.manifest is not None:
             named = [row.snapshot for row in sources.manifest.members if row.participant in sources.plan.shards]
             await self._check_sleepers(asleep, filed, named, order)
-        await self._try_samples(asleep, filed, reader, sources.allowed)
+        carried_samples = await self._try_samples(asleep, filed, reader, sources.allowed)
         batches = list(_batches(sources, asleep))
         ahead: asyncio.Future[list[SavedAgent]] | None = None
         try:
@@ -273,6 +275,7 @@ class EpochLoader:
             self._notes(sources),
             asleep,
             filed,
+            carried_samples,
         )
 
     def _sleepers(self, sources: Sources, order: Restore) -> tuple[dict[str, AgentSnapshot], Filed]:
@@ -344,8 +347,9 @@ class EpochLoader:
 
     async def _try_samples(
         self, asleep: Mapping[str, AgentSnapshot], filed: Filed, reader: ChunkReader, allowed: PickleAllowed | None
-    ) -> None:
-        """Refuse code that does not fit now, and not when the agents wake."""
+    ) -> list[AgentHost]:
+        """Refuse code that does not fit now, and not when the agents wake. Returns `Loaded.carried_samples`."""
+        carried = []
         for record in samples(chain(filed.samples(), asleep.values())):
             try:
                 (saved,) = await self._retried(partial(_read_batch, [[("", record)]], 0, reader))
@@ -355,6 +359,9 @@ class EpochLoader:
             host = waking(self._on_demand(record), record)
             load_stored(host, saved, allowed)
             host.tell_of_schedules()
+            if host.carried is not None:
+                carried.append(host)
+        return carried
 
     def waker(self) -> Callable[[AgentHost], None]:
         """See `ReplayedShards.load`."""

@@ -5,6 +5,9 @@ takes an agent whose migration raises, so that this one agent waits. That is wro
 
 State of a newer version is left to a member that can run it. If there is none, as after a rollout was reverted, this
 host carries it (`participant.agents.carried`), so that the other agents of the same shards can run.
+
+For state of this host's own version, only trying tells who can run it. So the host declines the shards, and carries the
+agent only after all other hosts have declined them too (`coordinator.leader.handovers`).
 """
 
 from __future__ import annotations
@@ -38,6 +41,10 @@ _PROBE_SECONDS: Final = 0.8
 _UNTRIED: Final = "its code has not been tried on the newest epoch yet"
 
 
+class Declined(RecoveryError):
+    """This host could take the offered shards, but only by carrying one of their agents."""
+
+
 class Admission(Part):
     def __init__(self, core: Core, program: Program, resources: Resources, *, allow_cloudpickle: bool) -> None:
         self._core = core
@@ -68,7 +75,9 @@ class Admission(Part):
             RecoveryError: There is such an agent.
         """
         newer = [
-            (str(host.id), host.carried.version, host.agent.state_version) for host in loaded.hosts if host.carried
+            (str(host.id), host.carried.version, host.agent.state_version)
+            for host in loaded.hosts
+            if host.carried and not host.carried.problem
         ]
         for record in chain(loaded.asleep.values(), loaded.filed.samples()):
             own = self._versions.get(record.id.partition("/")[0], record.state_version)
@@ -78,15 +87,22 @@ class Admission(Part):
             if self._core.machine.router.has_code_for(agent, saved):
                 raise RecoveryError(version_needed(agent, saved, own))
 
+    def leave_to_other_hosts(self, loaded: Loaded) -> None:
+        """Raise `Declined` if this host would only carry an agent of its own state version."""
+        for agent, problem in _unloadable(loaded).items():
+            raise Declined(f"agent {agent}: {problem}")
+
     async def demand(self, epoch: int, loaded: Loaded) -> None:
         """Return if agents on demand that were loaded from this epoch may run here.
 
         Raises:
-            RecoveryError: The migrations of a kind raise.
+            RecoveryError: The migrations of a kind raise, or new code decodes none of a kind that older code runs.
             StoreError: The epoch cannot be read.
         """
         versions = self._versions
-        if self._program.alone or max(versions.values(), default=1) == 1:
+        kinds = {agent.partition("/")[0] for agent in _unloadable(loaded)}
+        rolling_out = set(filter(self._program.versions.state_types.is_rolling_out, kinds))
+        if self._program.alone or (max(versions.values(), default=1) == 1 and not rolling_out):
             return
         doubted = {host.id.partition("/")[0] for host in loaded.hosts if host.on_demand and host.migrating}
         for record in chain(loaded.asleep.values(), loaded.filed.samples()):
@@ -94,13 +110,13 @@ class Admission(Part):
             if record.state_version < versions.get(kind, 0) and (kind, record.state_version) not in self._migrates:
                 doubted.add(kind)
         try:
-            unfit = await self._unfit(epoch) if doubted else {}
+            unfit = await self._unfit(epoch) if doubted or rolling_out else {}
         except (ObjectCorrupt, ObjectMissing) as error:
             # What was loaded is whole. Damage in the part of another member must not hold it up.
             log.warning("%s cannot try its migrations on epoch %d: %s", self._core.id, epoch, error)
             return
         for kind, example in unfit.items():
-            if kind in doubted and example.outcome == "raises":
+            if kind in rolling_out or (kind in doubted and example.outcome == "raises"):
                 self._why, self._cause = _told_to_probes(kind), _told_to_operators(example)
                 raise RecoveryError(self._cause)
         if doubted and not unfit:
@@ -148,8 +164,16 @@ class Admission(Part):
         router = self._core.machine.router
         if not self._program.carries(tried.agent) or self._core.machine.topology is None:
             return False
-        is_newer = tried.version > self._versions.get(tried.kind, tried.version)
-        return is_newer and not router.has_code_for(tried.agent, tried.version)
+        own = self._versions.get(tried.kind, tried.version)
+        if tried.version == own and tried.failed and tried.agent not in self._program.declared_classes:
+            return self._program.versions.state_types.is_rolled_back(tried.kind)
+        return tried.version > own and not router.has_code_for(tried.agent, tried.version)
+
+
+def _unloadable(loaded: Loaded) -> dict[str, str]:
+    """The agents that are carried although their state version fits, each with the cause."""
+    hosts = chain(loaded.hosts, loaded.carried_samples)
+    return {host.id: host.carried.problem for host in hosts if host.carried and host.carried.problem}
 
 
 def _told_to_probes(kind: str) -> str:

@@ -15,6 +15,7 @@ import msgspec
 from participant.machine.events import SuspendedLoaded
 from participant.runtime.base.part import Part
 from participant.runtime.epochs.loader import failure_kind
+from participant.runtime.hosting.admission import Declined
 from participant.snapshots.filed import Filed
 from protocol.channels.resumption import UnfitLog
 from protocol.control.alerts import one_line
@@ -118,7 +119,9 @@ class Arrival(Part):
             log_ends.incarnation,
             log_ends.resumed,
         ) and order.session >= log_ends.line:
-            order = msgspec.structs.replace(order, elapsed_ns=order.elapsed_ns + read_clocks().since(noted.came))
+            elapsed_ns = order.elapsed_ns + read_clocks().since(noted.came)
+            # The last process has accepted the order, so this one cannot decline it.
+            order = msgspec.structs.replace(order, elapsed_ns=elapsed_ns, last_resort=True)
             turn_log.resume_ordered()
             try:
                 machine.resume_arrival(order, await self._loaded(order))
@@ -133,6 +136,9 @@ class Arrival(Part):
         came = read_clocks()
         try:
             event = await self._loaded(order)
+        except Declined as error:
+            log.warning("%s leaves shards to other hosts, if any can run them: %s", self._core.id, error)
+            event = SuspendedLoaded(ticket=order.ticket, failure=str(error), declined=True)
         except Exception as error:  # noqa: BLE001 - an agent's own restore() may raise anything
             event = SuspendedLoaded(ticket=order.ticket, failure=self._tell(order, error))
         if self._shared_log is not None and self._turn_log is not None and not event.failure:

@@ -5,6 +5,7 @@ once its steps have finished. Nothing forces such a move, so it interrupts no st
 grace period, or if it needs an effect ledger that only this participant has. Others are tried then, after a pause.
 
 Shards with carried agents (`participant.agents.carried`) are released too, as soon as a member can run these agents.
+If the state version does not tell that, they are offered once after each change of the hosts.
 """
 
 from __future__ import annotations
@@ -46,6 +47,11 @@ def next_pause(pause: float, *, released: bool) -> float:
     return min(2 * pause or _FIRST_PAUSE_SECONDS, _AGAIN_SECONDS_MAX if released else _PAUSE_SECONDS_MAX)
 
 
+def _delivers(host: AgentHost) -> bool:
+    """Whether an agent has outputs that are delivered here. If a sink is missing, they all move with the agent."""
+    return bool(host.outputs) and all(output.sink in host.sinks for output in host.outputs.values())
+
+
 class ShardRelease(Part):
     """Gives shards of one participant to hosts that have joined."""
 
@@ -71,6 +77,8 @@ class ShardRelease(Part):
         """Sessions of the members that host agents on demand."""
         self._pause = 0.0
         """Before the next attempt. It grows until these members change, since shards come back if nobody can load them."""
+        self._offered: set[str] = set()
+        """Carried agents whose shards were offered to these members."""
         self._warned = False
 
     def entered(self, effect: EnterTopology) -> None:
@@ -81,6 +89,7 @@ class ShardRelease(Part):
         hosts = tuple(member.session for member in topology.members if member.hosts)
         if hosts != self._hosts:
             self._hosts = hosts
+            self._offered = set()
             self._end_pause()
         self._start()
 
@@ -92,10 +101,16 @@ class ShardRelease(Part):
             self._start()
 
     def _runs_elsewhere(self, host: AgentHost) -> bool:
-        """Whether an agent on demand is carried here, although another member can run it."""
+        """Whether an agent on demand is carried here, although another member may be able to run it."""
         if host.carried is None or not host.on_demand:
             return False
-        return self._core.machine.router.has_code_for(host.id, host.carried.version)
+        machine = self._core.machine
+        if not host.carried.problem:
+            return machine.router.has_code_for(host.id, host.carried.version)
+        if host.id in self._offered or machine.topology is None:
+            return False
+        kind = host.id.partition("/")[0]
+        return sum(kind in member.hosts and not member.leaving for member in machine.topology.members) > 1
 
     def _end_pause(self) -> None:
         self._pause = 0.0
@@ -183,6 +198,7 @@ class ShardRelease(Part):
         if chosen:
             log.info("%s hands %s over to other hosts", self._core.id, chosen)
             self._pause = self._pause and next_pause(pause, released=True)  # 0: the hosts have changed meanwhile
+            self._offered.update(host.id for host in self._core.roster.hosts if host.carried and host.id in chosen)
             self._gone.clear()
             self._core.feed(ReleaseRequested(shards=chosen, shared_ledger=not self._departure.has_own_ledger))
             await self._gone.wait()
@@ -192,7 +208,7 @@ class ShardRelease(Part):
         end = loop.time() + _REST_SECONDS
         while self._busy(shards) and loop.time() < end:
             waiting = self._turn_log is None and any(
-                host.outputs and host.id in shards for host in self._core.roster.hosts
+                _delivers(host) and host.id in shards for host in self._core.roster.hosts
             )
             if waiting and not self._core.machine.open_epochs:
                 self._core.feed(EpochWanted(reason="outputs are to be released before their shards move"))
@@ -201,7 +217,7 @@ class ShardRelease(Part):
     def _busy(self, among: Shards) -> Shards:
         """Shards with a turn that does more than wait for an answer, or with outputs that no sink has yet."""
         return among & Shards.around(
-            (*self._scheduler.at_work(), *(host.id for host in self._core.roster.hosts if host.outputs))
+            (*self._scheduler.at_work(), *(host.id for host in self._core.roster.hosts if _delivers(host)))
         )
 
     async def _bound(self) -> Shards:

@@ -177,10 +177,10 @@ class Restorer(Part):
             if self._turns.disturbed:
                 self.forget()
         else:
+            self._output_delivery.check(recovered.hosts)
             self._be_here(
                 recovered.hosts, recovered.shards.notes, recovered.shards.asleep.values(), recovered.shards.filed
             )
-            self._output_delivery.check(self._core.roster.hosts)
             self.input_position, self.input_tokens = recovered.input_position, recovered.input_tokens
             if self._input_log is not None:
                 self.input_from = recovered.base.input_from
@@ -243,6 +243,8 @@ class Restorer(Part):
         self._admission.leave_to_newer_code(loaded)
         await self._admission.demand(order.part.epoch, loaded)
         self._output_delivery.check(loaded.hosts)
+        if not order.last_resort:
+            self._admission.leave_to_other_hosts(loaded)
         return loaded
 
     async def _load(self, order: Restore) -> Loaded:

@@ -29,6 +29,7 @@ from participant.agents.calls.answers import failure_sentence, rejection, reject
 from participant.agents.carried import MissingKind
 from participant.agents.host import decode_envelope
 from participant.agents.in_threads import THREAD_HOOKS
+from participant.agents.loading import needs_other_code
 from participant.agents.message_types import nearest, subclasses_of
 from participant.agents.migration_turn import load_at_once
 from participant.runtime.base.part import Part
@@ -47,6 +48,7 @@ from protocol.errors import (
     LimitExceeded,
     LocalProtocolError,
     Overloaded,
+    RecoveryError,
     Refused,
     SnapshotError,
     describe,
@@ -304,9 +306,14 @@ class Reads(Part):
             if self._record(agent) == record:
                 raise
             return None  # it has woken, and that state may have been collected
-        is_carried = record.state_version > made.state_version and self._program.carries(agent)
-        if not is_carried and load_at_once(made, saved.fields, record.state_version, self._allowed):
-            return made
+        version = record.state_version
+        try:
+            if load_at_once(made, saved.fields, version, self._allowed):
+                return made
+        except RecoveryError:
+            lacks_code = version > made.state_version or needs_other_code(made, saved.fields, version, self._allowed)
+            if not (lacks_code and self._program.carries(agent)):
+                raise
         if self._scheduler.running:
             self._sleepers.wake(agent)
         return None

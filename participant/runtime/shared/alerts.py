@@ -18,6 +18,7 @@ from protocol.control.alerts import (
     RETRYING,
     Alert,
     Alerts,
+    one_line,
 )
 from protocol.limits import ALERTS_LISTED_MAX, MISSING_AGENT_NS
 
@@ -111,12 +112,11 @@ def disk_alerts(space: DiskSpace) -> Iterator[Alert]:
 
 
 def carried_alerts(hosts: Sequence[AgentHost]) -> Iterator[Alert]:
-    """Agents with work that waits because their state is newer than the code here."""
+    """Agents with work that waits because the code here cannot run them."""
     for host in hosts:
         if host.carried is not None:
-            yield Alert(
-                kind=MISSING_CODE, agent=host.id, detail=f"it needs code with state_version {host.carried.version}"
-            )
+            detail = host.carried.problem or f"it needs code with state_version {host.carried.version}"
+            yield Alert(kind=MISSING_CODE, agent=host.id, detail=one_line(detail))
 
 
 def retry_alerts(hosts: Sequence[AgentHost]) -> Iterator[Alert]:

@@ -35,6 +35,8 @@ class Roster:
         self._parts: Sequence[Part] = ()
         self.on_files: Callable[[], None] | None = None
         """Called before the parts learn of an agent with a workspace."""
+        self.add_workspaces: Callable[[Sequence[AgentHost]], None] | None = None
+        """Set by `on_files`. See `WorkspaceService.added`."""
         self.save_outside_edits: Callable[[Container[str] | None], Awaitable[list[str]]] | None = None
         """Set if agents have workspaces. See `WorkspaceService.save_outside_edits`."""
 
@@ -52,6 +54,7 @@ class Roster:
         """The parts are closed, and learn nothing more."""
         self._parts, self.on_files = (), None
         self.save_outside_edits = None
+        self.add_workspaces = None
 
     def add(self, hosts: Sequence[AgentHost]) -> None:
         """These agents are here from now on, too. Declared agents come first, in the order of the program."""
@@ -79,6 +82,16 @@ class Roster:
         self.hosts += hosts
         self.notes = notes
         self._announce(hosts)
+
+    def woken(self, agent: str) -> None:
+        """An agent that turns out to be carried may have workspaces that its class here does not declare."""
+        host = self.get(agent)
+        if host is None or host.files is None or hasattr(host.files, "manager"):
+            return
+        if self.on_files is not None:
+            self.on_files()
+        if self.add_workspaces is not None:
+            self.add_workspaces([host])
 
     def _announce(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:

@@ -7,7 +7,14 @@ may be renamed or get new fields, as protobuf allows.
 from __future__ import annotations
 
 from importlib import import_module
-from typing import Any
+from io import BytesIO
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+_VARINT, _FIXED64, _DELIMITED, _GROUP_START, _GROUP_END, _FIXED32 = range(6)
+_FIXED_SIZES: Final = {_FIXED64: 8, _FIXED32: 4}
 
 
 def is_protobuf(candidate: object) -> bool:
@@ -55,3 +62,47 @@ def protobuf_from_json(cls: Any, plain: Any) -> Any:  # noqa: ANN401 - a message
         return json_format.ParseDict(plain, cls())
     except json_format.ParseError as error:
         raise ValueError(str(error)) from None
+
+
+def wire_fields(data: bytes) -> Iterator[tuple[int, int | bytes]]:
+    """The numbers and raw values of a serialized message's fields. The contents of proto2 groups are skipped.
+
+    Raises:
+        ValueError: A varint is malformed.
+    """
+    stream = BytesIO(data)
+    depth = 0
+    while stream.tell() < len(data):
+        number, wire_type = divmod(_read_varint(stream), 8)
+        value: int | bytes = b""
+        if wire_type == _GROUP_START:
+            depth += 1
+        elif wire_type == _GROUP_END:
+            depth -= 1
+        elif wire_type == _VARINT:
+            value = _read_varint(stream)
+        elif wire_type == _DELIMITED:
+            value = stream.read(min(_read_varint(stream), len(data)))
+        else:
+            value = stream.read(_FIXED_SIZES.get(wire_type, 0))
+        if not depth:
+            yield number, value
+
+
+def packed_varints(data: bytes) -> Iterator[int]:
+    """The values of a packed repeated field. Raises as `wire_fields`."""
+    stream = BytesIO(data)
+    while stream.tell() < len(data):
+        yield _read_varint(stream)
+
+
+def _read_varint(stream: BytesIO) -> int:
+    value = 0
+    for shift in range(0, 64, 7):
+        byte = stream.read(1)
+        if not byte:
+            break
+        value |= (byte[0] & 0x7F) << shift
+        if not byte[0] & 0x80:
+            return value
+    raise ValueError("malformed varint in a protobuf message")

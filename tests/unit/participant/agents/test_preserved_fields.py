@@ -8,11 +8,16 @@ import pydantic
 import pytest
 
 from participant.agents.agent import Agent, handler
+from participant.agents.failures.policies import DeadLetter, RetryAfter
 from participant.agents.migrations import SavedField, migration
+from participant.agents.versions.catalog import encode_catalog
+from participant.agents.versions.policy import MessageVersions
 from participant.snapshots.loading import load_agent
 from participant.state.encoding.serializers import allow_own_pickle
 from participant.state.fields import keyed, value
-from protocol.errors import RecoveryError
+from participant.state.held import commit_and_keep
+from protocol.control.catalogs import Catalog, CatalogStatus
+from protocol.errors import RecoveryError, Unsavable
 from tests.agents_world import AgentWorld
 
 
@@ -160,7 +165,6 @@ def test_an_unknown_field_of_a_record_follows_it_through_changes_and_moves(recor
 
     def change(cart):
         cart.removed = cart.lines.pop(0)
-        cart.lines.append(old_line(cents=1))
         cart.by_day[1].reverse()
         cart.by_name["tea"].cents += 1
 
@@ -170,17 +174,77 @@ def test_an_unknown_field_of_a_record_follows_it_through_changes_and_moves(recor
     run(world, change)
     run(world, lambda cart: (cart.lines, cart.removed, cart.by_name["tea"]))
     run(world, change)
+    run(world, lambda cart: cart.lines.extend([old_line(cents=1), old_line(cents=1)]))
     cart = deploy(world, cart_of(new_line)).host.agent
     assert cart.lines == [*lines[2:], new_line(cents=1), new_line(cents=1)]
     assert (cart.removed, cart.by_day, cart.by_name["tea"]) == (lines[1], {1: lines}, new_line(cents=2, note="green"))
 
 
-def test_a_frozen_record_loads_only_while_its_unknown_field_is_empty():
-    old_cart = cart_of(msgspec.defstruct("Line", [], frozen=True))
-    new_line = msgspec.defstruct("Line", [("note", str, "")], frozen=True)
-    world = AgentWorld(cart_of(new_line)("a"))
-    run(world, lambda cart: cart.lines.append(new_line()))
-    assert len(deploy(world, old_cart).host.agent.lines) == 1
-    run(world, lambda cart: cart.lines.append(new_line("green")))
-    with pytest.raises(RecoveryError, match=r"no field 'note'.*frozen"):
-        deploy(world, old_cart)
+REBUILDS = {
+    "dataclass": (dataclasses.make_dataclass, lambda line: dataclasses.replace(line, cents=2)),
+    "frozen": (partial(msgspec.defstruct, frozen=True), lambda line: msgspec.structs.replace(line, cents=2)),
+    "model": (model, lambda line: line.model_copy(update={"cents": 2})),
+}
+
+
+def rolled_back(record, *, taxed):
+    """Old code with records of a release in which `taxed` defaults to True. Returns that release's class too."""
+    new_line = record("Line", [("cents", int, 0), ("taxed", bool, True)])
+    new = cart_of(new_line)
+    old = cart_of(record("Line", [("cents", int, 0)]))
+    old.failure = DeadLetter()
+
+    def fill(cart):
+        cart.lines = [new_line(taxed=taxed)]
+        cart.by_name["tea"] = new_line(taxed=taxed)
+        cart.removed = new_line(taxed=taxed)
+
+    world = AgentWorld(new("a"))
+    run(world, fill)
+    world = deploy(world, old)
+    catalogs = [CatalogStatus(Catalog(("cart",), encode_catalog([cls])), live=cls is old) for cls in (old, new)]
+    MessageVersions([old], world.host.registry).update(catalogs, 0)
+    return world, new
+
+
+@pytest.mark.parametrize("kind", REBUILDS)
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda cart, rebuild: cart.lines.append(rebuild(cart.lines.pop())),
+        lambda cart, rebuild: cart.by_name.update(tea=rebuild(cart.by_name["tea"])),
+        lambda cart, rebuild: cart.lines.append(rebuild(cart.by_name.pop("tea"))),
+        lambda cart, rebuild: setattr(cart, "removed", rebuild(cart.removed)),
+    ],
+)
+def test_a_turn_that_rebuilds_a_record_waits_unless_the_unknown_field_has_its_default(kind, change):
+    record, rebuild = REBUILDS[kind]
+    action = partial(change, rebuild=rebuild)
+    run(rolled_back(record, taxed=True)[0], action)
+
+    world, new = rolled_back(record, taxed=False)
+    world.host.agent.action = action
+    outcome = world.handle(Add(""))
+    assert isinstance(outcome, RetryAfter)
+    assert "taxed" in outcome.reason
+    host = deploy(world, new).host
+    cart = host.agent
+    assert [line.taxed for line in (*cart.lines, cart.by_name["tea"], cart.removed)] == [False] * 3
+    assert len(host.mailbox) == 1
+
+
+@pytest.mark.parametrize("kind", REBUILDS)
+def test_a_turn_may_delete_or_move_a_record_with_an_unknown_value(kind):
+    world, new = rolled_back(REBUILDS[kind][0], taxed=False)
+    run(world, lambda cart: (cart.lines.clear(), cart.by_name["tea"], cart.removed))
+    run(world, lambda cart: cart.lines.extend([cart.by_name.pop("tea"), cart.removed]))
+    assert [line.taxed for line in deploy(world, new).host.agent.lines] == [False, False]
+
+
+def test_a_commit_inside_a_turn_loses_no_unknown_value_either():
+    record, rebuild = REBUILDS["dataclass"]
+    host = rolled_back(record, taxed=False)[0].host
+    host.state.begin()
+    host.agent.removed = rebuild(host.agent.removed)
+    with pytest.raises(Unsavable, match="taxed"):
+        commit_and_keep(host.state)

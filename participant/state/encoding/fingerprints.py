@@ -1,0 +1,18 @@
+"""Short digests by which versions of an application compare values without publishing them. Pure."""
+
+from blake3 import blake3
+
+from participant.state.encoding.schema import encode
+
+
+def fingerprint(value: object) -> bytes:
+    """A short digest of a value's encoding. It keeps long or confidential defaults out of the ledger."""
+    try:
+        return blake3(encode(value)).digest(6)
+    except OverflowError:  # JSON allows larger integers than msgpack
+        return b"too large"
+
+
+def default_key(record: str, field: str, default: bytes) -> bytes:
+    """Stands for the fact that a field of a record class has the default with this `fingerprint`."""
+    return fingerprint([record, field, default])
