@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import binascii
 import zlib
+from contextlib import suppress
 from functools import lru_cache
 from types import UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias, Union, get_args, get_origin
@@ -86,7 +87,11 @@ def decode_catalog(data: str) -> Shapes:
 
 def _state_summary(cls: type[Agent]) -> Shape:
     builder = _ShapeBuilder(None)
-    roots = [(name, builder.add(field.schema.info)) for name, field in sorted(cls.__cleancut_fields__.items())]
+    roots = dict.fromkeys(sorted(cls.__cleancut_fields__), -1)
+    for name in roots:
+        # Pickled state may have any type. One that cannot be described counts by its field's name alone.
+        with suppress(Exception):
+            roots[name] = builder.add(cls.__cleancut_fields__[name].schema.info)
     digest = fingerprint(msgspec.msgpack.encode((roots, builder.nodes, cls.__cleancut_captures__)))
     defaults = {
         default_key(node.name, field.names[0], field.default)

@@ -1,6 +1,7 @@
 """Code that lacks a saved field keeps it for the code that has it."""
 
 import dataclasses
+import enum
 from functools import partial
 
 import msgspec
@@ -248,3 +249,12 @@ def test_a_commit_inside_a_turn_loses_no_unknown_value_either():
     host.agent.removed = rebuild(host.agent.removed)
     with pytest.raises(Unsavable, match="taxed"):
         commit_and_keep(host.state)
+
+
+def test_a_state_type_that_cannot_be_described_still_has_a_catalog():
+    marker = enum.Enum("Marker", {"ANY": object()})
+
+    class Cart(Agent, kind="cart", serializer="cloudpickle"):
+        line = value(model("Line", [("marker", marker, marker.ANY)]))
+
+    assert encode_catalog([Cart])
