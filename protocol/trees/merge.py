@@ -14,6 +14,7 @@ It is never overwritten, because it may hold somebody else's commits.
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias
 
 from msgspec.structs import replace
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
 
 _STASH: Final = b"logs/refs/stash"
+_LOCAL_REF: Final = re.compile(rb"/(HEAD|packed-refs|refs/stash|refs/heads/.+|reftable/.+)$")
 
 ChangeSet: TypeAlias = tuple[str, str]
 """The trees before and after."""
@@ -51,18 +53,47 @@ class Merged(NamedTuple):
 
 
 def revert(
-    blobs: Blobs, change_sets: Sequence[ChangeSet], tree: str, *, overwrite: bool = False, keep: Collection[bytes] = ()
+    blobs: Blobs,
+    change_sets: Sequence[ChangeSet],
+    tree: str,
+    *,
+    overwrite: bool = False,
+    keep: Collection[bytes] = (),
+    shared: bool = False,
 ) -> Merged:
-    """Take change sets, given oldest first, out of `tree`. The paths in `keep` stay as they are."""
+    """Take change sets, given oldest first, out of `tree`. The paths in `keep` stay as they are.
+
+    With `shared`, a person may have committed while a step ran, so a repository with new commits is a conflict.
+    """
     conflicts: set[bytes] = set()
     for before, after in reversed(coalesce(change_sets)):
-        merged = apply(blobs, (after, before), tree, overwrite=overwrite, keep=keep)
+        protected = _with_new_commits(blobs.get, before, after) if shared and not overwrite else set()
+        merged = apply(blobs, (after, before), tree, overwrite=overwrite, keep={*keep, *protected})
+        merged.conflicts.extend(protected)
         if merged.conflicts and not overwrite and (moved := _only_copies(blobs.get, before, after, merged.conflicts)):
-            merged = apply(blobs, (after, before), tree, keep={*keep, *moved})
+            merged = apply(blobs, (after, before), tree, keep={*keep, *protected, *moved})
             conflicts.update(moved)
         conflicts.update(merged.conflicts)
         tree = merged.tree
     return Merged(tree, sorted(conflicts))
+
+
+def _with_new_commits(get: Get, before: str, after: str) -> set[bytes]:
+    """The repositories in which a change set has both added objects and moved a branch, the stash or ``HEAD``."""
+    found = set()
+    for repository, old, new in changed_entries(get, before, after):
+        if not is_repository(repository):
+            continue
+        # Submodules and linked worktrees have the same layout further down.
+        written = [b"/" + path for path, _, entry in changes(get, below(old), below(new)) if entry]
+        if any(b"/objects/" in path for path in written) and any(map(_LOCAL_REF.search, written)):
+            found.add(repository)
+    return found
+
+
+def is_repository(path: bytes) -> bool:
+    """Whether a path names a ``.git`` directory."""
+    return path.rpartition(b"/")[2] == GIT
 
 
 def _only_copies(get: Get, before: str, after: str, conflicts: list[bytes]) -> set[bytes]:
@@ -72,7 +103,7 @@ def _only_copies(get: Get, before: str, after: str, conflicts: list[bytes]) -> s
     if overlapping((path for path, _, new in entries if new is None), set(conflicts)):  # as after `mv a b`
         found.update(path for path, old, _ in entries if old is None)
     for repository, old, new in entries:
-        if repository.rpartition(b"/")[2] != GIT:
+        if not is_repository(repository):
             continue
         files = {path for path, _, _ in entries if path.startswith(repository.removesuffix(GIT))}
         if files.intersection(conflicts) and _sets_work_aside(get, below(old), below(new)):

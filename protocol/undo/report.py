@@ -65,7 +65,7 @@ class AgentChange(msgspec.Struct):
     busy: bool = False
     """Only in a preview: the agent has work that is not done."""
     conflicts: list[FileConflict] = []
-    """Files that are not reverted. ``overwrite`` reverts them too, except for a ``.git`` directory."""
+    """Files that are not reverted. ``overwrite`` reverts them too, except for a ``.git`` that has changed since."""
 
 
 class Tie(msgspec.Struct):
@@ -111,7 +111,10 @@ class UndoReport(msgspec.Struct):
             yield from (f"  {each['change']:8} timer for {each['type']}" for each in one.timers)
             yield from (f"  {line}" for found in one.files.values() for line in difference_lines(found))
             for conflict in one.conflicts:
-                yield f"  conflict {conflict.path}: left alone, because somebody else has changed it"
+                reason = "somebody else has changed it"
+                if conflict.path.rpartition("/")[2] == ".git":
+                    reason = "it may hold somebody else's work"
+                yield f"  conflict {conflict.path}: left alone, because {reason}"
             for each in one.world:
                 yield f"  stays    {each.kind} {each.name} {each.detail}".rstrip() + ", if it has happened" * (
                     not each.ended

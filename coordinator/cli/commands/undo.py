@@ -91,7 +91,11 @@ def _order(session: Session, agent: str, verb: str, given: dict[str, Any], done:
             click.echo(safe(line.expandtabs(4), scripts=True))
         say(done if report.done else "this is a preview; nothing has changed")
         if not given.get("overwrite") and any(change.conflicts for change in report.agents):
-            say("with --overwrite, conflicting files are reverted too")
+            if not report.done:
+                say("with --overwrite, conflicting files are reverted too")
+            elif verb == "undo":
+                # Repeating the command at once would undo the previous input as well.
+                say("to revert conflicting files too, first redo, then undo with --overwrite")
         if verb == "copy" and report.agents[0].timers:
             note("warning: these timers now fire at both agents; --no-timers leaves them out")
     if report.ties:

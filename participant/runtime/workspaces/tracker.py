@@ -463,8 +463,10 @@ class ChangeTracker:
         # After a restore the command runs again, but permission to overwrite was given only for what was there.
         keep = {path for undo in self.earlier_undos() for path in copy.journal.superseded(self._store.get, undo)}
         before = copy.tree
-        target, conflicts = merge.revert(self._store, change_sets, before, overwrite=overwrite, keep=keep)
+        target, conflicts = merge.revert(
+            self._store, change_sets, before, overwrite=overwrite, keep=keep, shared=copy.shared
+        )
         conflicts += copy.checkout(target, why, CHECKOUT, place=_UNDO)
         copy.record(COMMIT, token=target)
         copy.write_note()
-        return (before, target), conflicts
+        return (before, target), sorted(set(conflicts))

@@ -59,7 +59,7 @@ class FileUndo:
             change_sets = _change_sets(tracker, turns)
             if copy.tree and not copy.note.rests:
                 change_sets.append((copy.tree, present))
-            target, paths = merge.revert(copy.store, change_sets, present, overwrite=overwrite)
+            target, paths = merge.revert(copy.store, change_sets, present, overwrite=overwrite, shared=copy.shared)
             conflicts.extend(FileConflict(tracker.name, as_text(path)) for path in paths)
             return differences(copy.store.get, Digest(present), Digest(target))
 

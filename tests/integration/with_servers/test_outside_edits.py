@@ -142,6 +142,44 @@ def conflicts(report):
 # --- undo -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize(
+    "command",
+    [
+        "git commit -qam mine",
+        "git stash -q",
+        "git checkout -q --detach; git commit -qam mine",
+        "git commit -qam mine; git gc -q",
+    ],
+)
+async def test_undo_in_a_shared_folder_keeps_a_commit_made_while_a_tool_ran(repository, command):
+    async with start(Shared) as team:
+        await until_paused(team, "echo agent > b # pause")
+        shell(f"echo mine > a; {command}", repository)
+        commits = shell("git rev-list --all", repository)
+        Path("continue").touch()
+        await team.idle()
+
+        assert conflicts(await team.undo(ANN, check=True)) == [".git"]
+        assert ".git: left alone, because it may hold" in str(await team.undo(ANN))
+        assert shell("git rev-list --all", repository) == commits
+        assert not (repository / "b").exists()
+
+        await team.redo(ANN)
+        assert conflicts(await team.undo(ANN, overwrite=True)) == []
+        assert shell("git log --all --format=%s; git status -s", repository) == "first\n"
+
+
+@pytest.mark.parametrize(
+    "command", ["git reset --hard HEAD~", "echo 3 > a; git add a", "git checkout -b other", "rm -rf .git"]
+)
+async def test_undo_in_a_shared_folder_reverts_git_commands_that_commit_nothing(repository, command):
+    shell("echo 2 > a; git commit -qam second", repository)
+    async with start(Shared) as team:
+        await do(team, command)
+        assert conflicts(await team.undo(ANN)) == []
+        assert shell("git status -sb; git log --format=%s", repository) == "## main\nsecond\nfirst\n"
+
+
 @both_kinds
 async def test_undo_reports_conflicts_and_overwrites_only_when_told(ann, kind):
     async with start(kind) as team:
