@@ -11,7 +11,7 @@ import os
 import threading
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -28,6 +28,20 @@ _ATTRIBUTE: Final = "user.cleancut"
 _HEARTBEAT_ATTRIBUTE: Final = "user.cleancut.alive"
 _HEARTBEAT_SECONDS: Final = 0.25
 _HEARTBEAT_SLACK_NS: Final = 1_000_000_000
+
+
+class Gap(NamedTuple):
+    """Journal numbers that a shared folder lacks. An agent whose last save is among them made it on another disk."""
+
+    base: str
+    """The newest tree from before the gap; empty if the folder was adopted."""
+    after: int
+    before: int
+
+
+def newest_gap(*gaps: Gap | None) -> Gap | None:
+    """The one that begins last."""
+    return max(filter(None, gaps), key=lambda gap: gap.after, default=None)
 
 
 class Note(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -60,8 +74,16 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     """`Save.at` of the last save; 0 in a note of data format 4."""
     unsaved: tuple[int, ...] = ()
     """The beginning of its `Save.unsaved`."""
-    fetched: tuple[str, int, int] | None = None
-    """Only if shared: the newest tree that came from another worker, its number, and the first number given here."""
+    fetched: Gap | None = None
+    """Only if shared: from the newest tree that came from another worker to the first number given here."""
+    resumed: Gap | None = None
+    """Only if shared: from the last save of the previous process to the first save of `process`."""
+
+    def gap_at(self, number: int) -> Gap | None:
+        """The gap with this number, unless a newer save has been fetched already."""
+        if self.fetched and number <= self.fetched.after:
+            return None
+        return newest_gap(*(gap for gap in (self.fetched, self.resumed) if gap and gap.after < number < gap.before))
 
 
 def read_note(folder: Path) -> Note | None:

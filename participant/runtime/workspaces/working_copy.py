@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from participant.runtime.workspaces import attribution, children
 from participant.runtime.workspaces.folder import Save
-from participant.runtime.workspaces.note import UNSAVED_MAX, Note, down_since, read_note, write_note
+from participant.runtime.workspaces.note import UNSAVED_MAX, Gap, Note, down_since, newest_gap, read_note, write_note
 from participant.runtime.workspaces.tree_store import LOST
 from participant.state.warn_once import warn_once
 from protocol.epochs.manifest import FileChange, Replaced
@@ -160,9 +160,10 @@ class WorkingCopy:
         if other is None or other.cluster != note.cluster:
             write_note(path, note, durably=durably)
         elif other.agent == note.agent or not other.begun_from:  # else its agent needs it to finish a checkout
-            fetched = max(note.fetched, other.fetched, key=lambda found: found[1] if found else -1)
+            fetched = newest_gap(note.fetched, other.fetched)
+            resumed = newest_gap(note.resumed, other.resumed)
             number = note.number if note.begun_from else max(note.number, other.number)
-            write_note(path, replace(note, number=number, fetched=fetched), durably=durably)
+            write_note(path, replace(note, number=number, fetched=fetched, resumed=resumed), durably=durably)
         self.note = note
         if note.rests or self.shared:
             self._heartbeat.stop(path)
@@ -285,20 +286,29 @@ class WorkingCopy:
         head = self.journal.head
         is_behind = head is not None and head.number > self.note.number
         self.store.count = max(self.store.count, self.note.number)
+        is_new = head is None and not committed
         head = head or self._start_journal(committed, open_turns)
         self._recorded = Save(head.after)
         self.store.copy_from_epoch(head)
-        if found is None and present != EMPTY:
+        gap = found.gap_at(head.number) if found and self.shared else None
+        if found is None and (present != EMPTY or (is_new and self.shared)):
             self._adopt()
+            if self.shared:  # other agents may have saved files that this one does not know
+                base = EMPTY if present == EMPTY else ""
+                self.note = replace(self.note, fetched=Gap(base, 0, self.record(OUTSIDE).number))
         elif found is None or is_behind:
             self._catch_up(self.note.tree, head)
-        elif self.shared and found.fetched and found.fetched[1] < head.number < found.fetched[2]:
-            # Another agent has brought the folder to this worker, from an older save.
-            self._catch_up(found.fetched[0], head)
+        elif gap and gap.base:
+            self._catch_up(gap.base, head, gap.before)
+        elif gap:
+            self._adopt()
+            self.record(OUTSIDE)  # leaves the gap, even if no file differs
         elif self.shared:
             self._record_outside()
         else:
             self._attribute_by_note()
+        if self.shared and found and found.number and found.process != self._owner.process:
+            self.note = replace(self.note, resumed=Gap(found.tree, found.number, self.record(OUTSIDE).number))
         self._synced = self.tree
         self.note = replace(self.note, process=self._owner.process, steps=(), since=(), begun_from=())
 
@@ -325,8 +335,8 @@ class WorkingCopy:
             self.notices.append(f"{self.folder.path} was adopted as it is, in place of the saved files. {command}.")
         self._record_outside()
 
-    def _catch_up(self, base: str, head: FileChange) -> None:
-        """Write what the journal has, and the folder does not."""
+    def _catch_up(self, base: str, head: FileChange, gap_end: int = 0) -> None:
+        """Write what the journal has, and the folder does not. `gap_end` is that of the `Gap` with `head`, if any."""
         note = self.note
         present = self._scanned.tree
         self.store.secure(self.tree)
@@ -354,8 +364,7 @@ class WorkingCopy:
             self.note = replace(self.note, message=head.message, turn=head.turn)
         if self.shared:
             arrival = self.record(OUTSIDE)
-            first_here = note.fetched[2] if note.fetched and note.fetched[0] == base else arrival.number
-            self.note = replace(self.note, fetched=(head.after, head.number, first_here))
+            self.note = replace(self.note, fetched=Gap(head.after, head.number, gap_end or arrival.number))
         self._record_outside()
 
     def _attribute_by_note(self) -> None:

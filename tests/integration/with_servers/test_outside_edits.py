@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from cleancut import (
     Agent,
@@ -387,6 +388,50 @@ async def test_conversations_share_a_folder_also_on_a_new_disk_and_each_undoes_i
         await team.copy(ANN, "coder/third", before="first")
         assert conflicts(await team.undo(ANN, "first")) == ["both"]
         assert read(ann) == {"b": b"2\n", "both": b"2\n"}
+
+
+async def test_a_new_conversation_on_a_new_disk_does_not_hide_the_files_of_older_ones(ann):
+    async with start(Shared) as team:
+        await do(team, "touch a")
+        await team.epoch()
+        await team.crash("p1")
+        shutil.rmtree(ann)
+        await team.resume()
+        await do(team, "touch b", agent="coder/bob")
+        assert await do(team, "ls") == "a\nb\n"
+
+
+async def test_work_from_another_disk_arrives_although_another_conversation_comes_first(ann):
+    async with start(Shared) as team:
+        await do(team, "touch a")
+        await team.crash("p1")
+        old_disk = ann.rename(ann.with_name("old disk"))
+        note.write_note(old_disk, replace(note.read_note(old_disk), process="ended"), durably=False)
+        await team.resume()
+        await do(team, "touch elsewhere")
+        await team.epoch()
+        await team.crash("p1")
+        shutil.rmtree(ann)
+        await team.resume()
+        await team.idle()
+        old_disk.rename(ann)  # only now, or the restore would already bring it up to date
+        await do(team, "touch b", agent="coder/bob")
+        assert await do(team, "ls") == "a\nb\nelsewhere\n"
+        await do(team, "rm elsewhere", agent="coder/bob")
+        assert await do(team, "ls") == "a\nb\n"
+
+
+async def test_each_conversation_learns_that_a_shared_folder_was_adopted(ann, caplog):
+    async with start(Shared) as team:
+        await do(team, "touch a")
+        await team.epoch()
+        await team.crash("p1")
+        shell("rm -r ann; mkdir ann; touch ann/clone", ann.parent)
+        await team.resume()
+        await do(team, "true", agent="coder/bob")
+        for _ in range(2):
+            assert await do(team, "ls") == "clone\n"
+        assert caplog.text.count(f"{ANN}: {ann} was adopted") == 1
 
 
 async def test_a_refused_agent_holds_no_lock(ann):
