@@ -246,12 +246,32 @@ class ChangeTracker:
         return self.copy.tree
 
     def conflicts_with(self, change_set: ChangeSet) -> bool:
-        """Whether `write` would have to leave a path out. Raises one of `LOST`."""
-        return bool(merge.apply(self._store, change_set, self.present_tree()).conflicts)
+        """Whether `write` would have to leave out a path that the undo has reverted. Raises one of `LOST`."""
+        conflicts = merge.apply(self._store, change_set, self.present_tree()).conflicts
+        return bool(conflicts) and not self._left_by_undo(change_set).issuperset(conflicts)
+
+    def _left_by_undo(self, change_set: ChangeSet) -> set[bytes]:
+        """The paths that still had a step's changes after its undo, such as a log that a server keeps writing."""
+        get = self._store.get
+        changes = self.copy.journal.after(0)
+        ends = [change.number for change in changes if change.kind == HANDLER and change.after == change_set[1]]
+        later = self.copy.journal.after(ends[-1]) if ends else []
+        undo = next((change for change in later if change.place == _UNDO), None)
+        if undo is None:
+            return set()
+        repositories = set(filter(merge.is_repository, merge.changed_paths(get, *change_set)))
+        left = repositories - journal.paths_of(get, [undo])
+        for edit in later:
+            if edit.kind == OUTSIDE and edit.number < undo.number:
+                left |= journal.paths_of(get, [edit]) - merge.changed_paths(get, edit.after, undo.after)
+        return left
 
     def write(self, change_set: ChangeSet) -> None:
         """Apply a change set as the work of the running step. Raises one of `LOST`."""
-        self.copy.checkout(merge.apply(self._store, change_set, self.present_tree()).tree, "")
+        target, left = merge.apply(self._store, change_set, self.present_tree())
+        if left:
+            self.copy.notices.append(f"Later changes stay in place of a recorded step's: {shown_paths(left)}.")
+        self.copy.checkout(target, "")
         self.copy.write_note()
 
     def _note_steps(self, steps: Sequence[tuple[bytes, int, bool]]) -> None:

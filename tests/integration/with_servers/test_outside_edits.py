@@ -182,6 +182,39 @@ async def test_undo_in_a_shared_folder_reverts_git_commands_that_commit_nothing(
 
 
 @both_kinds
+async def test_a_log_written_during_a_payment_neither_repeats_it_nor_puts_it_in_doubt(ann, kind):
+    payment = "once: echo paid | tee -a ../bank receipt # pause"
+    async with start(kind) as team:
+        await until_paused(team, payment)
+        shell("echo during >> log", ann)
+        Path("continue").touch()
+        await team.idle()
+        for _ in range(2):
+            shell("echo after >> log", ann)
+            await team.undo(ANN)
+            assert await do(team, payment, "cat ../bank receipt", timeout=20) == "paid\npaid\n"
+        assert read(ann)["log"] == b"during\nafter\nafter\n"
+
+
+async def test_a_step_whose_file_was_overwritten_by_the_undo_is_in_doubt_on_other_content(ann):
+    async with start() as team:
+        await do(team, "once: echo agent >> a")
+        shell("echo person >> a", ann)
+        await team.undo(ANN, overwrite=True)
+        await team.send(ANN, Script(["echo other > a", "once: echo agent >> a"]))
+        await team.idle()
+        assert len(parked(team)) == 1
+
+
+async def test_commits_that_an_undo_kept_are_not_made_again(repository):
+    lines = ["once: echo new > a", "once: git add a", "once: git commit -qm second"]
+    async with start(Shared) as team:
+        await do(team, *lines)
+        await team.undo(ANN)
+        assert await do(team, *lines, "git status -s; git log --format=%s", timeout=20) == "second\nfirst\n"
+
+
+@both_kinds
 async def test_undo_reports_conflicts_and_overwrites_only_when_told(ann, kind):
     async with start(kind) as team:
         await do(team, "echo 1 | tee a b")
