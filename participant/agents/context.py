@@ -167,6 +167,10 @@ class TurnRun(Protocol):
         """Number of steps and questions whose tasks were cancelled, and have not noticed yet."""
         ...
 
+    def has_unversioned_records(self) -> bool:
+        """Whether a release before 0.4.0 recorded some of the earlier calls."""
+        ...
+
     def inside_any_step(self) -> set[str]:
         """The names of the turn's recorded steps and questions that lie inside other steps. Any thread may ask."""
         ...

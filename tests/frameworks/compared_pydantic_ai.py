@@ -33,7 +33,7 @@ from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.openai import OpenAIChatModel, OpenAIResponsesModel
 from pydantic_ai.providers.openai import OpenAIProvider
 
-from cleancut import CallCancelled, Participant, Rejected
+from cleancut import CallCancelled, Participant, Rejected, TakeRecorded
 from cleancut.pydantic_ai import kind
 from tests.frameworks.compare import BREAK, OVERFLOW, Talk, program, warm
 from tests.frameworks.rig import act, act_blocking
@@ -451,6 +451,8 @@ async def with_a_clerk_in_an_operation(folder, words, stop):
         reply = asyncio.create_task(host.call("talk/ann", "hello", token="1"))
         await until(lambda: not stop or host.cancel("talk/ann"))
         may_begin.set()
+        if not stop and await until(lambda: reply.done() or host.parked) and host.parked:
+            await host.settle(host.parked[0].token, TakeRecorded())  # the run was only reworded
         try:
             return await reply
         except CallCancelled:
