@@ -9,14 +9,12 @@ from tests.waiting import block_until
 
 SERVE = "tests.frameworks.drain_programs:serve"
 FINISH = "tests.frameworks.drain_programs:finish"
-pytestmark = pytest.mark.parametrize("framework", ["langgraph", "pydantic-ai", "openai-agents"])
+FRAMEWORKS = ["langgraph", "pydantic-ai", "openai-agents"]
+pytestmark = pytest.mark.parametrize("framework", FRAMEWORKS)
 
 
-@pytest.mark.parametrize(
-    "text",
-    [pytest.param("DO buy(tea) | buy(milk)", marks=pytest.mark.thorough), "DO delegate()"],
-    ids=["loop", "nested"],
-)
+@pytest.mark.thorough(but=[f"nested-{framework}" for framework in FRAMEWORKS])
+@pytest.mark.parametrize("text", ["DO buy(tea) | buy(milk)", "DO delegate()"], ids=["loop", "nested"])
 def test_sigterm_suspends_a_tool_loop_between_two_calls(rig, framework, text):
     rig.hold("buy tea")
     process = rig.start(SERVE, framework, text, 1, 1)
@@ -35,7 +33,8 @@ def test_sigterm_suspends_a_tool_loop_between_two_calls(rig, framework, text):
     assert not rig.model_calls("cut")
 
 
-@pytest.mark.parametrize("threads", [2, pytest.param(42, marks=pytest.mark.thorough)])
+@pytest.mark.thorough(but=[f"2-{framework}" for framework in FRAMEWORKS])
+@pytest.mark.parametrize("threads", [2, 42])
 def test_a_plain_tool_is_claimed_only_once_it_has_a_thread(rig, framework, threads):
     """42 threads are more than the pools of asyncio and anyio have."""
     customers = threads + 2

@@ -32,6 +32,7 @@ class Caller:
 
     @property
     def ctx(self) -> Any:
+        """The current context, in its blocking form for a synchronous caller."""
         return current().blocking if self.blocks else current()
 
     async def wait(self, made: Any) -> Any:

@@ -4,6 +4,7 @@ import faulthandler
 
 import pytest
 
+from participant.agents.failures.deaths import CRASHED, KILLED, UNKNOWN
 from participant.runtime.user_code import cause_of_death
 from participant.runtime.user_code.cause_of_death import FILE, CauseOfDeath
 
@@ -20,22 +21,26 @@ def counters(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("after", "words", "killed"),
-    [("pgfault 9\noom_kill 2\n", "", True), ("oom_kill 3\n", "", False), ("oom_kill 2\n", "Segmentation fault", False)],
+    ("after", "words", "cause"),
+    [
+        ("pgfault 9\noom_kill 2\n", "", KILLED),
+        ("oom_kill 3\n", "", CRASHED),
+        ("oom_kill 2\n", "Segmentation fault", CRASHED),
+    ],
 )
-def test_a_death_is_a_kill_unless_memory_ran_out_or_it_left_words(tmp_path, counters, caplog, after, words, killed):
+def test_a_death_is_a_kill_unless_memory_ran_out_or_it_left_words(tmp_path, counters, caplog, after, words, cause):
     dead = CauseOfDeath(tmp_path)
     dead.prepare()
     counters.write_text(after)
     with (tmp_path / FILE).open("a") as file:
         file.write(words)
-    assert CauseOfDeath(tmp_path).killed is killed
+    assert CauseOfDeath(tmp_path).previous == cause
     assert words in caplog.text
-    assert not CauseOfDeath(tmp_path).killed, "it tells only of the process before"
+    assert CauseOfDeath(tmp_path).previous == UNKNOWN, "it tells only of the process before"
     dead.close()
 
 
-def test_no_death_is_excused_where_the_system_does_not_count(tmp_path, counters):
+def test_the_cause_is_unknown_where_the_system_does_not_count(tmp_path, counters):
     counters.unlink()
     CauseOfDeath(tmp_path).prepare()
-    assert not CauseOfDeath(tmp_path).killed
+    assert CauseOfDeath(tmp_path).previous == UNKNOWN
