@@ -105,6 +105,7 @@ def kind(
     cut_off: CutOff | Mapping[str, CutOff] | None = None,
     context: Callable[[Context], Any] | None = None,
     configure: Configure | None = None,
+    sticky_handoffs: bool = True,
     stream: bool = True,
     history: bool | Callable[[str], str] = True,
     workspace: Folder | None = None,
@@ -115,11 +116,13 @@ def kind(
 
     Args:
         name: The kind.
-        agent: Gets the first message. After a handoff, the next one goes to the agent that had the last word.
+        agent: Gets the first message.
         cut_off: As for `run`.
         context: Makes the SDK's context for each message, from the turn's. What the run changes in it is kept.
         configure: A function, ``async`` or not, of the turn's `Context` and the settings of a `SayWith`. It returns
             `options` for that message, and may return its ``context``.
+        sticky_handoffs: Whether the next message goes to the agent that answered last. With False, every message
+            starts at `agent`, as in an application that always calls ``Runner.run(triage, ...)``.
         stream: As for `run`.
         history: As for `Agent`: False, or a function that takes the secrets out of a text.
         workspace: A folder for each conversation, such as ``"./projects/{name}"``, whose content is its state. Tools
@@ -160,7 +163,7 @@ def kind(
 
         @handler
         async def on_say(self, ctx: Context, say: Say) -> Any:
-            speaker = self._speaker()
+            speaker = self._speaker() if sticky_handoffs else agent
             durable = Run(rules, stream, begun=False)
             settings = options | await options_for(ctx, say, configure, (*_OPTIONS, "context"))
             if speaker is not agent and agent.input_guardrails:

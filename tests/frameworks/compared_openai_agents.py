@@ -24,6 +24,7 @@ class SdkTalk(Talk):
     def alone(self):
         options, speaker, items = dict(self.options), self.agent, []
         context = options.pop("context", lambda _: None)(None)
+        sticky_handoffs = options.pop("sticky_handoffs", True)
 
         async def say(text):
             nonlocal speaker, items
@@ -37,7 +38,9 @@ class SdkTalk(Talk):
                     else:
                         state.reject(call, rejection_message=(answer and answer["reason"]) or None)
                 result = await Runner.run(speaker, state, **options)
-            speaker, items = result.last_agent, result.to_input_list(mode="normalized")
+            items = result.to_input_list(mode="normalized")
+            if sticky_handoffs:
+                speaker = result.last_agent
             return result.final_output
 
         return say
@@ -229,6 +232,16 @@ def handoff_with_input_and_a_filter():
         return "Billed." if call.body["model"] == "Billing" else None
 
     return SdkTalk(desk, 'DO buy(tea) | transfer_to_billing({"count": 2})', "thanks", script=script, context=lambda _: Cart())  # fmt: skip
+
+
+@program
+def triage_of_every_message():
+    def script(call):
+        speaker = call.body["model"]
+        return [(f"transfer_to_{call.said}", {})] if speaker == "Desk" else f"{speaker} here."
+
+    desk = agent(handoffs=[agent("Billing"), agent("Shipping")])
+    return SdkTalk(desk, "billing", "shipping", script=script, sticky_handoffs=False)
 
 
 @program
