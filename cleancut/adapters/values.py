@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from cleancut.adapters import untyped
 from participant import Context
 from participant.agents.calls.answer_types import schema_of
 from participant.agents.steps.results import encode_unannotated, read_result
@@ -38,7 +39,9 @@ def packed(value: object) -> bytes | None:
 
 
 def unpacked(data: bytes) -> Any:
-    """The value that `packed` was given."""
+    """The value that `packed` or `untyped.encode` was given."""
+    if data.startswith(untyped.PREFIX):
+        return untyped.decode(data)
     return read_result(schema_of(Any), data)
 
 
@@ -92,7 +95,7 @@ class Changes:
         parts: dict[str, bytes | None] = {}
         for key, part in _parts(self._watched).items():
             if isinstance(key, str):
-                parts[key] = packed(part)
+                parts[key] = packed(part) or untyped.encode(part)
             else:
                 self._unsavable(f"a non-string key in {self._name}")
         if is_pydantic(type(self._watched)):
