@@ -46,7 +46,7 @@ from cleancut.adapters.values import Changes, stay_awake
 from cleancut.langgraph import pinned
 from cleancut.langgraph.folders import lead_back_ends
 from cleancut.langgraph.framework import LANGGRAPH
-from cleancut.langgraph.listing import list_graph
+from cleancut.langgraph.listing import list_graph, node_function, warn_of_rules_for_nodes
 from cleancut.langgraph.memory import ANSWERED, MESSAGES, Part, Writes, closed, list_in, message_of, messages_in, plain
 from cleancut.langgraph.output import Output
 from cleancut.langgraph.pinned import achannels_from_checkpoint, keys, merge_configs, only_writes
@@ -268,9 +268,9 @@ class GraphAgent(Conversation):
             raise TypeError(
                 f"graph is a {type(given).__name__}; give the compiled graph, as builder.compile() returns it"
             )
-        ToolRules(cls.cut_off)
         watch_model_calls()
         LANGGRAPH.check()
+        warn_of_rules_for_nodes(given, ToolRules(cls.cut_off))
         cls._app = given.copy({"checkpointer": None, "interrupt_before_nodes": (), "interrupt_after_nodes": ()})
         for name, graph in (("", given), *given.get_subgraphs(recurse=True)):
             if any(type(each).__name__ == "TranscriptChannel" for each in getattr(graph, "channels", {}).values()):
@@ -391,8 +391,7 @@ def _node_functions(graph: Any) -> list[object]:
     """The functions behind the nodes of a graph and of its subgraphs."""
     found: list[object] = []
     for node in getattr(graph, "nodes", {}).values():
-        function = getattr(node.bound, "func", None) or getattr(node.bound, "afunc", None)
-        function = getattr(function, "func", function)  # a functools.partial
+        function = node_function(node)
         owner = getattr(function, "__self__", function)
         found.append(owner if inspect.isfunction(owner) else type(owner))
         for subgraph in node.subgraphs:

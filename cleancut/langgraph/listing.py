@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from langchain_core.runnables import RunnableBinding, RunnableParallel, RunnableSequence, RunnableWithFallbacks
 from langchain_core.runnables.retry import RunnableRetry
@@ -11,13 +11,13 @@ from langgraph.constants import START
 from langgraph.prebuilt import ToolNode
 
 from cleancut.adapters.listing import describe_tool, listing
+from cleancut.adapters.tools import ONCE_RULE, ToolRules
 from cleancut.langgraph.harmless import function_of, rule_of
 from participant.agents.interruptions import Interruption, Interruptions
+from participant.state.warn_once import warn_once
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-
-    from cleancut.adapters import ToolRules
 
 
 def list_graph(graph: object, rules: ToolRules) -> Interruptions:
@@ -25,12 +25,44 @@ def list_graph(graph: object, rules: ToolRules) -> Interruptions:
     return listing(list(_items(graph, rules, "")), rules)
 
 
+def warn_of_rules_for_nodes(graph: object, rules: ToolRules) -> None:
+    """Warn of each rule that names a node. Its author would believe that the node is not repeated."""
+    names = {name for name, rule in rules.declared.items() if rule != "repeat"}
+    if not names:
+        return
+    items = list(_items(graph, ToolRules("doubt"), ""))
+    names -= {item.name for item in items if item.type == "tool"}
+    for item in items:
+        if item.type == "node" and item.outcome == "repeat" and names & {item.name, item.name.rpartition("/")[2]}:
+            warn_once(
+                f"cut_off= names the node {item.name}, but applies only to tools. The node runs again after a crash. "
+                "Move its side effect into a function with @once."
+            )
+
+
+def node_function(node: Any) -> object:  # noqa: ANN401 - LangGraph's class of nodes is private
+    """The function behind a node, or None if the node is another kind of runnable."""
+    runnable = node.bound
+    # Reading a function through `with_fallbacks` evaluates its annotations, which fails for a `ToolNode`.
+    while isinstance(runnable, RunnableWithFallbacks | RunnableBinding | RunnableRetry):
+        runnable = runnable.runnable if isinstance(runnable, RunnableWithFallbacks) else runnable.bound
+    function = getattr(runnable, "func", None) or getattr(runnable, "afunc", None)
+    return getattr(function, "func", function)  # a functools.partial
+
+
+def _describe_node(name: str, node: object) -> Interruption:
+    rule = getattr(node_function(node), ONCE_RULE, None)
+    if rule is not None:
+        return Interruption("node", name, rule, "declared with @once")
+    return Interruption("node", name, "repeat", "except its finished model requests, tools and steps")
+
+
 def _items(graph: object, rules: ToolRules, prefix: str) -> Iterator[Interruption]:
     # A remote graph has no nodes in this process.
     for name, node in getattr(graph, "nodes", {}).items():
         if name == START:
             continue
-        yield Interruption("node", prefix + name, "repeat", "except its finished model requests, tools and steps")
+        yield _describe_node(prefix + name, node)
         for tool in _tools(node.bound):
             yield describe_tool(tool.name, function_of(tool), rule_of(tool, rules), rules)
         for subgraph in node.subgraphs:

@@ -102,6 +102,22 @@ def test_each_tool_and_node_is_listed_with_rules_to_paste(run_check, make, other
     assert [item.outcome for item in after] == [item["outcome"] for item in items]
 
 
+def test_a_node_is_protected_by_once_and_not_by_a_rule(caplog):
+    from langgraph.graph import START, MessagesState, StateGraph
+    from langgraph.prebuilt import ToolNode
+
+    from cleancut.langgraph import kind
+
+    nodes = [("notify", lambda state: state), ("mail", mail), ("refund", ToolNode([refund]))]
+    graph = StateGraph(MessagesState).add_sequence(nodes).add_edge(START, "notify").compile()
+    desk = kind("desk", graph, cut_off={name: "doubt" for name, _ in nodes})
+
+    outcomes = {item.name: item.outcome for item in desk.__cleancut_interruptions__().items if item.type == "node"}
+    assert outcomes == {"notify": "repeat", "mail": "tell", "refund": "repeat"}
+    assert caplog.text.count("cut_off= names the node") == 1
+    assert "names the node notify" in caplog.text
+
+
 @pytest.mark.parametrize(("cut_off", "lines"), [(RULES, 1), ("repeat", 0)])
 def test_only_the_first_start_points_to_the_list(run_check, tmp_path, caplog, cut_off, lines):
     async def start():
