@@ -328,10 +328,20 @@ def shortened(text: str, most: int = 1000) -> str:
     return f"{text[: most - most // 4]}\n[{len(text) - most} characters are left out here]\n{text[len(text) - most // 4 :]}"
 
 
-def _plain(tool: str, parameter: str, value: Any, objects: list[object]) -> Any:
-    """An argument as plain data. What is none, such as a framework's context, counts by its class, and joins `objects`."""
+def _plain(tool: str, parameter: str, value: Any, objects: list[object], earlier: dict[str, str]) -> Any:
+    """An argument as plain data. Any other, such as a framework's context, counts by its class and joins `objects`.
+
+    `earlier` gets the class name of an argument that release 0.3.0 did not take for plain data.
+    """
+
+    def convert(part: Any) -> Any:
+        if isinstance(part, str):  # a subclass, such as the text of a LangChain message
+            earlier[parameter] = type(value).__name__
+            return str.__str__(part)
+        return part.model_dump(mode="json")
+
     try:
-        return msgspec.to_builtins(value, enc_hook=lambda model: model.model_dump(mode="json"), order="deterministic")
+        return msgspec.to_builtins(value, enc_hook=convert, order="deterministic")
     except Exception:  # noqa: BLE001 - any object, with any code of its own
         warn_once(
             f"tool {tool}: its argument {parameter} is a {type(value).__name__} that is no plain data, so it does not tell "
@@ -374,9 +384,13 @@ def once(function: Any = None, /, *, cut_off: CutOff = "doubt", ignore: tuple[st
             key: each for key, each in signature.bind(*arguments, **keywords).arguments.items() if key not in ignore
         }
         objects = [*values_bound_to(function), *([given.pop("self")] if "self" in given else ())]
-        counts = {key: _plain(name, key, value, objects) for key, value in given.items()}
+        earlier: dict[str, str] = {}
+        counts = {key: _plain(name, key, value, objects, earlier) for key, value in given.items()}
         topic = input_of(counts).topic if cut_off == "repeat" else ""
-        return Work(functools.partial(function, *arguments, **keywords), tuple(objects), function, topic=topic), counts
+        work = Work(functools.partial(function, *arguments, **keywords), tuple(objects), function, topic=topic)
+        if earlier:
+            work.__cleancut_earlier_arguments__ = (counts | earlier,)
+        return work, counts
 
     async def awaiting(*arguments: Any, **keywords: Any) -> Any:
         ctx, (work, counts) = in_turn(), prepared(arguments, keywords)

@@ -67,6 +67,8 @@ def _with_sorted_sets(plain: Any, value: Any) -> Any:  # noqa: ANN401 - a model 
 
 
 def _hook_of_intents(value: Any) -> Any:  # noqa: ANN401 - as above
+    if isinstance(value, str):  # a subclass, such as the text of a LangChain message
+        return str.__str__(value)
     if is_protobuf(type(value)):
         return protobuf_out(value)
     if isinstance(value, os.PathLike):

@@ -169,8 +169,8 @@ class Matcher:
         return bool(call.key) and is_another(self._keyed.get(call.position, ""), call.owner)
 
     def _adopt_earlier_digest(self, call: Call) -> None:
-        """Give a call the digest under which release 0.2.0 recorded it, so that it finds its record in any order."""
-        declared = without_empty_parts(call.declared)
+        """Give a call the digest under which an earlier release recorded it, so that it finds its record."""
+        declared = call.declared_earlier or without_empty_parts(call.declared)
         if declared == call.declared:
             return
         intent = intent_digest(declared)

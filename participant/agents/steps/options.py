@@ -204,6 +204,7 @@ def step_call(
     shown = None if holder is None else getattr(holder, "__cleancut_shown__", None)
     if type(shown) is not str:
         shown = shown_arguments((*arguments, *keywords.values()) if intent is EVERYTHING else intent)
+    earlier = getattr(holder, "__cleancut_earlier_arguments__", None)
     equal_by = b""
     if not repeats and (holder is not None or intent is not EVERYTHING):
         parts = getattr(holder, "__cleancut_equal_by__", None)
@@ -231,6 +232,7 @@ def step_call(
         default_seconds=default_seconds,
         intent=intent_digest(declared),
         declared=declared,
+        declared_earlier=encoded_intent(agent, shown_name, (earlier, {})) if type(earlier) is tuple else b"",
         compared=digests.arguments,
         holds=digests.arguments + digests.defaults,
         objects=digests.objects,

@@ -371,6 +371,8 @@ class Call(msgspec.Struct, kw_only=True):
     equal_by: bytes = b""
     borrows: bool = False
     """It was matched with the record of another input, which it gets only if an operator agrees."""
+    declared_earlier: bytes = b""
+    """`declared` as release 0.3.0 encoded it, if that differs."""
     by_input: bool = False
     any_lane: bool = False
     """This and the one before: see `participant.agents.steps.inputs`."""

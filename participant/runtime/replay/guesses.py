@@ -44,10 +44,12 @@ def place_by_input(context: Context, call: Call) -> Rejected | None:
         # An operator accepts an intent. This one is the same in the next run, even if the input changes again.
         call.intent = intent_digest(b"another input")
     elif here is not None and matcher.inputs.is_guess(call, here):
+        kind = context.self_id.partition("/")[0]
+        outcome = "It runs again" if made is None else "It gets that record"
         warn_once(
-            f"a turn of an agent {context.self_id.partition('/')[0]} runs again, and {what} has another input than the one at "
-            f"its place. {'It is done anew' if made is None else 'It gets that record, which is wrong if it is about something else'}. "
-            "Make such calls in a fixed order, and read what may change in a tool or an earlier node"
+            f"kind {kind}: in a replay, the input of {what} differs from its record. {outcome}. This is expected after a "
+            "deploy that changed instructions or settings. Otherwise the call may be about something else: make such "
+            "calls in a fixed order, and read changing data in a tool or an earlier node."
         )
     return None
 
