@@ -167,7 +167,7 @@ def test_such_a_tool_that_was_cut_off_finds_its_payment_although_its_words_are_o
     program = TALK.replace("any_order_programs:talk", "test_any_order:orders")
     rig.kill_at("tell", program, "tea")
     process = rig.start(program, "tea, please")
-    assert (process.result(), rig.tool_calls(), "has another input" in process.output) == (
+    assert (process.result(), rig.tool_calls(), "differs from its record" in process.output) == (
         "did tell",
         {"pay": 1, "tell": 1},
         True,
