@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
@@ -476,7 +477,8 @@ class Cluster(GoingBack):
         for participant in list(self.participants.values()):
             driver = participant._driver  # noqa: SLF001 - None if it has ended
             if driver is not None and driver.roster.save_outside_edits is not None:
-                await driver.roster.save_outside_edits(None)
+                for failure in await driver.roster.save_outside_edits(None):
+                    warnings.warn(failure, RuntimeWarning, stacklevel=2)
         return await self.committed(self.coordinator.start_epoch(reason))
 
     async def committed(self, number: int) -> EpochView:

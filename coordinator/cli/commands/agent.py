@@ -12,7 +12,7 @@ from coordinator.cli.commands.history import history, list_agents
 from coordinator.cli.commands.undo import copy, redo, undo
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.kinds import AGENT
-from coordinator.cli.output import field, items, print_json, say, span
+from coordinator.cli.output import field, items, note, print_json, say, span
 from coordinator.cli.settings import looks_at_cluster
 
 if TYPE_CHECKING:
@@ -162,6 +162,8 @@ def _take_epoch(session: Session, name: AgentId, reason: str, seconds: float) ->
                 raise
             time.sleep(AGAIN_SECONDS)
             continue
+        for warning in items(taken, "warnings"):
+            note(f"warning: {warning}")
         number = field(taken, "epoch")
         if field(taken, "state") == "committed" and isinstance(number, int):
             return number

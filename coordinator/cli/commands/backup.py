@@ -63,8 +63,9 @@ def backup(session: Session, *, dest: str) -> None:
         raise Failure(Exit.REFUSED, f"{path} is a backup of cluster {last.cluster}", "name another folder")
     into = open_target(session, store, str(path.absolute() / STORE_NAME), cluster, repair=False)
     held = ""
+    warnings: list[str] = []
     if alone.runs if alone is not None else first_listening((each.host, each.port) for each in session.places):
-        _take_epoch(session)
+        warnings = _take_epoch(session)
         # Else the collector might remove it, and the logs might forget what came after it, before their turn to be copied.
         if fresh := newest_epoch(store):
             held = click.get_current_context().with_resource(holding(session, store, fresh, "backup"))
@@ -95,12 +96,16 @@ def backup(session: Session, *, dest: str) -> None:
     objects, written = copied.objects + files.copied, copied.bytes + files.bytes
     if session.as_json:
         document = {"backup": str(path), "cluster": cluster, "epoch": epoch, "objects": objects, "bytes": written}
-        print_json({**document, "without_logs": elsewhere + in_database, "damaged": copied.damaged})
+        print_json(
+            {**document, "without_logs": elsewhere + in_database, "damaged": copied.damaged, "warnings": warnings}
+        )
     else:
         newest = f"up to epoch {epoch}" if epoch else "before its first epoch"
         say(f"{path} has {folder} {newest}; copied {plural(objects, 'file')}, {size(written)}")
         for number, why in copied.damaged.items():
             say(f"epoch {number} was left out: {why}")
+    for warning in warnings:
+        note(f"warning: {warning}")
     for key in copied.damaged_history:
         note(f"without {key}: it is damaged")
     if elsewhere:
@@ -159,13 +164,14 @@ def _take(dest: str, copied: list[Path]) -> Path:
     return path
 
 
-def _take_epoch(session: Session) -> None:
-    """The logs of other hosts are not copied, so only an epoch brings their newest work into the backup."""
+def _take_epoch(session: Session) -> list[str]:
+    """Bring the newest work of other hosts, whose logs are not copied, into the backup. Returns what it lacks."""
     try:
         body, seconds = {"reason": "backup", "wait": True}, session.given.timeout or EPOCH_SECONDS
         taken = session.client.call("POST", "epochs", body=body, repeatable=False, timeout=seconds)
-        why = "" if taken.get("state") == "committed" else f"epoch {taken.get('epoch')} was aborted"
+        if taken.get("state") == "committed":
+            return list(taken.get("warnings", ()))
+        why = f"epoch {taken.get('epoch')} was aborted"
     except Failure as failure:
         why = failure.message
-    if why:
-        note(f"no new epoch was taken, so the backup has the newest before: {why}")
+    return [f"no new epoch was taken, so the backup has the newest before: {why}"]

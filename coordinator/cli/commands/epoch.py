@@ -199,6 +199,8 @@ def trigger(session: Session, *, reason: str, wait: bool, name: str | None) -> N
             )
         demand_free(session, name)
     document = _start(session, reason, wait=wait)
+    for warning in items(document, "warnings"):
+        note(f"warning: {warning}")
     aborted = field(document, "state") == "aborted"
     number = field(document, "epoch")
     if name is not None and field(document, "state") == "committed":

@@ -91,7 +91,7 @@ class Operations:
             wait: true: answer when the epoch has ended.
 
         Returns:
-            201 and `views.epoch_full`.
+            201: `views.epoch_full` and ``warnings``: outside edits in workspaces that could not be saved first.
 
         Refusals:
             epoch-open: Another epoch is still open after 40 s. Without ``wait``: after the pause and 3 s.
@@ -102,7 +102,7 @@ class Operations:
         body = await read_object(request, {"reason": str, "wait": bool})
         wait = body.get("wait", False)
         if self._service.leads:
-            await save_outside_edits(self._service.driver.hub)
+            warnings: list[str] = await save_outside_edits(self._service.driver.hub)
             short = min(TURN_NS_MAX, self._service.ledger.policy.pause_ns + TURN_BEYOND_PAUSE_NS)
             patience = TURN_NS_MAX if wait or "patient" in request.query else short
             result = demand(await self._service.driver.trigger_epoch(body.get("reason") or "manual", patience))
@@ -114,12 +114,13 @@ class Operations:
             if not wait or answer.status != 201:
                 return answer
             number = int(_document(answer)["epoch"])
+            warnings = _document(answer).get("warnings", [])
         if wait:
             await self._wait_end(number)
         ledger = self._service.ledger
         record = ledger.epochs.get(number)
         assert record is not None
-        return json_answer(views.epoch_full(record, self._service.live, ledger), status=201)
+        return json_answer({**views.epoch_full(record, self._service.live, ledger), "warnings": warnings}, status=201)
 
     async def _wait_end(self, number: int) -> None:
         ledger = self._service.ledger

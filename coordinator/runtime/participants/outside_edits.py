@@ -24,13 +24,16 @@ _ATTEMPTS: Final = 3
 """A participant answers within eight seconds, and keeps what it has saved until then."""
 
 
-async def save_outside_edits(hub: ParticipantHub) -> None:
-    """Return when all have answered. A failure is only logged, since an epoch without these edits is still of use."""
+async def save_outside_edits(hub: ParticipantHub) -> list[str]:
+    """Returns a warning for each participant that has failed. An epoch without its edits is still of use."""
     participants = hub.with_workspaces()
     failures = await asyncio.gather(*(_ask(hub, session) for session in participants))
+    warnings = []
     for participant, failure in zip(participants.values(), failures, strict=True):
         if failure:
-            log.warning("the next epoch may lack outside edits in the workspaces of %s: %a", participant, failure)
+            warnings.append(f"the epoch may lack files of {participant}: {failure}. Fix the cause and try again")
+            log.warning("%a", warnings[-1])
+    return warnings
 
 
 async def _ask(hub: ParticipantHub, session: int) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import glob
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -38,11 +37,14 @@ def edited_agents(site: Site, fields: Mapping[str, list[WorkspaceField]], awake:
 
 
 def _is_edited(site: Site, agent: str, field: WorkspaceField) -> bool:
-    with suppress(ConfigError, OSError):
+    try:
         path = site.folder(agent, field)
         note = read_note(path)
         if note is None:
             return False  # only a turn adopts a folder
         saved_by_another = field.shared and note.agent != agent
         return saved_by_another or last_change(path, field.ignore) >= note.saved_at
-    return False
+    except ConfigError:
+        return False
+    except OSError:
+        return True  # the attempt to save it reports the error

@@ -50,6 +50,7 @@ export function View({ query: { before, named } }) {
   const found = useApi(v1("epochs", { limit: PAGE, before, named })), rollbacks = useApi(v1("incarnations")).data?.rollbacks ?? [];
   async function take() {
     const taken = await ask(v1("epochs"), { body: { reason: "from the page", wait: true } });
+    if (taken.warnings.length) throw new Error(`Epoch ${taken.epoch} is ${taken.state}, but ${taken.warnings.join("; ")}.`);
     return `Epoch ${taken.epoch} is ${taken.state}.`;
   }
   return html`<${Heading} title="Epochs" about="Each is the whole team at one moment: something to look into, go back to, or fork.">
