@@ -58,6 +58,7 @@ class Lineage:
                 break
             through.append((base.incarnation, base.epoch))
             known_from = base.incarnation
+        restores = (record.incarnation for record in self._state.rollbacks.values() if not record.automatic)
         return Ancestry(
             incarnation=self._state.incarnation,
             through=tuple(through),
@@ -66,6 +67,7 @@ class Lineage:
             identity=self._state.identity,
             replies_unknown=self._state.leap is None and self._state.base < self._state.replies_unknown_before,
             left_out=self._state.left_out,
+            last_restore=max(restores, default=0),
         )
 
     def _beginnings(self) -> tuple[Named, ...]:

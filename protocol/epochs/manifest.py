@@ -132,6 +132,8 @@ class FileChange(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The step and all steps `beside` it are repeatable."""
     copies: tuple[Count, ...] = ()
     """The numbers of the changes that this one replays."""
+    incarnation: Count = 0
+    """The incarnation in which it was recorded."""
 
 
 class EditedPath(msgspec.Struct, frozen=True, gc=False, array_like=True):

@@ -56,6 +56,8 @@ class Ancestry(msgspec.Struct, frozen=True, kw_only=True):
     replies_unknown: bool = False
     """It goes back behind a `cleancut recover`. So no coordinator knows which of the calls that come again were answered."""
     left_out: tuple[LeftOut, ...] = ()
+    last_restore: int = 0
+    """The newest incarnation that an operator's restore has begun, as opposed to crash recovery; 0 if none is known."""
 
     def undone(self, incarnation: int, epoch: int) -> bool:
         """Whether rollbacks have undone a membership as a whole; False also if that is not known.

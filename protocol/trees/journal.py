@@ -186,6 +186,26 @@ class Journal:
         """The newest end of each step of a message."""
         return [change for change in self.by_message.get(message, ()) if change is self._step_ends.get(change.place)]
 
+    def unfinished_steps(self, message: bytes, turn: bytes) -> set[bytes]:
+        """The places of the steps at which a turn has stopped, and which may be in doubt."""
+        places = set()
+        for end in reversed(self.step_ends(message)):
+            # Only a step that its own turn has cancelled is recorded as interrupted with a token.
+            has_crashed = end.kind == INTERRUPTED and not end.token
+            if end.turn != turn or not (has_crashed or (end.kind == FAILED and not end.repeatable)):
+                break
+            places.add(end.place)
+        return places
+
+    def kept_by_recovery(self, message: bytes, turn: bytes, incarnation: int) -> list[FileChange]:
+        """If crash recovery has lost a turn's commit and kept its files: the agent's changes from that turn on."""
+        own = [change for change in self.by_message.get(message, ()) if change.turn == turn]
+        commits = (change for change in own if change.kind == COMMIT and change.incarnation < incarnation)
+        if all(map(self._is_reverted, commits)):
+            return []
+        lost = (change for change in self.after(own[0].number - 1) if change.incarnation < incarnation)
+        return [change for change in lost if by_agent(change)]
+
     def entangled(self, message: bytes, recorded: Container[bytes], until: int) -> Entangled:
         """Decide for the steps that ended up to a number. `recorded` has the places of those with a result."""
         witnesses: dict[bytes, list[FileChange]] = {}

@@ -10,8 +10,10 @@ import asyncio
 import contextvars
 import logging
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from participant.agents.host import files_of
 from participant.agents.inner import enclosing_steps, release_threads
 from participant.agents.steps.drain import Deadlines, may_start
 from participant.runtime.replay.run import run_of
@@ -79,7 +81,7 @@ class StepGate:
         """Wait until a step may be claimed. If it needs a thread, returns a slot that the caller must release."""
         while True:
             if not self.is_open(context):
-                await self._suspend(context, calls)
+                await self._suspend(context, calls, call)
                 continue
             if not call.needs_thread:
                 return None
@@ -108,13 +110,30 @@ class StepGate:
                 return False
         return True
 
-    async def _suspend(self, context: Context, calls: TurnSteps) -> None:
+    async def _suspend(self, context: Context, calls: TurnSteps, call: StepCall) -> None:
         # The code around the step must see nothing meanwhile. Otherwise its own timeout could expire because of the
         # drain, and the next owner would replay that as a failure of the step.
         orders = [run_of(context).order, *(run_of(inner.outer).order for inner in enclosing_steps(context))]
         for order in orders:
             order.suspended += 1
         release_threads(context)
+        wait = partial(self._wait_until_open, context, calls)
+        try:
+            if context.host.files is None:
+                await wait()
+            else:
+                await files_of(context).manager.steps.suspend(context, call, wait)
+                run_of(context).cancel_if_over()
+        finally:
+            for order in orders:
+                order.suspended -= 1
+                order.wake()
+
+    async def _wait_until_open(self, context: Context, calls: TurnSteps) -> None:
+        # The turn or the drain may have ended while the workspaces were saved.
+        run_of(context).cancel_if_over()
+        if self.is_open(context):
+            return
         calls.waiting += 1
         self._runner.note_waiting(context, calls)
         try:
@@ -122,9 +141,6 @@ class StepGate:
         finally:
             calls.waiting -= 1
             self._runner.note_waiting(context, calls)
-            for order in orders:
-                order.suspended -= 1
-                order.wake()
 
     @staticmethod
     async def _wait(

@@ -170,7 +170,7 @@ class AgentFolders:
         owner = Note(self.site.cluster(), self.files.host.lineage, "", "", process=this_process())
         copy = WorkingCopy(name, folder, self.store, held, owner, self.site.heartbeat)
         copy.read_note()
-        return ChangeTracker(copy)
+        return ChangeTracker(copy, self.site.last_restore)
 
     def release(self) -> None:
         """Give the folders up."""

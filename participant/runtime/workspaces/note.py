@@ -78,6 +78,8 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     """Only if shared: from the newest tree that came from another worker to the first number given here."""
     resumed: Gap | None = None
     """Only if shared: from the last save of the previous process to the first save of `process`."""
+    rewound: bool = False
+    """The turn is being replayed up to a step that may be in doubt, so its handler only repeats earlier writes."""
 
     def gap_at(self, number: int) -> Gap | None:
         """The gap with this number, unless a newer save has been fetched already."""

@@ -31,7 +31,7 @@ from protocol.control.alerts import UNSAVED_FILES, Alert
 from protocol.epochs.manifest import Shelf
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.shelves import Shelves
-from protocol.errors import FencedError, SnapshotError, describe
+from protocol.errors import FencedError, Refused, SnapshotError, describe
 from protocol.limits import SHARING_AGENTS_MAX
 from protocol.storage.urls import folder_of
 from protocol.system.files import FolderFiles
@@ -142,6 +142,10 @@ class WorkspaceService(Site, Part):
     def horizon(self) -> int:
         return min(self._retention.horizon, self._retention.base)
 
+    def last_restore(self) -> int:
+        ancestry = self._core.machine.ancestry
+        return 0 if ancestry is None else ancestry.last_restore
+
     def cluster(self) -> str:
         return self._core.cluster_identity()
 
@@ -213,9 +217,11 @@ class WorkspaceService(Site, Part):
         async with asyncio.timeout(_WAKE_SECONDS):
             while (host := roster.get(agent)) and host.stored is not None:  # noqa: ASYNC110 - waking has no event
                 await asyncio.sleep(_WAKE_POLL_SECONDS)
-        is_running = self._core.machine.topology is not None
-        if is_running and host is not None and host.files is not None and not (host.migrating or host.lacks_code):
-            await self._managers[agent].save_outside_edits()
+        if host is None or host.files is None:
+            return
+        if self._core.machine.topology is None or host.migrating or host.lacks_code:
+            raise Refused("not-ready", "the agent is being restored or migrated, or waits for compatible code")
+        await self._managers[agent].save_outside_edits()
 
     def forgotten(self, agent: str) -> None:
         """An agent has ended. Its folders stay, as folders of nobody."""

@@ -78,6 +78,10 @@ class Site:
         """The oldest epoch that can still be restored."""
         return 0
 
+    def last_restore(self) -> int:
+        """See `Ancestry.last_restore`."""
+        return 0
+
     def cluster(self) -> str:
         """Its identity."""
         return ""

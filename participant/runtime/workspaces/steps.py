@@ -60,6 +60,8 @@ class StepHooks:
         """Those among them beside which another step has run."""
         self._waits: dict[bytes, tuple[bytes, ...]] = {}
         """By place, each with the steps around it."""
+        self._suspended: list[bytes] = []
+        """The places of the steps that a drain holds back, oldest first. They are among the waits."""
 
     def new_turn(self, *, enabled: bool) -> None:
         """A run of a turn begins."""
@@ -90,6 +92,20 @@ class StepHooks:
         finally:
             await self._end_wait(context, place)
 
+    async def suspend(self, context: Context, call: StepCall, wait: Callable[[], Awaitable[None]]) -> None:
+        """Wait while a drain holds a step back. What changes in the folders meanwhile is an outside edit."""
+        if not (self.enabled and self._may_write(call)):
+            await wait()  # a model request is a wait already
+            return
+        place = _place(call.turn_id, call.position)
+        self._suspended.append(place)
+        try:
+            await self._begin_wait(context, place)
+            await wait()
+        finally:
+            self._suspended.remove(place)
+            await self._end_wait(context, place)
+
     async def _begin_wait(self, context: Context, place: bytes) -> None:
         self._waits[place] = self._enclosing(context)
         await self._rest_if_waiting(context)
@@ -108,8 +124,11 @@ class StepHooks:
         waiting = {place for places in self._waits.values() for place in places}
         if self._waits and all(step.place in waiting for step in self._calling) and not top_of(context).closed:
             wait = next(reversed(self._waits))
+            suspended = wait in self._suspended
+            if suspended:
+                wait = self._suspended[0]  # the next run starts this step first
             with suppress(SnapshotError, OSError):  # the commit meets it again
-                await self._folders.for_all(lambda tracker: tracker.rest(wait))
+                await self._folders.for_all(lambda tracker: tracker.rest(wait, suspended=suspended))
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
@@ -130,6 +149,8 @@ class StepHooks:
         """The step is about to return or raise."""
         if self.enabled and not self._may_write(call):
             await self._end_wait(context, _wait_place(context, call.position))
+        elif self._suspended and isinstance(sys.exception(), Exception):
+            await self._rest_if_waiting(context)  # the last running step may have failed
 
     def respell(self, call: Call) -> None:
         """Make the arguments of a step or question compare equal wherever the folders are."""
@@ -304,7 +325,13 @@ class StepHooks:
             log.warning("agent %s: %s; %s", self._agent, why, outcome)
             return not may_repeat
 
-        replayed = all((await self._folders.for_all(replay)).values())
+        def replay_and_pass(tracker: ChangeTracker) -> bool:
+            replayed = replay(tracker)
+            if replayed:
+                tracker.pass_step(step)
+            return replayed
+
+        replayed = all((await self._folders.for_all(replay_and_pass)).values())
         await self._rest_if_waiting(context)
         return replayed
 

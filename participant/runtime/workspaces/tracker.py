@@ -23,7 +23,7 @@ from protocol.trees.journal import CHECKOUT, COMMIT, FAILED, HANDLER, IN_LINE, I
 from protocol.trees.merge import ChangeSet
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Sequence
+    from collections.abc import Callable, Container, Sequence
 
     from participant.runtime.workspaces.working_copy import WorkingCopy
     from protocol.trees.merge import Merged
@@ -63,13 +63,16 @@ class _Run(msgspec.Struct):
     entangled: Entangled | None = None
     provisional: dict[bytes, FileChange] = {}
     """By place: the replay of a step that may turn out not to have happened."""
+    unfinished: set[bytes] = set()
+    """The places of the steps at which the previous run has stopped. See `Note.rewound`."""
 
 
 class ChangeTracker:
-    """One field of one agent."""
+    """One field of one agent. For `last_restore`, see `Ancestry.last_restore`."""
 
-    def __init__(self, copy: WorkingCopy) -> None:
+    def __init__(self, copy: WorkingCopy, last_restore: Callable[[], int]) -> None:
         self.copy = copy
+        self._last_restore = last_restore
         self.name = copy.name
         self._store = copy.store
         self._committed = ""
@@ -91,7 +94,7 @@ class ChangeTracker:
         copy.attach(committed, open_turns)
         self._committed = committed
         changes = copy.journal.rollback(committed, turn).changes
-        checkpoints = (change for change in changes if change.kind in journal.CHECKPOINTS)
+        checkpoints = [change for change in changes if change.kind in journal.CHECKPOINTS]
         is_restore = any(change.kind == IN_LINE or change.turn != turn for change in checkpoints)
         is_open = copy.note.turn in open_turns and (copy.note.wait or any(map(journal.by_agent, changes)))
         if is_open and not turn and not is_restore:
@@ -99,14 +102,25 @@ class ChangeTracker:
             copy.write_note(rests=True, wait=copy.note.wait or PARKED, durably=True)
             return
         resumes = copy.note.turn == turn and copy.note.rests and copy.note.wait != PARKED
-        copy.note = replace(copy.note, wait=b"")
-        if is_restore:
+        copy.note = replace(copy.note, wait=b"", rewound=False)
+        was_requested = any(change.incarnation < self._last_restore() for change in checkpoints)
+        keeps_lost_turns = copy.shared and bool(checkpoints) and not was_requested
+        if is_restore and not keeps_lost_turns:
             copy.roll_back(committed, turn, "a restore")
-        elif not copy.shared or any(change.place == _UNDO for change in changes):
+        elif not is_restore and (not copy.shared or any(change.place == _UNDO for change in changes)):
             copy.roll_back(committed, turn, "" if resumes else "an interrupted turn")
-        self._checkpoint(IN_LINE, committed, turn)
+        # A checkpoint would hide the kept changes from a later restore. Only an undo needs one, in case it fails.
+        if not keeps_lost_turns or (turn and rests):
+            self._checkpoint(IN_LINE, committed, turn)
         self._new_run()
-        copy.write_note(rests=rests, turn=turn, message=message, durably=True)
+        if not (rests or copy.shared):
+            self._run.unfinished = copy.journal.unfinished_steps(message, turn)
+        copy.write_note(rests=rests, turn=turn, message=message, rewound=bool(self._run.unfinished), durably=True)
+
+    def _end_rewind(self) -> None:
+        """The agent's code may write new paths from now on."""
+        if self.copy.note.rewound:
+            self.copy.write_note(rewound=False)
 
     def _new_run(self) -> None:
         self._run = _Run(start=self._store.count, section=self._store.count)
@@ -124,10 +138,14 @@ class ChangeTracker:
             last: The handler has ended.
         """
         copy = self.copy
+        self._end_rewind()
         self._end_section(b"")
         if assigned and assigned != copy.tree:
             copy.checkout(assigned, "an assignment to the field")
-        self._checkpoint(COMMIT, copy.tree)
+        if copy.shared:
+            copy.record(COMMIT, token=copy.tree)  # even without changes, for `Journal.kept_by_recovery`
+        else:
+            self._checkpoint(COMMIT, copy.tree)
         if self._running and not last:
             copy.write_note()
         else:
@@ -159,10 +177,13 @@ class ChangeTracker:
 
     # --- waits --------------------------------------------------------------------------------------------------------
 
-    def rest(self, wait: bytes) -> None:
-        """The turn only waits from now on."""
+    def rest(self, wait: bytes, *, suspended: bool = False) -> None:
+        """The turn only waits from now on. If a drain has `suspended` it, `wait` is the place of its next step."""
         if not self.copy.note.rests:
-            self._end_section(wait)
+            self._save_handler_writes(wait)
+            # A replay does not repeat a suspension, so the handler's writes must stay in the step's change set.
+            if not suspended:
+                self._run.section = self._store.count
         self.copy.write_note(rests=True, wait=wait)
 
     def wake(self, ended: bytes = b"") -> None:
@@ -181,6 +202,10 @@ class ChangeTracker:
             self.copy.write_note()
 
     def _end_section(self, place: bytes) -> None:
+        self._save_handler_writes(place)
+        self._run.section = self._store.count
+
+    def _save_handler_writes(self, place: bytes) -> None:
         """Save what the handler has written, and take back what only repeats an earlier run over newer content."""
         copy = self.copy
         self.wake()
@@ -189,7 +214,6 @@ class ChangeTracker:
         elif (change := copy.save_own_changes(place)) is not None:
             with suppress(*LOST):
                 self._revert_repeated_writes(change)
-        self._run.section = self._store.count
 
     def _revert_repeated_writes(self, change: FileChange) -> None:
         copy = self.copy
@@ -198,6 +222,9 @@ class ChangeTracker:
         if copy.shared and change.place:
             earlier = (old for old in copy.journal.unreverted(change.message, change.turn) if old.kind == HANDLER)
             newer |= journal.paths_of(get, (old for old in earlier if old.place == change.place and old != change))
+        if copy.shared and not self._running:
+            kept = copy.journal.kept_by_recovery(change.message, change.turn, change.incarnation)
+            newer |= journal.paths_of(get, kept)
         written = journal.paths_of(get, [change]) if newer else set()
         if repeated := merge.overlapping(written, newer):
             without = merge.revert(self._store, [(change.before, change.after)], copy.tree, keep=written - repeated)
@@ -221,6 +248,9 @@ class ChangeTracker:
         copy = self.copy
         run = self._run
         self.wake()
+        self._end_rewind()
+        if self._was_edited_while_suspended(step):
+            self._save_handler_writes(step.place)
         if copy.shared:
             self._end_section(step.place)
         elif (provisional := run.provisional.pop(step.place, None)) is not None:
@@ -231,11 +261,19 @@ class ChangeTracker:
         if has_retries and step.place not in run.first_attempt and not copy.shared:
             copy.save_own_changes()
             run.first_attempt[step.place] = self._store.count
+        run.passed.add(step.place)
         run.since.setdefault(step.place, run.section)
         self._running[step.place] = step
         copy.claim.running_steps = len(self._running)
         if not copy.note.rests:
             self._note_steps([*copy.note.steps, (step.place, children.ticks(), step.repeatable)])
+
+    def _was_edited_while_suspended(self, step: Step) -> bool:
+        """Whether this run's handler may have overwritten an edit that was made during a drain before this step."""
+        if step.place in self._run.passed:
+            return False
+        changes = self.copy.journal.by_message.get(step.message, ())
+        return any(change.kind == OUTSIDE and change.place == step.place for change in changes)
 
     def present_tree(self) -> str:
         """Save the folder in the middle of a turn, and return its tree."""
@@ -411,6 +449,12 @@ class ChangeTracker:
             self.copy.save_outside_edits()
         return self._apply(step, changes, force=force)
 
+    def pass_step(self, step: Step) -> None:
+        """A step has got its recorded result or error."""
+        self._run.passed.add(step.place)
+        if step.place in self._run.unfinished:
+            self._end_rewind()
+
     def _apply(self, step: Step, changes: list[FileChange], *, force: bool) -> bool:
         copy = self.copy
         run = self._run
@@ -427,6 +471,8 @@ class ChangeTracker:
             repeated = filter(journal.by_agent, copy.journal.after(run.section))
             target = merge.revert(self._store, [(change.before, change.after) for change in repeated], target).tree
         why = ""
+        if copy.note.rewound and target != copy.tree:
+            why = "the replay of an interrupted turn"  # an outside edit may be among the discarded writes
         for change in changes:
             change_set = self._change_set(change)
             keep = copy.journal.superseded(self._store.get, change) if change.before != change.after else set()
@@ -480,6 +526,12 @@ class ChangeTracker:
         """Revert change sets, and prepare the commit. Returns the change that this has made, and the conflicts."""
         copy = self.copy
         copy.save_outside_edits()
+        for undo in self.earlier_undos():
+            if copy.shared and copy.journal.is_applied(undo):
+                # Crash recovery has kept its result, and that of later turns.
+                copy.record(COMMIT, token=undo.after)
+                copy.write_note()
+                return (undo.before, undo.after), []
         # After a restore the command runs again, but permission to overwrite was given only for what was there.
         keep = {path for undo in self.earlier_undos() for path in copy.journal.superseded(self._store.get, undo)}
         before = copy.tree

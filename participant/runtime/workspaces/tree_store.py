@@ -238,7 +238,8 @@ class TreeStore:
     def record(self, change: FileChange) -> FileChange:
         """Keep a change, and give it its number."""
         epoch, incarnation, _ = self._site.now()
-        change = replace(change, number=max(self.count + 1, (epoch + incarnation) << _NUMBER_BITS))
+        number = max(self.count + 1, (epoch + incarnation) << _NUMBER_BITS)
+        change = replace(change, number=number, incarnation=incarnation)
         self._next.changes.append(change)
         self._know(change)
         if change.kind == OUTSIDE and change.before != change.after:

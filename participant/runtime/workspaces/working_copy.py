@@ -23,7 +23,17 @@ from protocol.epochs.manifest import FileChange, Replaced
 from protocol.errors import ConfigError
 from protocol.trees import merge
 from protocol.trees.diff import as_text
-from protocol.trees.journal import CHECKOUT, HANDLER, HIDDEN, IN_LINE, INTERRUPTED, OUTSIDE, ROLLBACK
+from protocol.trees.journal import (
+    CHECKOUT,
+    HANDLER,
+    HIDDEN,
+    IN_LINE,
+    INTERRUPTED,
+    OUTSIDE,
+    ROLLBACK,
+    by_agent,
+    paths_of,
+)
 from protocol.trees.nodes import EMPTY
 
 if TYPE_CHECKING:
@@ -129,12 +139,22 @@ class WorkingCopy:
             exempt = attribution.not_by_agent(self.store.get, self.folder.path, self._recorded, self._scanned)
             if exempt:
                 self.notices.append(f"Will not be reverted, since unsaved files are involved: {shown_paths(exempt)}.")
+            if self.note.rewound:
+                outside = {*outside, *self._paths_new_to_turn(present)}
             if exempt or outside:
                 without = merge.revert(self.store, [(self.tree, present)], present, keep={*exempt, *outside})
                 self.record(OUTSIDE, without.tree)
         change = self.record(HANDLER, present, place) if present != self.tree else None
         self._recorded = self._scanned
         return change
+
+    def _paths_new_to_turn(self, present: str) -> set[bytes]:
+        """The changed paths that no earlier run of the turn has written."""
+        earlier = filter(by_agent, self.journal.by_message.get(self.note.message, ()))
+        changed = set(merge.changed_paths(self.store.get, self.tree, present))
+        with suppress(*LOST):
+            changed -= paths_of(self.store.get, earlier)
+        return changed
 
     def write_note(self, *, durably: bool = False, **changes: Any) -> None:  # noqa: ANN401 - fields of the note
         """Make the journal durable, and note that the folder has all of it."""

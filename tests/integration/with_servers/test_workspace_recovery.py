@@ -1,0 +1,205 @@
+"""Deploys, replays and crash recovery lose no files, and a failed save is reported."""
+
+# ruff: noqa: ASYNC240, F811 - small files; the tests take an imported fixture
+
+import asyncio
+import errno
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from cleancut import DidNotHappen, Happened, Participant
+from cleancut.testing import Cluster
+from coordinator.cli.root import run
+from coordinator.leader import rollbacks
+from coordinator.ledger.commands import RollbackCommand
+from participant.agents.steps import drain
+from participant.runtime.steps.gate import Drain
+from participant.runtime.workspaces.folder import Folder
+from tests.folders import read, stored, write
+from tests.integration.in_process.test_workspaces import saved
+from tests.integration.with_servers.test_outside_edits import (
+    ANN,
+    Coder,
+    Script,
+    Shared,
+    ann,  # noqa: F401 - a fixture
+    both_kinds,
+    do,
+    parked,
+    restart,
+    start,
+    until_paused,
+)
+from tests.waiting import until
+
+# --- drains -----------------------------------------------------------------------------------------------------------
+
+
+@both_kinds
+@pytest.mark.parametrize("ending", ["continues", "crashes"])
+async def test_edits_during_a_suspension_survive_replays_and_an_undo(ann, kind, ending):
+    lines = ["handler:echo draft > a; echo 1 >> b", "once:cp a c", "handler:echo ! >> a", "ask"]
+    async with start(kind) as team:
+        gate = team.participants["p1"]._driver.steps.gate
+        with gate.draining(Drain(None, drain.deadlines(0, 1), lambda _: ())):
+            await team.send(ANN, Script(lines))
+            await until(gate.agents_suspended)
+            write(ann, {"a": b"edited", "mine": b"1"})
+            if ending == "crashes":
+                await restart(team)
+        await until(team.questions)
+        await restart(team)
+        await team.answer(team.questions()[0].token, "yes")
+        await team.idle()
+        assert read(ann) == {"a": b"edited!\n", "b": b"1\n", "c": b"edited", "mine": b"1"}
+        await team.undo(ANN)
+        assert read(ann) == {"a": b"edited", "mine": b"1"}
+
+
+async def test_edits_during_a_deploy_stay(ann, monkeypatch):
+    monkeypatch.setattr(drain, "_LEAD_IN_SECONDS_MAX", 0)
+    async with Participant(hosts=[Coder], folder="data") as team:
+        gate = team._driver.steps.gate
+        await team.ingest(ANN, Script(["once:echo 1 >> a # pause", "handler:echo draft > b", "once:cp b c"]), token="m")
+        await until(Path("paused").exists)
+        leaving = asyncio.create_task(team.leave())
+        await until(lambda: gate.drains)
+        Path("continue").touch()
+        await leaving
+        assert read(ann) == {"a": b"1\n", "b": b"draft\n"}
+        write(ann, {"b": b"edited", "mine": b"1"})
+    async with Participant(hosts=[Coder], folder="data") as team:
+        await do(team, "true")
+        assert read(ann) == {"a": b"1\n", "b": b"edited", "c": b"edited", "mine": b"1"}
+
+
+# --- the replay before a step in doubt --------------------------------------------------------------------------------
+
+
+class SlowReplay(Coder, kind="coder", undo=50):
+    async def run_line(self, ctx, line):
+        if line != "hold":
+            return await super().run_line(ctx, line)
+        if Path("hold").exists():
+            Path("hold").rename("held")
+            await until(lambda: not Path("held").exists())
+        return None
+
+
+@pytest.mark.parametrize(
+    ("position", "killed", "decision"),
+    [(0, False, Happened("")), (0, True, DidNotHappen()), (2, False, DidNotHappen()), (2, True, Happened(""))],
+)
+async def test_a_kill_or_an_edit_in_the_replay_before_a_step_in_doubt_loses_nothing(
+    ann, caplog, position, killed, decision
+):
+    lines = ["echo 1 >> a", "handler:echo 2 >> a", "once:echo 3 | tee -a a b # pause", "handler:touch c"]
+    lines.insert(position, "hold")
+    edits = {"mine": b"new", "old": b"edited"}
+    write(ann, {"old": b"old"})
+    async with start(SlowReplay) as team:
+        await until_paused(team, *lines)
+        await team.crash("p1")
+        Path("hold").touch()
+        await team.resume()
+        await until(Path("held").exists)
+        assert not (ann / "b").exists()
+        write(ann, edits | {"b": b"contested"})
+        if killed:
+            await restart(team)
+        Path("held").unlink()
+        await team.idle()
+        assert read(ann) == edits | {"a": b"1\n2\n3\n", "b": b"3\n"}
+
+        files, get = await saved(team)
+        named = re.findall(r"--tree (\w+)", caplog.text)
+        assert b"contested" in [stored(get, old.tree).get("b") for old in files.replaced if old.tree[3:15] in named]
+
+        await team.settle(*parked(team), decision)
+        await team.idle()
+        assert read(ann) == edits | {"a": b"1\n2\n3\n", "b": b"3\n", "c": b""}
+        await team.undo(ANN)
+        assert read(ann) == edits
+
+
+# --- automatic recovery -----------------------------------------------------------------------------------------------
+
+
+async def recover(team, epoch):
+    """Crash, and roll back as the coordinator does by itself. That of a `Cluster` only acts on request."""
+    await team.crash("p1")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(rollbacks, "RollbackCommand", lambda **fields: RollbackCommand(**fields | {"automatic": True}))
+        await team.restore(epoch)
+    await team.idle()
+
+
+@both_kinds
+async def test_only_a_requested_restore_reverts_lost_turns_in_a_shared_folder(ann, kind):
+    async with Cluster(hosts=[kind], local="local", durability="epoch") as team:
+        await do(team, "true")
+        epoch = await team.epoch()
+        await team.restore(epoch)
+        await do(team, "handler:test -e ../../crashed || touch a")
+        await do(team, "handler:test -e ../../crashed || touch b")
+        Path("crashed").touch()
+        await recover(team, epoch)
+        assert sorted(read(ann)) == (["a", "b"] if kind is Shared else [])
+        await team.restore(epoch)
+        assert await do(team, "ls") == ""
+
+
+async def test_turns_that_recovery_repeats_in_a_shared_folder_take_effect_once_and_can_be_undone(ann, caplog):
+    async with Cluster(hosts=[Shared], local="local", durability="epoch") as team:
+        await do(team, "echo 0 > b")
+        epoch = await team.epoch()
+        await do(team, "handler:echo 0 > b")
+        await do(team, "echo 1 >> a", "handler:echo 2 >> a", token="first")
+        await do(team, "touch c")
+        await team.undo(ANN)
+        await do(team, "once:echo 3 | tee -a a b; touch c")
+        caplog.clear()
+        for _ in range(2):
+            await recover(team, epoch)
+            assert read(ann) == {"a": b"1\n2\n3\n", "b": b"0\n3\n", "c": b""}
+        assert "Files were replaced" not in caplog.text
+        await team.undo(ANN, "first")
+        assert read(ann) == {"b": b"0\n"}
+
+
+# --- failed saves -----------------------------------------------------------------------------------------------------
+
+
+def full_disk(*_):
+    raise OSError(errno.ENOSPC, "No space left on device")
+
+
+async def test_a_savepoint_and_a_backup_warn_of_edits_that_they_lack(ann, monkeypatch, capsys):
+    async def warnings_of(line):
+        assert await asyncio.to_thread(run, [*line.split(), "--dir=data", "--json"]) == 0
+        output = capsys.readouterr()
+        warnings = json.loads(output.out)["warnings"]
+        assert all(f"warning: {warning}" in output.err for warning in warnings)
+        return warnings
+
+    async with Participant(hosts=[Coder], folder="data") as team:
+        await do(team, "touch a")
+        write(ann, {"mine": b"1"})
+        with monkeypatch.context() as patch:
+            patch.setattr(Folder, "save", full_disk)
+            for line in ("epoch trigger --name saved", "backup copy"):
+                [warning] = await warnings_of(line)
+                assert re.search(f"{ANN}.*No space left", warning)
+        assert await warnings_of("backup copy") == []
+
+
+async def test_a_test_cluster_warns_of_edits_that_an_epoch_lacks(ann, monkeypatch):
+    async with start() as team:
+        await do(team, "touch a")
+        write(ann, {"mine": b"1"})
+        monkeypatch.setattr(Folder, "save", full_disk)
+        with pytest.warns(RuntimeWarning, match="No space left"):
+            await team.epoch()
