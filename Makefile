@@ -72,7 +72,7 @@ QUICK := $(addprefix tests/,smoke unit paper conformance golden)
 
 # More workers than cores, since tests of clusters wait more than they compute. tests/scheduling.py shares the files out.
 .PHONY: test
-test: $(STAMP) ## the quick tests: under three minutes, no root, no other program (PYTEST_ARGS="tests/unit -k frame" for some)
+test: $(STAMP) ## the quick tests: about 6.5 minutes with the first install, no root, no other program (PYTEST_ARGS="tests/unit -k frame" for some)
 	$(PY) -m pytest -q -n 3 -o testpaths="$(QUICK)" $(PYTEST_ARGS)
 
 .PHONY: test-all

@@ -1,4 +1,4 @@
-"""Consistent snapshots of a running team of stateful agents, without stopping it.
+"""Stateful AI agents that survive crashes and deploys, built on consistent global snapshots.
 
 ::
 

@@ -154,7 +154,7 @@ def root(
     timeout: float | None,
     as_json: bool,
 ) -> None:
-    """Consistent global snapshots of a running cluster of stateful agents, without stopping it."""
+    """Stateful AI agents that survive crashes and deploys, built on consistent global snapshots."""
     from coordinator.cli.settings import Given
 
     context.obj = Given(

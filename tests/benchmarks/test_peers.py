@@ -104,6 +104,20 @@ def test_a_row_that_is_no_call_is_in_the_readme_only_if_a_peer_is_ahead():
     assert "| alone |" not in readme
 
 
+def test_the_readme_has_the_first_case_of_a_call_benchmark_and_those_that_a_peer_wins():
+    figures = {"first": 1, "won": 1, "lost": 3}
+    rows = [row_of("call-http", case, "", [(ours, 2)], against="It 1", peer=True) for case, ours in figures.items()]
+    table.write("call-http", table.table(rows, MACHINE))
+    assert [case for case in figures if f"| {case} |" in table.README.read_text()] == ["first", "lost"]
+
+
+def test_a_figure_with_both_a_bar_and_a_peer_is_shown_once():
+    alone = row_alone("load", "CPU", "cores", [3], bar=4)
+    compared = row_of("load", "CPU", "cores", [(3, 2)], against="It 1", peer=True)
+    assert table.table([alone, compared], MACHINE) == table.table([compared], MACHINE)
+    assert "| CPU |" in table.table([alone], MACHINE)
+
+
 @pytest.mark.parametrize(
     ("rule", "said"),
     [

@@ -59,7 +59,11 @@ def measured_on(machine: Mapping[str, Any]) -> str:
 def table(rows: Sequence[Row], machine: Mapping[str, Any]) -> str:
     """All rows of one benchmark, and its machine as a comment. A peer that is ahead is bold."""
     lines = [f"| `cleancut bench {rows[0].benchmark}` | Cleancut | in the same run | ratio |", "| --- " * 4 + "|"]
+    compared = {row.case for row in rows if row.against}
     for row in rows:
+        if not row.against and row.case in compared:
+            # It exists for its absolute bar, which the page does not show.
+            continue
         ours, theirs = sides(row)
         if row.peer and (row.ratio < 1 if row.at_least else row.ratio > 1):
             theirs = f"**{theirs}**"
@@ -84,17 +88,20 @@ def machines_of_page() -> str:
 
 
 def headlines() -> str:
-    """The README's table, from those of the performance page: the calls, and each other row in which a peer is ahead.
+    """The README's table: the first case of each call benchmark, and every case in which a peer is ahead.
 
-    Each of those tables may have been measured on another machine, so the footer says which rows are from which.
+    The rows come from the performance page. Its tables may be from different machines, which the footer names.
     """
     tables = {name: (written_in(PERFORMANCE, name) or "").splitlines() for name in PEERS_OF}
     cases: dict[tuple[str, str], list[str]] = {}
     machines: dict[str, set[int]] = {}
     for name, lines in tables.items():
-        for line in lines[2:-2]:
-            case, ours, theirs = (cell.strip() for cell in line.split("|")[1:4])
-            if name in _CALLS or theirs.startswith("**"):
+        rows = [[cell.strip() for cell in line.split("|")[1:4]] for line in lines[2:-2]]
+        selected = {case for case, _, theirs in rows if theirs.startswith("**")}
+        if rows and name in _CALLS:
+            selected.add(rows[0][0])
+        for case, ours, theirs in rows:
+            if case in selected:
                 cases.setdefault((case, ours), []).append(theirs)
                 machines.setdefault(_machine_of(lines), set()).add(list(cases).index((case, ours)) + 1)
     lines = ["| | Cleancut | in the same run | ahead |", "| --- " * 4 + "|"]
