@@ -1,1 +1,1 @@
-"""The judges: one file for each kind of invariant. They use the ghost log, and never ask the product whether all is well."""
+"""The judges: one file for each kind of invariant. They compare the product's state with the ghost log."""

@@ -1,4 +1,4 @@
-"""All judges: one file for each kind of invariant. They use the ghost log, and never ask the product whether all is well.
+"""All judges: one file for each kind of invariant. They compare the product's state with the ghost log.
 
 ==================  ===================================================================================================
 module              invariants (`docs/design/invariants.md`)
