@@ -22,7 +22,7 @@ from zlib import crc32
 
 import msgspec
 
-from participant.effects.entries import Kind, State
+from participant.effects.entries import SUSPENDED_CLAIM, Kind, State
 from protocol.epochs.course import IN_DOUBT
 from protocol.epochs.journal import TRAIL, FinishedStep, Position
 from protocol.history.records import Step, followed
@@ -153,10 +153,12 @@ def objects_in(traits: bytes) -> bytes:
 
 
 def rests(entry: Entry) -> bool:
-    """Whether an entry has no end and needs none: its turn sleeps or is over, and it may be asked or done again."""
+    """Whether an entry has no end and needs none: its turn sleeps, was drained or is over, and it may run again."""
     if entry.state is not State.CLAIMED or entry.closed_after < 0 or entry.key:
         return False
-    return entry.kind is Kind.QUESTION or (bool(entry.traits) and decode_traits(entry.traits).harmless)
+    if entry.kind is Kind.QUESTION or entry.claim_id.startswith(SUSPENDED_CLAIM):
+        return True
+    return bool(entry.traits) and decode_traits(entry.traits).harmless
 
 
 class Trail:

@@ -86,6 +86,11 @@ class Place(msgspec.Struct, array_like=True, frozen=True):
     session: int
 
 
+SUSPENDED_CLAIM: Final = b"suspended:"
+"""Begins the id of a claim whose function a drain has suspended between two nested steps.
+
+Whoever calls the function again takes the claim under a new id first, which removes this mark.
+"""
 _GAP_CLAIM: Final = b"blocked by gaps:"
 
 

@@ -16,12 +16,12 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from participant.effects.entries import Kind, State
+from participant.effects.entries import SUSPENDED_CLAIM, Kind, State
 from protocol.errors import Refused, StoreError
 from protocol.limits import ROLLBACK_TOLD_SECONDS
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from participant.effects.entries import Entry
     from participant.runtime.steps.ledger_client import LedgerClient
@@ -38,8 +38,24 @@ class RestingEntries:
         self.decided: set[str] = set()
         """Tokens of entries with a person's decision. No journal has that, so they stay open."""
 
-    def close(self, agent: str, tokens: Sequence[str], questions: Sequence[str], after: int) -> None:
-        """An agent has fallen asleep in a turn with these entries. `after` is the newest epoch."""
+    def close(
+        self,
+        agent: str,
+        tokens: Sequence[str],
+        questions: Sequence[str],
+        after: int,
+        suspended: Mapping[str, bytes] | None = None,
+    ) -> None:
+        """Close the entries of a turn that has fallen asleep or was drained.
+
+        Args:
+            agent: Whose turn it is.
+            tokens: Its entries, without open questions.
+            questions: Its open questions.
+            after: The newest epoch.
+            suspended: The claim ids of the steps that a drain has suspended, by token. They may end in another ledger,
+                so they are marked here, or they would stay in doubt.
+        """
         ledger, incarnation, before = self._ledger, self._ledger.fence().incarnation, self._closing.get(agent)
         spare = ledger.extras.spare if ledger.backend.shared else None
         if not ledger.extras.has_places or (ledger.backend.shared and spare is None):
@@ -50,6 +66,8 @@ class RestingEntries:
         async def write() -> None:
             fence = ledger.fence()
             if fence.incarnation == incarnation:
+                for token, claim_id in (suspended or {}).items():
+                    await ledger.backend.take(token, fence, SUSPENDED_CLAIM + claim_id, before=claim_id)
                 if spare is not None and questions:
                     await spare(questions, fence)
                 await ledger.backend.close_turn((*tokens, *questions), after, fence)

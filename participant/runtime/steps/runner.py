@@ -268,9 +268,11 @@ class StepRunner(Part):
 
     def close_entries(self, portable: Mapping[str, list[str]]) -> None:
         """Close the entries of suspended turns like those of sleeping ones, since the turns may commit elsewhere."""
+        claims = {step.token: step.call.claim for step in self._running if step.calling and not step.call.harmless}
         for agent, tokens in portable.items():
             if tokens:
-                self.questions.resting.close(agent, tokens, (), self._epoch())
+                suspended = {token: claims[token] for token in tokens if token in claims}
+                self.questions.resting.close(agent, tokens, (), self._epoch(), suspended)
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:

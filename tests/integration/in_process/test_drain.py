@@ -13,6 +13,7 @@ from participant.agents.steps.rules import WithSteps
 from participant.effects.backend import MemoryEffects
 from participant.machine.events import ControlArrived
 from participant.runtime.hosting import departure, release
+from participant.runtime.offline.folder_reader import effects_page
 from participant.runtime.steps import thread_slots
 from protocol.control.messages import Fenced, Left
 from protocol.shards import SHARDS, Shards
@@ -56,6 +57,10 @@ async def pay_twice() -> None:
     await current().step(pay, 2)
 
 
+async def pay_twice_with_a_token(*, token: str) -> None:
+    await pay_twice()
+
+
 def pay_twice_in_thread() -> None:
     current().blocking.step(pay_in_thread, 1)
     current().blocking.step(pay_in_thread, 2)
@@ -86,6 +91,8 @@ JOBS = {
     "plain node": lambda ctx: ctx.step(pay_twice_in_thread, repeatable=True),
     "node with a timeout": lambda ctx: ctx.step(pay_twice, repeatable=True, timeout=1),
     "resumable tool": lambda ctx: ctx.step(pay_twice, resolve=WithSteps(lambda _: True)),
+    "idempotent tool": lambda ctx: ctx.step(pay_twice_with_a_token, idempotent=True),
+    "tool that acts later": lambda ctx: ctx.step(pay_twice, resolve=WithSteps(lambda _: not BANK.calls[2])),
     "tool": lambda ctx: ctx.step(pay_twice, resolve=NEVER_AGAIN),
     "plain tool": lambda ctx: ctx.step(pay_twice_in_thread, resolve=NEVER_AGAIN),
     "calling tool": lambda ctx: ctx.step(pay_through_another_agent, resolve=NEVER_AGAIN),
@@ -264,7 +271,7 @@ async def world(request, tmp_path):
         yield made
 
 
-@pytest.mark.parametrize("job", ["handler", "node", "resumable tool"])
+@pytest.mark.parametrize("job", ["handler", "node", "resumable tool", "idempotent tool"])
 async def test_a_suspended_turn_moves_to_a_host_with_another_effect_ledger_and_back(world, job):
     old = await world.start("a", hosts=[Clerk])
     await old.ingest(ANN, Job(job))
@@ -282,8 +289,6 @@ async def test_a_suspended_turn_moves_to_a_host_with_another_effect_ledger_and_b
     await again.ingest(ANN, Job(job))
     await finishes(again, 2)
     assert BANK.calls == {1: 2, 2: 2}
-    if job == "resumable tool":
-        return  # its old claim stays until the epochs from before the move have expired
     assert not await again._driver.steps.in_doubt([ANN])
     await world.leave("a")
     last = await world.start("b", hosts=[Clerk])
@@ -291,7 +296,24 @@ async def test_a_suspended_turn_moves_to_a_host_with_another_effect_ledger_and_b
     await finishes(last, 3)
 
 
-@pytest.mark.parametrize("job", ["handler", "node"])
+async def test_a_suspended_tool_is_in_doubt_only_after_it_has_resumed_and_crashed(tmp_path):
+    def in_doubt():
+        return [row["name"] for row in effects_page(tmp_path / "team" / "local", in_doubt=True)["effects"]]
+
+    async with team_in(tmp_path) as team:
+        await team.ingest(ANN, Job("tool that acts later"))
+        await until(lambda: BANK.calls)
+        leaving = await start_leaving(team)
+        BANK.finish(1)
+        await leaving
+    assert in_doubt() == []
+    async with team_in(tmp_path) as team:
+        await until(lambda: BANK.calls[2])
+        await team.abort()
+    assert "pay_twice" in in_doubt()
+
+
+@pytest.mark.parametrize("job", ["handler", "node", "resumable tool"])
 async def test_a_crash_between_the_drain_and_the_last_epoch_repeats_nothing(job, tmp_path, monkeypatch):
     def no_epoch_in_time(**_):
         raise TimeoutError
