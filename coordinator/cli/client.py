@@ -47,6 +47,7 @@ ERROR_BYTES_MAX: Final = 64 << 10
 _OUT_OF_REACH: Final = (
     "run the command in the workers' network, or forward the port of one and add --coordinators https://127.0.0.1:PORT"
 )
+_REACHED: Final = "a worker got the request, but may be overloaded or restarting: try again with a longer --timeout"
 _NOT_NOW: Final = frozenset({502, 503, 504})
 _NOTHING_HAPPENED: Final = frozenset({"no-leader", "not-leader", "not-ready"})
 """Answers that say that a write was not done."""
@@ -270,7 +271,8 @@ class Client:
             return _nobody(problems)
         if not self._places:
             return Failure(Exit.UNREACHABLE, "the last worker has ended", "run the command again")
-        return Failure(Exit.UNREACHABLE, f"no worker answers ({'; '.join(map(safe, problems))})", _OUT_OF_REACH)
+        hint = _REACHED if any(problem.asked for problem in problems) else _OUT_OF_REACH
+        return Failure(Exit.UNREACHABLE, f"no worker answers ({'; '.join(map(safe, problems))})", hint)
 
     def ask_one(self, place: ApiAddress, path: str) -> tuple[int, bytes]:
         """GET a path of one coordinator that needs no token, whatever it answers.

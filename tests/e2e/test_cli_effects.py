@@ -74,6 +74,20 @@ async def test_steps_are_previewed_and_settled_by_filter(tmp_path: Path) -> None
         assert [row["agent"] for row in await world.in_doubt()] == ["buyer/us"]
 
 
+async def test_several_tokens_are_settled_together_unless_one_is_unknown(tmp_path: Path) -> None:
+    async with shop(tmp_path) as world:
+        host = await world.join("p1", *map(Buyer, "abc"))
+        for name in "abc":
+            await host.ingest(f"buyer/{name}", Order(name, "lost"))
+        first, second, third = (row["token"] for row in await world.in_doubt(3))
+        settle = ("effects", "settle", "--did-not-happen", "--yes", "--json", first)
+
+        assert (await cleancut(world, *settle, "f" * 32)).code == 3
+        settled = (await cleancut(world, *settle, second[:12])).document["settled"]
+        assert set(settled) == {first, second}
+        assert [row["token"] for row in await world.in_doubt()] == [third]
+
+
 @pytest.mark.thorough
 async def test_an_operator_finds_what_waits_decides_it_and_is_told_when_somebody_was_faster(tmp_path: Path) -> None:
     async with shop(tmp_path) as world:

@@ -90,7 +90,7 @@ def list_effects(
 
 
 @effects.command()
-@click.argument("token", required=False)
+@click.argument("tokens", nargs=-1, metavar="[TOKEN]...")
 @click.option(
     "--result", metavar="JSON", help="It happened, and this is what it returned; null where it returns nothing."
 )
@@ -103,12 +103,12 @@ def list_effects(
 @click.option("--why", metavar="TEXT", help="Filter: the reason contains this text.")
 @click.option("--left-over", is_flag=True, help="Filter: finished steps that changed code no longer reaches.")
 @click.option("--check", is_flag=True, help="Change nothing, and list the steps that would be settled.")
-@click.option("--yes", "-y", is_flag=True, help="Do not ask. Scripts need it with a filter or --all.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask. Scripts need it with several tokens, a filter or --all.")
 @looks_at_cluster
 def settle(
     session: Session,
     *,
-    token: str | None,
+    tokens: tuple[str, ...],
     result: str | None,
     did_not_happen: bool,
     take_recorded: bool,
@@ -120,14 +120,15 @@ def settle(
     """Say what became of steps that are in doubt or have diverged. Their agents then continue.
 
     First find out at the other side what happened: it was sent the token. The first decision counts.
-    Give a TOKEN, or a unique beginning of one, or filters. With filters, --result and --did-not-happen apply to steps
-    in doubt, and --take-recorded to diverged ones. --did-not-happen applies to left-over steps only with --left-over.
+    Give tokens, or unique beginnings of them, or filters. With several tokens or with filters, --result and
+    --did-not-happen apply to steps in doubt, and --take-recorded to diverged ones. --did-not-happen then applies to
+    left-over steps only with --left-over.
     """
     wanted = Filter(**filters)
     if "" in filters.values():
         raise Failure(Exit.USAGE, "a filter is empty", "use --all to settle every step")
-    if (token is not None) == (every or wanted != Filter()):
-        raise Failure(Exit.USAGE, "give either a TOKEN, or filters or --all", "see `cleancut effects list --in-doubt`")
+    if bool(tokens) == (every or wanted != Filter()):
+        raise Failure(Exit.USAGE, "give either tokens, or filters or --all", "see `cleancut effects list --in-doubt`")
     if (result is not None) + did_not_happen + take_recorded != 1:
         raise Failure(
             Exit.USAGE,
@@ -137,11 +138,11 @@ def settle(
     body: dict[str, Any] = {"did_not_happen": True} if did_not_happen else {"take_recorded": True}
     if result is not None:
         body = {"result": parse_json("--result", result)}
-    if token is not None:
-        (token,) = whole_tokens(session, "effects", [token], in_doubt=1)
-    if token is None or check:
-        settle_matching(session, wanted._replace(token=token), body, check=check, yes=yes)
+    named = frozenset(whole_tokens(session, "effects", tokens, in_doubt=1))
+    if len(named) != 1 or check:
+        settle_matching(session, wanted._replace(tokens=named), body, check=check, yes=yes)
         return
+    (token,) = named
     if not (yes or session.as_json) and sys.stdin.isatty() and sys.stderr.isatty():
         _confirm(row_of(session, "effects", token, in_doubt=1), result, did_not_happen=did_not_happen)
     document = session.client.call(

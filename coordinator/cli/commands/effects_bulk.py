@@ -1,4 +1,4 @@
-"""``cleancut effects settle`` with filters: applies one decision to many steps, after a preview."""
+"""``cleancut effects settle`` with filters or several tokens: applies one decision to many steps, after a preview."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _CONSEQUENCES: Final = {
 class Filter(NamedTuple):
     """The filter options. A step must pass all that are given."""
 
-    token: str | None = None
+    tokens: frozenset[str] = frozenset()
     agent: str | None = None
     step: str | None = None
     task: str | None = None
@@ -40,8 +40,9 @@ class Filter(NamedTuple):
 
     def matches(self, row: dict[str, Any]) -> bool:
         """Whether a row of ``effects list`` passes."""
+        if self.tokens and row["token"] not in self.tokens:
+            return False
         patterns = (
-            (self.token, row["token"]),
             (self.agent, row["agent"]),
             (self.step, row["name"].partition(" (in step ")[0]),
             (self.task, row["task"] or ""),
@@ -56,7 +57,7 @@ class Filter(NamedTuple):
             return bool(row["standing"] == DIVERGED)
         if decision == "did_not_happen" and row["left_over"]:
             # The old step certainly happened, so a broad filter must not run its replacement by accident.
-            return self.left_over or self.token is not None
+            return self.left_over or len(self.tokens) == 1
         return bool(row["standing"] == IN_DOUBT)
 
 
@@ -64,7 +65,7 @@ def settle_matching(session: Session, wanted: Filter, body: dict[str, Any], *, c
     """List the matching steps, and settle exactly those unless this is a preview.
 
     Raises:
-        Failure: The decision was not confirmed, a step was refused, or a participant's steps are missing.
+        Failure: The decision was not confirmed, a step was refused or not found, or a participant did not answer.
     """
     (decision,) = body
     pages = list(pages_of(session, "effects", {"in_doubt": 1}))
@@ -72,6 +73,10 @@ def settle_matching(session: Session, wanted: Filter, body: dict[str, Any], *, c
     rows = [row for row in reversed(matching) if wanted.allows(decision, row)]
     skipped = len(matching) - len(rows)
     silent = sorted({field(row, "participant") for page in pages for row in items(page, "unanswered")})
+    if missing := sorted(wanted.tokens - {row["token"] for row in rows}):
+        # The next command often settles all remaining steps the other way, so a named one must not be skipped.
+        problem = f"nothing was settled: no step waits for this decision under {listed(missing)}"
+        raise Failure(Exit.NOT_FOUND, problem, "see `cleancut effects list --in-doubt`", code="no-effect")
     if not session.as_json:
         _preview(rows, decision, skipped)
 

@@ -149,8 +149,9 @@ _WORDS: Final = {
     SUSPENDED: Words(
         "suspended agent",
         "suspended agents",
-        "start {participant} again, or another participant whose code fits (a renamed kind needs `renamed_from=`); "
-        "`cleancut epoch restore latest --allow-unclaimed` gives them up",
+        "their state and messages are kept, and they resume when a participant runs the code that {participant} had "
+        "(a renamed kind needs `renamed_from=`); "
+        "`cleancut epoch restore latest --allow-unclaimed` discards them, and rolls the whole cluster back",
     ),
     MISSING_AGENT: Words(
         "message waits for an agent that nobody hosts",

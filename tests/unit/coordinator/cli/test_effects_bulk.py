@@ -29,4 +29,5 @@ def test_a_step_must_match_every_filter(miss):
 def test_a_broad_filter_never_runs_the_replacement_of_a_finished_step():
     left_over = ROW | {"standing": "diverged", "left_over": True}
     assert not Filter().allows("did_not_happen", left_over)
+    assert not Filter(tokens=frozenset({"a" * 32, "c" * 32})).allows("did_not_happen", left_over)
     assert Filter(left_over=True).allows("did_not_happen", left_over)
