@@ -38,6 +38,9 @@ refusals.addFilter(Throttle())
 overloads = logging.getLogger("cleancut.refusals.overload")
 """For input that is refused because something is full. It comes in thousands, and must not use up the lines of other refusals."""
 overloads.addFilter(Throttle(1))
+outages = logging.getLogger("cleancut.refusals.outage")
+"""For input that fails during a deploy or an election. Clients retry it, so one line a minute says enough."""
+outages.addFilter(Throttle(1))
 
 
 class LineFormatter(logging.Formatter):

@@ -17,7 +17,7 @@ from coordinator.runtime.http.access import ANSWER, INPUT, ROLE_KEY, WRITE, allo
 from coordinator.runtime.http.audit import now_ms
 from coordinator.runtime.http.leader_client import AUDITED, FORWARDED
 from coordinator.runtime.http.named_tokens import AUDITED_KEY
-from coordinator.runtime.logs import overloads, printable, refusals
+from coordinator.runtime.logs import outages, overloads, printable, refusals
 from protocol.audit import TEXT_CHARS_MAX, AuditEntry, Kind
 
 if TYPE_CHECKING:
@@ -109,7 +109,14 @@ class OrderLog:
             who += f" through {request.headers[FORWARDED][:64]}"
         outcome = request.get(REFUSAL_KEY) or _outcome(response, in_words=denied or not with_data)
         level = logging.INFO if 0 < status < 400 and not denied else logging.WARNING
-        logger = log if is_order else overloads if status == 429 else refusals
+        if is_order:
+            logger = log
+        elif status == 429:
+            logger = overloads
+        elif status in {503, 504} and not denied:
+            logger = outages
+        else:
+            logger = refusals
         logger.log(level, "%s by %s: %s", what, who, outcome)
 
         key, begun = request.get(_BEGUN_KEY, ("", None))
