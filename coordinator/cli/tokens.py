@@ -39,7 +39,7 @@ def whole_tokens(session: Session, route: str, typed: Sequence[str], **query: ob
             raise Failure(Exit.USAGE, f"{each[:80]!a} is no {key}", hint)
     fitting: dict[str, set[str]] = {each: set() for each in tokens if len(each) < _WHOLE}
     for page in pages_of(session, route, query) if fitting else ():
-        if silent := [field(each, "participant") for each in items(page, "unanswered")]:
+        if silent := awaited_participants(page):
             problem = f"{listed(silent)} did not answer, so it is not known whether the beginning fits only one {what}"
             raise Failure(Exit.FAILED, problem, f"give the whole {key}", code="unanswered")
         for beginning, found in fitting.items():
@@ -52,6 +52,11 @@ def whole_tokens(session: Session, route: str, typed: Sequence[str], **query: ob
         if len(found) > 1:
             raise Failure(Exit.USAGE, f"{beginning} fits {listed(sorted(found))}", "give more digits", code="ambiguous")
     return [min(fitting[each]) if each in fitting else each for each in tokens]
+
+
+def awaited_participants(page: Any) -> list[str]:  # noqa: ANN401 - JSON
+    """The participants whose rows are missing from a page, except those whose kinds a deploy has removed."""
+    return [field(row, "participant") for row in items(page, "unanswered") if not field(row, "withdrawn")]
 
 
 def row_of(session: Session, route: str, token: str, **query: object) -> Any:  # noqa: ANN401 - JSON

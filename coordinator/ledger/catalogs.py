@@ -8,10 +8,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from protocol.control.catalogs import Catalog, CatalogStatus
-from protocol.limits import RETIRED_CATALOGS_MAX
+from protocol.limits import RETIRED_CATALOGS_MAX, ROLLOUT_GRACE_NS
 
 if TYPE_CHECKING:
     from coordinator.ledger.records import LedgerState, ParticipantRecord
+    from protocol.epochs.suspension import SuspendedPart
 
 
 def register_catalog(state: LedgerState, record: ParticipantRecord, data: str) -> None:
@@ -44,6 +45,22 @@ def catalog_statuses(state: LedgerState) -> tuple[CatalogStatus, ...]:
         for number, catalog in state.catalogs.items()
         if not shared.isdisjoint(catalog.kinds)
     )
+
+
+def is_withdrawn(state: LedgerState, part: SuspendedPart, now: int) -> bool:
+    """Whether suspended agents wait for a later deploy, and not for a worker that is restarting.
+
+    That is so if their application runs in a version without their kinds. Two catalogs count as versions of one
+    application if they share a kind. `now` is the wall clock in nanoseconds.
+    """
+    if now - part.started_at < ROLLOUT_GRACE_NS:
+        return False
+    live = _live_numbers(state)
+    running = {kind for number, catalog in state.catalogs.items() if number in live for kind in catalog.kinds}
+    versions = [catalog for catalog in state.catalogs.values() if not running.isdisjoint(catalog.kinds)]
+    removed = {kind for catalog in versions for kind in catalog.kinds} - running
+    kinds = {*part.shards.kinds, *(agent.partition("/")[0] for agent in part.agents)}
+    return kinds <= removed
 
 
 def _live_numbers(state: LedgerState) -> set[int]:

@@ -342,9 +342,11 @@ class Client(GoingBack):
             while True:
                 left = None if timeout is None else timeout - (time.monotonic() - began)
                 page = await self._link.ask("GET", "questions", query=query, seconds=left)
-                if page["unanswered"] and not partial:
+                # A kind that a deploy has removed may never return, and must not block the approvals of all others.
+                awaited = [host for host in page["unanswered"] if agent or not host.get("withdrawn")]
+                if awaited and not partial:
                     if timeout is not None and time.monotonic() - began >= timeout:
-                        silent = "; ".join(f"{each['participant']}: {each['why']}" for each in page["unanswered"][:5])
+                        silent = "; ".join(f"{host['participant']}: {host['why']}" for host in awaited[:5])
                         raise Refused(NOT_REACHED, f"questions may be missing ({silent}). partial=True gives the rest")
                     await self._link.pause()
                     continue

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import click
 
 from coordinator.cli.exits import Exit, Failure
-from coordinator.cli.output import field, items, listed, note, plural, print_json, print_table, say
-from coordinator.cli.tokens import pages_of
+from coordinator.cli.output import items, listed, note, plural, print_json, print_table, say
+from coordinator.cli.tokens import awaited_participants, pages_of
 from protocol.control.operator_requests import DIVERGED, IN_DOUBT
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ def settle_matching(session: Session, wanted: Filter, body: dict[str, Any], *, c
     matching = [row for page in pages for row in items(page, "effects") if wanted.matches(row)]
     rows = [row for row in reversed(matching) if wanted.allows(decision, row)]
     skipped = len(matching) - len(rows)
-    silent = sorted({field(row, "participant") for page in pages for row in items(page, "unanswered")})
+    silent = sorted({participant for page in pages for participant in awaited_participants(page)})
     if missing := sorted(wanted.tokens - {row["token"] for row in rows}):
         # The next command often settles all remaining steps the other way, so a named one must not be skipped.
         problem = f"nothing was settled: no step waits for this decision under {listed(missing)}"

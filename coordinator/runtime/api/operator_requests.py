@@ -19,6 +19,7 @@ import json
 import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from coordinator.ledger.catalogs import is_withdrawn
 from coordinator.ledger.records import LOST
 from coordinator.runtime.api.way import checked_agent
 from coordinator.runtime.http.access import caller_of
@@ -99,6 +100,8 @@ class Asked(NamedTuple):
     document: dict[str, Any] | None
     why: str
     """Why there is no document."""
+    withdrawn: bool = False
+    """It has left only agents of kinds that a deploy has removed, so waiting for it is pointless."""
 
 
 class OperatorRequests:
@@ -250,7 +253,10 @@ class OperatorRequests:
         ]
         gone += [
             Asked(
-                part.participant, None, f"it has left; `cleancut epoch state {part.epoch}` shows its suspended agents"
+                part.participant,
+                None,
+                f"it has left; `cleancut epoch state {part.epoch}` shows its suspended agents",
+                withdrawn=is_withdrawn(ledger.state, part, time.time_ns()),
             )
             for part in ledger.state.suspended
             if (part.holds(agent) if agent else part.agents or part.shards)
@@ -444,7 +450,14 @@ def listing(
         "before": walked[-1]["cursor"] if page.more and walked else None,  # cursor for the next request
         "asked": sorted([each.participant for each in (*asked, *silent)]),  # participants
         # participants that gave no answer, and why: what they know is missing here
-        "unanswered": [{"participant": each.participant, "why": each.why} for each in silent],
+        "unanswered": [
+            {
+                "participant": absent.participant,
+                "why": absent.why,
+                "withdrawn": absent.withdrawn,  # it has left only agents of kinds that a deploy has removed
+            }
+            for absent in silent
+        ],
     }
 
 
