@@ -284,8 +284,13 @@ class ChangeTracker:
         return self.copy.tree
 
     def conflicts_with(self, change_set: ChangeSet) -> bool:
-        """Whether `write` would have to leave out a path that the undo has reverted. Raises one of `LOST`."""
-        conflicts = merge.apply(self._store, change_set, self.present_tree()).conflicts
+        """Whether `write` would skip a reverted path, or restore a commit of other files. Raises one of `LOST`."""
+        get = self._store.get
+        before, after = change_set
+        target, conflicts = merge.apply(self._store, change_set, self.present_tree())
+        if any(map(merge.is_repository, merge.changed_paths(get, before, after))):
+            # A commit or an index is a copy of files that the step has only read.
+            conflicts.extend(merge.changed_paths(get, after, target))
         return bool(conflicts) and not self._left_by_undo(change_set).issuperset(conflicts)
 
     def _left_by_undo(self, change_set: ChangeSet) -> set[bytes]:

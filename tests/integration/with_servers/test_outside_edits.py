@@ -206,6 +206,19 @@ async def test_a_step_whose_file_was_overwritten_by_the_undo_is_in_doubt_on_othe
         assert len(parked(team)) == 1
 
 
+@both_kinds
+async def test_an_undone_commit_does_not_stand_in_for_a_commit_of_other_content(repository, kind):
+    commit = "once: git commit -qam fix"
+    async with start(kind) as team:
+        await do(team, "echo first try > a", commit)
+        await team.undo(ANN)
+        await team.send(ANN, Script(["echo second try > a", commit]))
+        await team.idle()
+        (step,) = parked(team)
+        await team.participants["p1"].settle(step, DidNotHappen())
+        assert await do(team, "git show HEAD:a") == "second try\n"
+
+
 async def test_commits_that_an_undo_kept_are_not_made_again(repository):
     lines = ["once: echo new > a", "once: git add a", "once: git commit -qm second"]
     async with start(Shared) as team:
