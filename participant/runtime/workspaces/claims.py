@@ -126,6 +126,15 @@ class Claim:
         self.running_steps = 0
         self.mutex = threading.RLock()
         """Held during a save or a checkout. All claims of this process on one folder have the same."""
+        self.written_for_others: set[bytes] = set()
+        """The paths that Cleancut has written for other agents since this one's last save."""
+
+    def announce_writes(self, paths: set[bytes]) -> None:
+        """Keep a checkout from counting as the work of other agents in this folder. The caller holds `mutex`."""
+        with _guard:
+            for other in _locks[self.path].claims if self.path in _locks else ():
+                if other.owner != self.owner:
+                    other.written_for_others |= paths
 
     def folder_has_running_steps(self) -> bool:
         """Whether any agent of this process runs a step in the folder."""

@@ -37,7 +37,7 @@ from protocol.trees.journal import (
 from protocol.trees.nodes import EMPTY
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Container
+    from collections.abc import Collection, Container, Sequence
 
     from participant.runtime.workspaces.claims import Claim
     from participant.runtime.workspaces.folder import Folder
@@ -119,6 +119,7 @@ class WorkingCopy:
         self._record_outside()
 
     def _record_outside(self) -> None:
+        self.claim.written_for_others.clear()
         present = self._scanned.tree
         with suppress(*LOST):
             if hidden := attribution.hidden(self.store.get, self.tree, self._scanned):
@@ -131,7 +132,9 @@ class WorkingCopy:
     def save_own_changes(self, place: bytes = b"") -> FileChange | None:
         """Record all that has changed as the agent's work."""
         self.scan()
-        return self._record_own(place)
+        change = self._record_own(place, self.claim.written_for_others)
+        self.claim.written_for_others.clear()
+        return change
 
     def _record_own(self, place: bytes = b"", outside: Collection[bytes] = ()) -> FileChange | None:
         present = self._scanned.tree
@@ -206,7 +209,7 @@ class WorkingCopy:
         self.record(kind, target, **details)
         self.store.flush()
         try:
-            left = self.folder.checkout(target)
+            left = self._write_files(target)
         except Exception:
             # The journal must say how far it has come, so that a rollback can take exactly that back.
             self.record(CHECKOUT, self.scan())
@@ -218,6 +221,11 @@ class WorkingCopy:
             self.save_outside_edits()
         self.write_note(begun_from=())
         return left
+
+    def _write_files(self, target: str, begun_from: Sequence[str] = ()) -> list[bytes]:
+        if self.shared:
+            self.claim.announce_writes(merge.changed_paths(self.store.get, self._scanned.tree, target))
+        return self.folder.checkout(target, begun_from)
 
     def _keep_displaced(self, target: str, why: str) -> None:
         present = self._scanned.tree
@@ -378,7 +386,7 @@ class WorkingCopy:
             self._keep_displaced(target, "" if note.begun_from else "the agent's work on another worker")
             begun_from = (*note.begun_from[:1], *note.begun_from[1:][-2:], self._scanned.tree)
             self._write(replace(note, begun_from=begun_from), durably=True)
-            self.folder.checkout(target, [tree for tree in note.begun_from if self._has(tree)])
+            self._write_files(target, [tree for tree in note.begun_from if self._has(tree)])
             self.scan()
         if not note.message:
             self.note = replace(self.note, message=head.message, turn=head.turn)

@@ -480,6 +480,20 @@ async def test_each_conversation_learns_that_a_shared_folder_was_adopted(ann, ca
         assert caplog.text.count(f"{ANN}: {ann} was adopted") == 1
 
 
+async def test_files_restored_for_another_conversation_are_not_the_work_of_a_running_step(ann):
+    write(ann, {"b": b"restored"})
+    async with start(Shared) as team:
+        await do(team, "rm b", agent="coder/bob")
+        await until_paused(team, "touch a # pause")
+        await team.undo("coder/bob")
+        Path("continue").touch()
+        await team.idle()
+        for _ in range(2):
+            await team.undo(ANN)
+            assert read(ann) == {"b": b"restored"}
+            await do(team, "echo own > b")
+
+
 async def test_a_refused_agent_holds_no_lock(ann):
     class Private(Coder, kind="coder"):
         files = workspace("./projects/ann")
