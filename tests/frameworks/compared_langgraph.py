@@ -17,7 +17,6 @@ from langchain.agents import middleware as m
 from langchain.agents.structured_output import ToolStrategy
 from langchain_anthropic import ChatAnthropic
 from langchain_core.callbacks import BaseCallbackHandler
-from langchain_core.decisions import BaseDecisionModel, ClassifierResponse
 from langchain_core.messages import AIMessage
 from langchain_core.output_parsers import StrOutputParser
 from langchain_core.tools import StructuredTool, tool
@@ -280,19 +279,27 @@ def middleware_without_a_program():
     return [name for name in wanted if f"m.{name}(" not in source] if wanted else ["none was found"]
 
 
-class Decider(BaseDecisionModel):
-    """A decision model with a plain client, as those of the providers are. The stand-in does not speak their API."""
+def decider():
+    # The oldest supported version has no decision models.
+    from langchain_core.decisions import BaseDecisionModel, ClassifierResponse
 
-    model: str = "decider"
+    class Decider(BaseDecisionModel):
+        """A decision model with a plain client, as those of the providers are. The stand-in does not speak their API."""
 
-    @property
-    def _provider(self):
-        return "stand-in"
+        model: str = "decider"
 
-    def _classify(self, state, questions):
-        asked = [{"role": "user", "content": json.dumps(state.get("tool_call", {}).get("args") if isinstance(state, dict) else "")}]  # fmt: skip
-        said = model().root_client.chat.completions.create(model=self.model, messages=asked).choices[0].message.content
-        return ClassifierResponse(model=self.model, answers=dict.fromkeys(questions, json.loads(said)))
+        @property
+        def _provider(self):
+            return "stand-in"
+
+        def _classify(self, state, questions):
+            asked = [{"role": "user", "content": json.dumps(state.get("tool_call", {}).get("args") if isinstance(state, dict) else "")}]  # fmt: skip
+            said = (
+                model().root_client.chat.completions.create(model=self.model, messages=asked).choices[0].message.content
+            )
+            return ClassifierResponse(model=self.model, answers=dict.fromkeys(questions, json.loads(said)))
+
+    return Decider()
 
 
 def deciding(answer):
@@ -303,14 +310,14 @@ def deciding(answer):
 def auto_mode():
     script = deciding(lambda call: {"type": "noul", "noul": float("eve" in call.said)})
     return GraphTalk(
-        agent(m.AutoModeMiddleware(tools=[pay], classifier=Decider())), "DO pay(ann) pay(eve)", script=script
+        agent(m.AutoModeMiddleware(tools=[pay], classifier=decider())), "DO pay(ann) pay(eve)", script=script
     )
 
 
 @program
 def model_router():
     choices = {name: m.ModelChoice(model(name), name) for name in ("fast", "wise")}
-    router = m.ModelRouterMiddleware(choices=choices, instructions="Choose.", classifier=Decider())
+    router = m.ModelRouterMiddleware(choices=choices, instructions="Choose.", classifier=decider())
     choice = {"type": "choice", "choice": "wise", "probabilities": {"wise": 1, "fast": 0}, "confidence": 1}
     return GraphTalk(agent(router), "hello", script=deciding(lambda _: choice))
 
