@@ -357,6 +357,9 @@ class GraphAgent(Conversation):
         watch = Changes(context, shared=context is run.shared_context)
         if config.get("callbacks") or (self.graph.config or {}).get("callbacks"):
             stay_awake()  # after sleep they would see the run start again
+        # LangGraph 1.2 writes the run's id into the metadata in place. If that were the graph's or the kind's own dict,
+        # each later run would look like a resumption of the first, and its input would be ignored.
+        config["metadata"] = {**((self.graph.config or {}).get("metadata") or {}), **(config.get("metadata") or {})}
         try:
             with setting(RUNNING, run):
                 output = await self._app.ainvoke(given, config, context=context, durability="sync")

@@ -19,6 +19,7 @@ from langchain_core.tools.base import BaseTool, _format_output
 from langgraph import errors
 from langgraph._internal import _constants as keys
 from langgraph._internal._config import merge_configs, patch_configurable, recast_checkpoint_ns
+from langgraph.prebuilt import ToolRuntime
 from langgraph.pregel import Pregel, _messages, _runner
 from langgraph.pregel._algo import sanitize_untracked_values_in_send
 from langgraph.pregel._checkpoint import achannels_from_checkpoint
@@ -140,7 +141,11 @@ def tool_method(tool: BaseTool, *, blocks: bool) -> Callable[..., Any]:
 
 def without_injected(tool: BaseTool, tool_input: Any) -> Any:
     """A tool's input without the arguments that the framework injects."""
-    return tool._filter_injected_args(tool_input) if isinstance(tool_input, dict) else tool_input
+    if not isinstance(tool_input, dict):
+        return tool_input
+    # langchain-core 1.4 overlooks a runtime whose annotation is a string.
+    arguments = tool._filter_injected_args(tool_input)
+    return {name: value for name, value in arguments.items() if not isinstance(value, ToolRuntime)}
 
 
 def tool_output(tool: BaseTool, result: Any, call_id: str | None) -> Any:

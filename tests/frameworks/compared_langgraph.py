@@ -185,7 +185,9 @@ def deep_default_back_end():
 @program
 def deep_shell_back_end():
     plans = {"work": [[write("/a.txt")], [("execute", {"command": "echo milk >>a.txt; cat a.txt"})]]}
-    return GraphTalk(create_deep_agent(model(), backend=LocalShellBackend(Path.cwd())), "work", plans=plans)
+    return GraphTalk(
+        create_deep_agent(model(), backend=LocalShellBackend(Path.cwd(), virtual_mode=True)), "work", plans=plans
+    )
 
 
 @program
