@@ -25,7 +25,10 @@ USED_BY_PROGRAMS = {
 }
 # The adapter also has hooks in these packages, which are released together with LangGraph.
 WITH_OLDEST_LANGGRAPH = ("langchain-core==1.4.0", "langgraph-checkpoint==4.1.0", "langgraph-prebuilt==1.1.0")
-REFUSED_BY_OLDEST = {"message_that_a_tool_enqueues": "pydantic-ai 2.68 refuses ctx.enqueue() in any durable engine"}
+SKIPPED_ON_OLDEST = {
+    "message_that_a_tool_enqueues": "pydantic-ai 2.68 refuses ctx.enqueue() in any durable engine",
+    "deep_default_back_end": "LangGraph 1.2.0 alone reorders the results of parallel tools between messages",
+}
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 
 
@@ -58,8 +61,8 @@ def compare(folder: Path, age: str, framework: str, kills: str) -> bool:
     command = [python, "-m", "tests.frameworks.compare", "--kills", kills, module]
     if age == "oldest":
         for name in programs_of(module):
-            if name in REFUSED_BY_OLDEST:
-                print(f"{name}: skipped, {REFUSED_BY_OLDEST[name]}", flush=True)
+            if name in SKIPPED_ON_OLDEST:
+                print(f"{name}: skipped, {SKIPPED_ON_OLDEST[name]}", flush=True)
             else:
                 command.append(name)
         command.append("--skip-unavailable")
