@@ -46,7 +46,7 @@ def decode(data: bytes) -> Any:
 
 
 def _to_node(value: Any) -> list[Any]:
-    cls = type(value)
+    cls: type = type(value)
     if cls in _SCALARS.values():
         return [cls.__name__, schema_of(cls).encode(value, "a tool", "value")]
     if cls in _COLLECTIONS.values():
