@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Mapping, MutableMapping
 from contextlib import suppress
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
@@ -22,12 +22,17 @@ from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 from protocol.errors import Unsavable
 
+if TYPE_CHECKING:
+    from participant.agents.host import AgentHost
+
 
 def stay_awake() -> None:
     """Keep the current turn in memory while it waits. Outside a turn this does nothing."""
     context = TURN_CONTEXT.get()
-    if isinstance(context, Context) and not context.outlived and context.host.turn is not None:
-        context.host.turn.stays_awake = True
+    if isinstance(context, Context) and not context.outlived:
+        turn = cast("AgentHost", context.host).turn
+        if turn is not None:
+            turn.stays_awake = True
 
 
 def packed(value: object) -> bytes | None:
