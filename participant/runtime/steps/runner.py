@@ -19,7 +19,7 @@ from participant.agents.failures.failed_steps import round_of
 from participant.agents.host import files_of
 from participant.agents.steps.drain import is_portable
 from participant.agents.steps.rules import DoubtfulStep, encode_given, finished_of
-from participant.agents.trail import decode_page, decode_traits, rests
+from participant.agents.trail import decode_page, rests
 from participant.effects.entries import LEFT_OVER, Kind, State, effect_token, round_token, step_around
 from participant.effects.undone import Descent
 from participant.runtime.base.part import Part
@@ -260,9 +260,11 @@ class StepRunner(Part):
             if journal is None:
                 continue
             in_journal = entry.ended and finished_of(entry).position in journal
-            harmless = bool(entry.traits) and decode_traits(entry.traits).harmless
             # No step of these agents is at risk, so each that is still taking nested steps is resumable.
-            if is_portable(entry, in_journal=in_journal, resumable=harmless or entry.token in self._caller.inner):
+            # Any other interrupted call keeps its claim, the only record of its arguments.
+            inner = self._caller.inner.get(entry.token)
+            is_wrapper = inner is not None and inner.used
+            if is_portable(entry, in_journal=in_journal, resumable=is_wrapper):
                 portable[entry.agent].append(entry.token)
         return portable
 
