@@ -112,7 +112,9 @@ def test_after_the_move_old_epochs_restore_and_the_shared_secret_opens_and_signs
     tell(a, b, "b", "new-process")
     cleancut("epoch restore old --yes")
     block_until(lambda: b.order().get("b", [])[:1] == ["before"])
-    newest = epoch(cleancut)
+    epoch(cleancut)
+    cleancut("epoch trigger --name new")  # Retention keeps a savepoint, however long the next commands take.
+    newest = cleancut("epoch show new")["epoch"]
     cleancut("store check")
     audit = cleancut("audit")
     assert not audit["unverified"]
