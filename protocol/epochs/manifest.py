@@ -134,6 +134,8 @@ class FileChange(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The numbers of the changes that this one replays."""
     incarnation: Count = 0
     """The incarnation in which it was recorded."""
+    origin: Count = 0
+    """If a shared folder began empty: the number at which it did. It lacks what other agents have saved before."""
 
 
 class EditedPath(msgspec.Struct, frozen=True, gc=False, array_like=True):

@@ -100,17 +100,41 @@ class Journal:
         """The changes with higher numbers."""
         return self._changes[bisect_right(self._changes, number, key=lambda change: change.number) :]
 
-    def checkpoint(self, committed: str, open_turn: bytes = b"") -> FileChange | None:
-        """The newest checkpoint of a state. One that an `open_turn` has prepared was never committed."""
+    def checkpoint(self, committed: str, open_turn: bytes = b"", until: int = 0) -> FileChange | None:
+        """The newest checkpoint of a state, up to the number `until` if that is given.
+
+        One that an `open_turn` has prepared was never committed.
+        """
         for change in reversed(self._changes):
+            if until and change.number > until:
+                continue
             is_void = change.kind == COMMIT and change.turn == open_turn
             if change.kind in CHECKPOINTS and change.token == committed and not is_void:
                 return change
         return None
 
-    def rollback(self, committed: str, open_turn: bytes = b"") -> Rollback:
-        """The agent's changes that the state `committed` does not include."""
-        checkpoint = self.checkpoint(committed, open_turn)
+    def restore_point(self, committed: str, epoch_end: int, last_restore: int) -> int:
+        """The number of the checkpoint to which a restore must return, if a newer one would hide changes; else 0.
+
+        A failed turn in a shared folder leaves its files, so one state can have checkpoints with different files.
+
+        Args:
+            committed: The restored state.
+            epoch_end: The highest number in the restored epoch; 0 if it lacks the workspace.
+            last_restore: The incarnation that the restore has begun.
+        """
+        newest = self.checkpoint(committed)
+        if newest is None or newest.incarnation >= last_restore:
+            return 0
+        restored = self.checkpoint(committed, until=epoch_end or self._changes[0].number)
+        if restored is None:
+            return 0
+        hidden = (change for change in self.after(restored.number) if change.number < newest.number)
+        return restored.number if any(map(by_agent, hidden)) else 0
+
+    def rollback(self, committed: str, open_turn: bytes = b"", until: int = 0) -> Rollback:
+        """The agent's changes that the state `committed` does not include. The arguments choose its `checkpoint`."""
+        checkpoint = self.checkpoint(committed, open_turn, until)
         since = checkpoint.number if checkpoint else 0
         tree = checkpoint.after if checkpoint else committed
         found = Rollback(since, [change for change in self.after(since) if change.kind], [], set())

@@ -115,10 +115,11 @@ class UndoReport(msgspec.Struct):
                 if conflict.path.rpartition("/")[2] == ".git":
                     reason = "it may hold somebody else's work"
                 yield f"  conflict {conflict.path}: left alone, because {reason}"
-            for each in one.world:
-                yield f"  stays    {each.kind} {each.name} {each.detail}".rstrip() + ", if it has happened" * (
-                    not each.ended
-                )
+            if one.world:
+                yield "  already done (any effects outside workspaces remain):"
+            for effect in one.world:
+                line = f"    {effect.kind} {effect.name} {effect.detail}".rstrip()
+                yield line if effect.ended else f"{line}, if it has happened"
             if one.more:
                 yield f"  and {one.more} more"
         yield from (f"tied: {each.why}" for each in self.ties)

@@ -154,7 +154,7 @@ def test_the_page_undoes_only_what_its_preview_has_shown_and_redoes_it(program, 
     tab.open("tasks/m2")
     tab.follow("Undo")
     tab.shows(f"-{MARKUP}", tab.card("Workspace files of coder/ann"))
-    tab.shows("step change", tab.card("What has reached the world, and stays"))
+    tab.shows("step change", tab.card("Already done: any effects outside workspaces remain"))
     program.order("task", "m5", {"changes": []})
     tab.press("Undo")
     tab.confirm("Undo")

@@ -80,6 +80,8 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     """Only if shared: from the last save of the previous process to the first save of `process`."""
     rewound: bool = False
     """The turn is being replayed up to a step that may be in doubt, so its handler only repeats earlier writes."""
+    origin: int = 0
+    """See `FileChange.origin`."""
 
     def gap_at(self, number: int) -> Gap | None:
         """The gap with this number, unless a newer save has been fetched already."""

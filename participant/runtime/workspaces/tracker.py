@@ -93,9 +93,13 @@ class ChangeTracker:
         copy = self.copy
         copy.attach(committed, open_turns)
         self._committed = committed
-        changes = copy.journal.rollback(committed, turn).changes
+        rollback = copy.journal.rollback(committed, turn, self._restore_point())
+        changes = rollback.changes
         checkpoints = [change for change in changes if change.kind in journal.CHECKPOINTS]
-        is_restore = any(change.kind == IN_LINE or change.turn != turn for change in checkpoints)
+        # A restore that leaves out the input of an interrupted turn finds no checkpoint after its changes.
+        abandoned = [change for change in changes if journal.by_agent(change) and change.turn not in open_turns]
+        was_requested = any(change.incarnation < self._last_restore() for change in (*checkpoints, *abandoned))
+        is_restore = was_requested or any(change.kind == IN_LINE or change.turn != turn for change in checkpoints)
         is_open = copy.note.turn in open_turns and (copy.note.wait or any(map(journal.by_agent, changes)))
         if is_open and not turn and not is_restore:
             # The turn waits, perhaps for a decision about a step, and people must see what it has left.
@@ -103,12 +107,11 @@ class ChangeTracker:
             return
         resumes = copy.note.turn == turn and copy.note.rests and copy.note.wait != PARKED
         copy.note = replace(copy.note, wait=b"", rewound=False)
-        was_requested = any(change.incarnation < self._last_restore() for change in checkpoints)
         keeps_lost_turns = copy.shared and bool(checkpoints) and not was_requested
         if is_restore and not keeps_lost_turns:
-            copy.roll_back(committed, turn, "a restore")
+            copy.roll_back(committed, rollback, "a restore")
         elif not is_restore and (not copy.shared or any(change.place == _UNDO for change in changes)):
-            copy.roll_back(committed, turn, "" if resumes else "an interrupted turn")
+            copy.roll_back(committed, rollback, "" if resumes else "an interrupted turn")
         # A checkpoint would hide the kept changes from a later restore. Only an undo needs one, in case it fails.
         if not keeps_lost_turns or (turn and rests):
             self._checkpoint(IN_LINE, committed, turn)
@@ -116,6 +119,12 @@ class ChangeTracker:
         if not (rests or copy.shared):
             self._run.unfinished = copy.journal.unfinished_steps(message, turn)
         copy.write_note(rests=rests, turn=turn, message=message, rewound=bool(self._run.unfinished), durably=True)
+
+    def _restore_point(self) -> int:
+        if not self.copy.shared:
+            return 0
+        in_epoch = (change.number for change in self._store.stored.changes if change.field == self.name)
+        return self.copy.journal.restore_point(self._committed, max(in_epoch, default=0), self._last_restore())
 
     def _end_rewind(self) -> None:
         """The agent's code may write new paths from now on."""
@@ -171,7 +180,7 @@ class ChangeTracker:
         self._end_section(b"")  # if this fails, the note still names the steps whose changes are not saved
         turn = copy.note.turn
         if not copy.shared or any(change.place == _UNDO for change in copy.journal.after(self._run.start)):
-            copy.roll_back(self._committed, turn, "a turn that did not commit")
+            copy.roll_back(self._committed, copy.journal.rollback(self._committed, turn), "a turn that did not commit")
         self._checkpoint(IN_LINE, self._committed, turn)
         copy.write_note(rests=True, steps=(), since=(), durably=True)
 
@@ -228,11 +237,22 @@ class ChangeTracker:
         written = journal.paths_of(get, [change]) if newer else set()
         if repeated := merge.overlapping(written, newer):
             without = merge.revert(self._store, [(change.before, change.after)], copy.tree, keep=written - repeated)
-            copy.checkout(without.tree, "")
+            why = ""
+            if copy.shared and self._has_new_content(change, repeated):
+                why = "a repeated handler, whose writes cannot be told from simultaneous edits"
+            copy.checkout(without.tree, why)
             for first in copy.journal.by_message[change.message]:
                 if first.kind == HANDLER and first.place == change.place and not copy.shared:
                     self._note_superseded((first.before, first.after), repeated)
                     break
+
+    def _has_new_content(self, change: FileChange, paths: set[bytes]) -> bool:
+        """Whether a change gives one of these paths content that no earlier run of its handler has produced."""
+        for earlier in self.copy.journal.by_message[change.message]:
+            if earlier.number <= self._run.start and earlier.kind in {HANDLER, COMMIT}:
+                with suppress(*LOST):
+                    paths = paths & merge.changed_paths(self._store.get, earlier.after, change.after)
+        return bool(paths)
 
     def _note_superseded(self, change_set: ChangeSet, paths: set[bytes]) -> None:
         before, after = change_set
@@ -482,6 +502,8 @@ class ChangeTracker:
             change_set = self._change_set(change)
             keep = copy.journal.superseded(self._store.get, change) if change.before != change.after else set()
             merged = merge.apply(self._store, change_set, target, keep=keep)
+            if copy.shared and all(map(merge.is_repository, merged.conflicts)):
+                merged.conflicts.clear()  # the restore has kept the commits, and another call would duplicate them
             if merged.conflicts and not force:
                 copy.write_note()
                 return False

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from participant.runtime.workspaces.folder import Folder
     from participant.runtime.workspaces.note import Heartbeat
     from participant.runtime.workspaces.tree_store import TreeStore
-    from protocol.trees.journal import Journal
+    from protocol.trees.journal import Journal, Rollback
 
 _PATHS_SHOWN: Final = 10
 
@@ -52,6 +52,11 @@ def shown_paths(paths: Collection[bytes]) -> str:
     """Some paths, for a message."""
     text = ", ".join(as_text(path) for path in sorted(paths)[:_PATHS_SHOWN])
     return f"{text} and {len(paths) - _PATHS_SHOWN:,} more" if len(paths) > _PATHS_SHOWN else text
+
+
+def _common_base(tree: str, number: int, head: FileChange) -> str:
+    """The merge base of `head` and the `tree` that was saved at `number`. A folder that began later never had it."""
+    return EMPTY if number < head.origin else tree
 
 
 class WorkingCopy:
@@ -111,7 +116,7 @@ class WorkingCopy:
             self.name, self.note.message, self.tree, after or self.tree, place, turn=self.note.turn, kind=kind
         )
         self._recorded = self._recorded._replace(tree=change.after)
-        return self.store.record(replace(change, **details))
+        return self.store.record(replace(change, origin=self.note.origin, **details))
 
     def save_outside_edits(self) -> None:
         """Record all that has changed as somebody else's work."""
@@ -186,7 +191,9 @@ class WorkingCopy:
             fetched = newest_gap(note.fetched, other.fetched)
             resumed = newest_gap(note.resumed, other.resumed)
             number = note.number if note.begun_from else max(note.number, other.number)
-            write_note(path, replace(note, number=number, fetched=fetched, resumed=resumed), durably=durably)
+            origin = min(note.origin, other.origin)
+            merged = replace(note, number=number, fetched=fetched, resumed=resumed, origin=origin)
+            write_note(path, merged, durably=durably)
         self.note = note
         if note.rests or self.shared:
             self._heartbeat.stop(path)
@@ -241,9 +248,8 @@ class WorkingCopy:
         options = f"{shlex.quote(self.store.agent)} --field {self.name} --tree {tree[3:15]}"
         return f"After the next epoch, `cleancut files get {options} --out FOLDER` retrieves them"
 
-    def roll_back(self, committed: str, open_turn: bytes, why: str) -> None:
+    def roll_back(self, committed: str, rollback: Rollback, why: str) -> None:
         """Revert the agent's changes that the state `committed` does not include."""
-        rollback = self.journal.rollback(committed, open_turn)
         if not rollback.change_sets:
             return
         target = self.tree
@@ -251,16 +257,21 @@ class WorkingCopy:
         unknown = False
         # For a gap in the journal, only the paths of outside edits are known. Data format 4 has not even these.
         edited = {edit.path for edit in self.store.edits if edit.field == self.name and edit.number > rollback.since}
+        # Nobody's commit is part of a checkout, so a failed undo or redo is rolled back whole.
+        by_code = {(change.before, change.after) for change in rollback.changes if change.kind == HANDLER}
         for before, after in reversed(rollback.change_sets):
             try:
                 if (before, after) not in rollback.gaps:
-                    target, found = merge.revert(self.store, [(before, after)], target)
+                    shared = self.shared and (before, after) in by_code
+                    target, found = merge.revert(self.store, [(before, after)], target, shared=shared)
                     conflicts.update(found)
                 elif b"" in edited or (self.shared and not rollback.since):
                     unknown = True
                 else:
                     changed = merge.file_changes_only(self.store, before, after)
-                    target, found = merge.revert(self.store, [(before, changed)], target, keep=edited)
+                    target, found = merge.revert(
+                        self.store, [(before, changed)], target, keep=edited, shared=self.shared
+                    )
                     paths = merge.changed_paths(self.store.get, before, changed)
                     conflicts.update(found, merge.overlapping(paths, edited))
             except LOST:
@@ -270,7 +281,7 @@ class WorkingCopy:
             command = self._set_aside(committed or EMPTY, "changes of unknown origin")
             self.notices.append(f"Changes of unknown origin stay, so the saved files may differ. {command}.")
         if conflicts and why:
-            self.notices.append(f"Not reverted, because somebody else has changed them: {shown_paths(conflicts)}.")
+            self.notices.append(f"Not reverted, because they may hold somebody else's work: {shown_paths(conflicts)}.")
 
     def wait_for_programs(self) -> None:
         """End or wait for the programs that interrupted steps have left running."""
@@ -318,6 +329,10 @@ class WorkingCopy:
         head = head or self._start_journal(committed, open_turns)
         self._recorded = Save(head.after)
         self.store.copy_from_epoch(head)
+        if found is not None:
+            self.note = replace(self.note, origin=found.origin)
+        elif self.shared and present == EMPTY:
+            self.note = replace(self.note, origin=head.number if is_new else head.origin)
         gap = found.gap_at(head.number) if found and self.shared else None
         if found is None and (present != EMPTY or (is_new and self.shared)):
             self._adopt()
@@ -325,13 +340,17 @@ class WorkingCopy:
                 base = EMPTY if present == EMPTY else ""
                 self.note = replace(self.note, fetched=Gap(base, 0, self.record(OUTSIDE).number))
         elif found is None or is_behind:
-            self._catch_up(self.note.tree, head)
+            self._catch_up(_common_base(self.note.tree, self.note.number, head), head)
         elif gap and gap.base:
-            self._catch_up(gap.base, head, gap.before)
+            self._catch_up(_common_base(gap.base, gap.after, head), head, gap.before)
+        elif head.number < found.origin:
+            self._catch_up(EMPTY, head)
         elif gap:
             self._adopt()
             self.record(OUTSIDE)  # leaves the gap, even if no file differs
         elif self.shared:
+            if found.fetched and head.number <= found.fetched.after:
+                self._accept_newer_save()
             self._record_outside()
         else:
             self._attribute_by_note()
@@ -363,6 +382,15 @@ class WorkingCopy:
             self.notices.append(f"{self.folder.path} was adopted as it is, in place of the saved files. {command}.")
         self._record_outside()
 
+    def _accept_newer_save(self) -> None:
+        """Another agent has brought a newer save, but may have made it on a disk that lacked this agent's work."""
+        with suppress(*LOST):
+            changed = merge.changed_entries(self.store.get, self.tree, self._scanned.tree)
+            if paths := [path for path, saved, _ in changed if saved]:
+                command = self._set_aside(self.tree, "another agent's newer save")
+                self.notices.append(f"A newer save stays in place of saved files. {command}: {shown_paths(paths)}.")
+        self.record(OUTSIDE)  # so that later edits are not reported
+
     def _catch_up(self, base: str, head: FileChange, gap_end: int = 0) -> None:
         """Write what the journal has, and the folder does not. `gap_end` is that of the `Gap` with `head`, if any."""
         note = self.note
@@ -391,6 +419,7 @@ class WorkingCopy:
         if not note.message:
             self.note = replace(self.note, message=head.message, turn=head.turn)
         if self.shared:
+            self.note = replace(self.note, origin=min(note.origin, head.origin))
             arrival = self.record(OUTSIDE)
             self.note = replace(self.note, fetched=Gap(head.after, head.number, gap_end or arrival.number))
         self._record_outside()

@@ -109,7 +109,7 @@ async def test_those_that_worked_for_an_input_go_back_and_forth_with_it(durabili
         preview = await team.undo(ANN, "m2", check=True)
         assert [[x.origin for x in each.messages] for each in preview.agents] == [["m2", "m3"], ["m2"], ["m2"]]
         assert preview.agents[1].state == [{"change": "removed", "path": ["notes", 1], "before": "b"}]
-        assert "stays    step pay" in str(preview)
+        assert "effects outside workspaces remain):\n    step pay" in str(preview)
         assert notes(team, ANN, BOB, CY) == ["abc", "ab", "b"]
         assert (await team.undo(ANN, "m2")).done
         assert (notes(team, ANN, BOB, CY), team[BOB].renewed) == (["a", "a", ""], ["a"])

@@ -6,19 +6,22 @@ import asyncio
 import errno
 import json
 import re
+import shutil
 from pathlib import Path
 
 import pytest
 
-from cleancut import DidNotHappen, Happened, Participant
+from cleancut import DidNotHappen, Happened, Participant, Rejected
 from cleancut.testing import Cluster
 from coordinator.cli.root import run
 from coordinator.leader import rollbacks
 from coordinator.ledger.commands import RollbackCommand
 from participant.agents.steps import drain
 from participant.runtime.steps.gate import Drain
+from participant.runtime.workspaces import service
 from participant.runtime.workspaces.folder import Folder
-from tests.folders import read, stored, write
+from participant.runtime.workspaces.manager import WorkspaceManager
+from tests.folders import read, shell, stored, write
 from tests.integration.in_process.test_workspaces import saved
 from tests.integration.with_servers.test_outside_edits import (
     ANN,
@@ -29,11 +32,20 @@ from tests.integration.with_servers.test_outside_edits import (
     both_kinds,
     do,
     parked,
+    repository,  # noqa: F401 - a fixture
     restart,
     start,
     until_paused,
 )
 from tests.waiting import until
+
+
+async def retrievable(team, caplog, path):
+    """The contents of a path in the trees that notices have named."""
+    files, get = await saved(team)
+    named = re.findall(r"--tree (\w+)", caplog.text)
+    return [stored(get, old.tree).get(path) for old in files.replaced if old.tree[3:15] in named]
+
 
 # --- drains -----------------------------------------------------------------------------------------------------------
 
@@ -114,9 +126,7 @@ async def test_a_kill_or_an_edit_in_the_replay_before_a_step_in_doubt_loses_noth
         await team.idle()
         assert read(ann) == edits | {"a": b"1\n2\n3\n", "b": b"3\n"}
 
-        files, get = await saved(team)
-        named = re.findall(r"--tree (\w+)", caplog.text)
-        assert b"contested" in [stored(get, old.tree).get("b") for old in files.replaced if old.tree[3:15] in named]
+        assert b"contested" in await retrievable(team, caplog, "b")
 
         await team.settle(*parked(team), decision)
         await team.idle()
@@ -165,9 +175,151 @@ async def test_turns_that_recovery_repeats_in_a_shared_folder_take_effect_once_a
         for _ in range(2):
             await recover(team, epoch)
             assert read(ann) == {"a": b"1\n2\n3\n", "b": b"0\n3\n", "c": b""}
-        assert "Files were replaced" not in caplog.text
+        # Only the repeated append produces new content, which could be somebody's edit.
+        assert re.findall(r"Files were replaced.*: (.*)\.", caplog.text) == ["a"]
         await team.undo(ANN, "first")
         assert read(ann) == {"b": b"0\n"}
+
+
+async def test_an_edit_while_recovery_repeats_a_handler_can_be_retrieved(ann, caplog):
+    async with Cluster(hosts=[Shared], local="local", durability="epoch") as team:
+        await do(team, "true")
+        epoch = await team.epoch()
+        Path("paused").touch()
+        await do(team, "handler:echo 1 > a # pause")
+        await do(team, "echo 2 > b")
+        Path("paused").unlink()
+        recovery = asyncio.create_task(recover(team, epoch))
+        await until(Path("paused").exists)
+        write(ann, {"b": b"edited", "mine": b"1"})
+        Path("continue").touch()
+        await recovery
+        assert read(ann) == {"a": b"1\n", "b": b"2\n", "mine": b"1"}
+        assert await retrievable(team, caplog, "b") == [b"edited"]
+
+
+# --- restores and moves of shared folders -----------------------------------------------------------------------------
+
+
+class SkipsReplays(Shared, kind="coder", undo=50):
+    """Once the file ``skip`` exists, repeated inputs do nothing, as if a restore had left them out."""
+
+    async def run_line(self, ctx, line):
+        return None if Path("skip").exists() else await super().run_line(ctx, line)
+
+
+@pytest.mark.parametrize("command", ["git commit -qam mine", "git stash -q"])
+async def test_a_shared_restore_keeps_a_commit_made_while_a_tool_ran(repository, caplog, command):
+    async with start(SkipsReplays) as team:
+        await do(team, "true")
+        epoch = await team.epoch()
+        await until_paused(team, "touch b # pause")
+        shell(f"echo mine > a; {command}", repository)
+        commits = shell("git rev-list --all", repository)
+        Path("continue").touch()
+        await team.idle()
+        Path("skip").touch()
+        for _ in range(2):
+            await team.restore(epoch)
+            await do(team, "true")
+            assert shell("git rev-list --all; ls", repository) == f"{commits}a\n"
+        assert re.search(r"Not reverted.*: \.git", caplog.text)
+
+
+async def test_a_shared_restore_reverts_a_turn_whose_input_arrives_again_at_once(ann, monkeypatch):
+    monkeypatch.setattr(WorkspaceManager, "_turn_follows", lambda _: True)
+    async with start(SkipsReplays) as team:
+        await do(team, "touch a")
+        epoch = await team.epoch()
+        await do(team, "touch b")
+        Path("skip").touch()
+        await team.restore(epoch)
+        await do(team, "true")
+        assert sorted(read(ann)) == ["a"]
+
+
+async def test_commits_that_a_shared_restore_kept_are_not_made_again(repository):
+    async with start(Shared) as team:
+        await do(team, "true")
+        epoch = await team.epoch()
+        for name in ("second", "third"):
+            await do(team, f"echo {name} > a", "git add a", f"git commit -qm {name}")
+        await team.restore(epoch)
+        assert await do(team, "git status -s; git log --format=%s") == "third\nsecond\nfirst\n"
+
+
+@pytest.mark.parametrize("history", ["only failures", "commit before", "commit after"])
+async def test_a_shared_restore_reverts_the_turns_that_failed_after_its_epoch(ann, history):
+    async def fail(command):
+        with pytest.raises(Rejected):
+            await do(team, command, "reject")
+
+    async with start(SkipsReplays) as team:
+        if history != "only failures":
+            await do(team, "true")
+        await fail("touch before")
+        epoch = await team.epoch()
+        await fail("echo 1 >> after")
+        write(ann, {"mine": b"1"})
+        if history == "commit after":
+            await do(team, "true")
+        await team.restore(epoch)
+        await team.idle()
+        await restart(team)
+        assert read(ann) == {"before": b"", "after": b"1\n", "mine": b"1"}
+        Path("skip").touch()
+        await team.restore(epoch)
+        await do(team, "true")
+        assert sorted(read(ann)) == ["before", "mine"]
+
+
+async def test_a_shared_restore_reverts_an_interrupted_turn_that_it_leaves_out(ann):
+    async def command(line):
+        assert await asyncio.to_thread(run, [*line.split(), "--dir=data"]) == 0
+
+    async with Participant(hosts=[Shared], folder="data") as team:
+        await do(team, "touch a")
+        await command("epoch trigger --name saved")
+        await team.ingest(ANN, Script(["touch b", "handler:true # pause"]), token="m")
+        await until(Path("paused").exists)
+        await command("epoch restore saved --leave-out-all --yes")
+        assert await do(team, "ls") == "a\n"
+
+
+async def move_to_empty_disk(team, folder):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(service, "edited_agents", lambda *_: ())  # like a periodic epoch, it visits no idle agent
+        await team.epoch()
+    await team.crash("p1")
+    shutil.rmtree(folder)
+    await team.resume()
+
+
+@pytest.mark.parametrize(("first", "second"), [(ANN, "coder/bob"), ("coder/bob", ANN)])
+async def test_the_files_of_a_conversation_that_missed_a_move_arrive_after_the_next(ann, first, second):
+    async with start(Shared) as team:
+        await do(team, "touch a")
+        await move_to_empty_disk(team, ann)
+        await do(team, "touch b", agent="coder/bob")
+        await move_to_empty_disk(team, ann)
+        await do(team, "true", agent=first)
+        assert await do(team, "ls; rm a", agent=second) == "a\nb\n"
+        await move_to_empty_disk(team, ann)
+        await do(team, "true", agent=second)
+        assert await do(team, "ls", agent=first) == "b\n"
+
+
+async def test_saved_files_that_a_newer_save_lacks_can_be_retrieved(ann, caplog):
+    async with start(Shared) as team:
+        await do(team, "touch b", agent="coder/bob")
+        await do(team, "echo 1 > a")
+        for _ in range(2):
+            await move_to_empty_disk(team, ann)
+            await do(team, "true", agent="coder/bob")
+        for _ in range(2):
+            await do(team, "true")
+        assert await retrievable(team, caplog, "a") == [b"1\n"]
+        assert caplog.text.count("cleancut files get") == 1
 
 
 # --- failed saves -----------------------------------------------------------------------------------------------------

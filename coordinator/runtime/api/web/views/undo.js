@@ -18,7 +18,7 @@ function Details({ report, redo }) {
   const agent = ["Agent", (row) => html`<${Agent} id=${row.agent} />`], task = ["Task", (row) => html`<${Task} token=${row.origin} />`];
   return html`<${Rows} title=${redo ? "Messages that count again" : "Messages that are taken back"} rows=${ofAll(report, "messages")}
       columns=${[agent, ["Message", (row) => row.type], task, ["Handled", (row) => html`<${Time} ms=${row.at_ms} />`, "dim wide"]]} />
-    <${Rows} title="What has reached the world, and stays" rows=${ofAll(report, "world")}
+    <${Rows} title="Already done: any effects outside workspaces remain" rows=${ofAll(report, "world")}
       columns=${[agent, ["What", (row) => html`${row.kind} <span class="mono">${row.name}</span><div class="dim small breaks">${row.detail}</div>`], task]} />
     <${Rows} title="Conflicts: changed by somebody else, and left alone" rows=${ofAll(report, "conflicts")}
       columns=${[agent, ["Workspace", (row) => row.workspace], ["Path", (row) => html`<span class="mono breaks">${row.path}</span>`]]} />
