@@ -21,10 +21,11 @@ from uuid import NAMESPACE_OID, UUID, uuid5
 
 from blake3 import blake3
 
-from cleancut.adapters.recording.requests import has_ids, timeless, undated
+from cleancut.adapters.recording.requests import timeless
 from cleancut.adapters.turns import Work, awaited, setting
-from cleancut.adapters.values import is_of_the_program, stay_awake
+from cleancut.adapters.values import is_of_the_program
 from participant import current
+from participant.agents.inner import InnerContext
 from participant.agents.lanes import LANE
 from participant.agents.steps.rules import INNER
 from participant.effects.entries import plain_name
@@ -34,7 +35,7 @@ _ENDS: Final = 16
 """Of a longer list, so many items count at each end. A long conversation must cost no more than a short one."""
 _VALUES_MAX: Final = 2_000
 _DEPTH_MAX: Final = 8
-_TOPIC_CHARS: Final = 1_000
+_PREVIEW_CHARS: Final = 1_000
 _SCALARS: Final = (str, bytes, int, float, Decimal, UUID, date, Enum, PurePath)
 _SAYS: Final = ("content", "parts", "url", "data", "file_id")
 """The fields of a message or a file that count. The others have ids and times."""
@@ -53,45 +54,61 @@ class Input(NamedTuple):
     topic: str
 
 
-def input_of(main: object, *also: object) -> Input:
-    """The topic is made of `main`, such as the last message. The exact digest has `also`, too, such as the instructions."""
-    text, rest = _text(main), _text(also)
-    return Input(timeless(f"{text}\n{rest}", datetime.now().astimezone()), undated(_ends(text)))
+def input_of(main: object, *also: object, subject: object = None, whole: bool = False) -> Input:
+    """Digest the input of a call.
+
+    Args:
+        main: Counts in both digests, such as the last message.
+        also: Counts in the exact digest, such as the model's name and all messages.
+        subject: Counts in the topic, without its system messages.
+        whole: The topic includes the program's objects and the middle of long lists.
+    """
+    exact = timeless(f"{_text(main)}\n{_text(also)}", datetime.now().astimezone())
+    # The topic keeps every time of day. A fixed timestamp stops being the current time, which changes `exact`.
+    topic = f"{_text(main, whole=whole)}\n{_text(subject, whole=whole, system=False)}"
+    return Input(exact, blake3(topic.encode(errors="surrogatepass")).hexdigest(length=12))
 
 
-def stay_awake_for_ids(value: object) -> None:
-    """Keep the turn in memory if an input has an id. After sleep it could be a fresh one, and the call would diverge."""
-    if has_ids(_ends(_text(value))):
-        stay_awake()
+def stay_awake_in_step() -> None:
+    """Keep the turn in memory until the current step ends. After sleep, its code could build another input."""
+    context = INNER.get()
+    if isinstance(context, InnerContext):
+        context.stays_awake = True
 
 
-def _ends(text: str) -> str:
-    return text if len(text) <= 2 * _TOPIC_CHARS else text[:_TOPIC_CHARS] + text[-_TOPIC_CHARS:]
+def _is_system_message(value: object) -> bool:
+    match value:
+        case {"role": str(role)} | tuple((str(role), _)):
+            return role in {"system", "developer"}
+        case _:
+            return type(value).__name__ in {"SystemMessage", "SystemPromptPart"}
 
 
-def _text(value: object, *, whole: bool = False) -> str:
-    return "\n".join(islice(_texts(value, _DEPTH_MAX, whole=whole), _VALUES_MAX))
+def _text(value: object, *, whole: bool = False, system: bool = True) -> str:
+    return "\n".join(islice(_texts(value, _DEPTH_MAX, whole=whole, system=system), _VALUES_MAX))
 
 
-def _texts(value: Any, depth: int, *, whole: bool = False) -> Iterator[str]:
+def _texts(value: Any, depth: int, *, whole: bool = False, system: bool = True) -> Iterator[str]:
     """A message counts only by what it says. With `whole`, the program's other objects and the middle of lists count, too."""
     sort = _sort_of(cast("Hashable", type(value)))
     yield blake3(value).hexdigest() if type(value) is bytes else str(value) if sort == "scalar" else ""
     if not depth or sort == "scalar" or (sort in {"dict", "set"} and len(value) > _VALUES_MAX):
         return
     if sort == "list":
+        if not system and isinstance(value, list):
+            value = [item for item in value if not _is_system_message(item)]
         for each in value if whole or len(value) <= 2 * _ENDS else (len(value), *value[:_ENDS], *value[-_ENDS:]):
-            yield from _texts(each, depth - 1, whole=whole)
+            yield from _texts(each, depth - 1, whole=whole, system=system)
     elif sort == "set":
         yield from sorted(str(each) for each in value if isinstance(each, _SCALARS))
     elif sort == "dict":
         for pair in sorted(value.items(), key=lambda each: str(each[0])):
-            yield from _texts(pair, depth, whole=whole)
+            yield from _texts(pair, depth, whole=whole, system=system)
     elif sort == "message":
         fields = _fields(value)
-        yield from _texts([fields[name] for name in _SAYS if name in fields], depth, whole=whole)
+        yield from _texts([fields[name] for name in _SAYS if name in fields], depth, whole=whole, system=system)
     elif sort == "record":
-        yield from _texts(_fields(value), depth - 1, whole=whole)
+        yield from _texts(_fields(value), depth - 1, whole=whole, system=system)
     elif whole and is_of_the_program(type(value)):
         # Its counters and lists change as it is used, so they do not say which object it is.
         known = [
@@ -121,7 +138,7 @@ def _fields(value: Any) -> Mapping[str, Any]:
 
 def _preview(value: object) -> str:
     """The start of an input, for operators. No word is cut, so that a secret is still recognized and hidden."""
-    text = textwrap.shorten(_text(value)[:_TOPIC_CHARS], _SHOWN_CHARS, break_long_words=False, break_on_hyphens=False)
+    text = textwrap.shorten(_text(value)[:_PREVIEW_CHARS], _SHOWN_CHARS, break_long_words=False, break_on_hyphens=False)
     return f"({text!r})"
 
 
@@ -130,10 +147,6 @@ class _Name(Work):
 
     async def drawn(self, _exact: str, token: str) -> str:
         return f"{uuid5(NAMESPACE_OID, token)} {self.blocking()}".rstrip()
-
-
-class _NameOfGraph(_Name):
-    __cleancut_any_lane__ = True
 
 
 class Naming:
@@ -154,6 +167,7 @@ class Naming:
         *also: object,
         subject: object = None,
         settings: object = None,
+        recorded: bool = False,
         blocks: bool = False,
         secret: bool = False,
     ) -> str:
@@ -162,9 +176,9 @@ class Naming:
         Args:
             main: As for `input_of`.
             also: As for `input_of`.
-            subject: The part of `also` that says what the run is about. Default: all of it. A caller that gives it
-                calls `stay_awake_for_ids` itself.
-            settings: They only distinguish runs that are otherwise equal.
+            subject: What the run is about, besides `main`. Default: `also`.
+            settings: They distinguish runs that are otherwise equal. A deploy may change those outside `subject`.
+            recorded: The input comes straight from recorded state, so sleep cannot change it.
             blocks: The caller is a thread.
             secret: Operators must not see `main`.
         """
@@ -172,12 +186,12 @@ class Naming:
             return ""
         if subject is None:
             subject = also
-            stay_awake_for_ids([main, subject])
-        given = input_of(main, *also)
-        topic = given.topic + input_of(subject).topic
+        if not recorded:
+            stay_awake_in_step()
+        given = input_of(main, *also, subject=subject, whole=True)
         memo = json.dumps(self.memo) if self.memo else ""
         shown = "()" if secret else _preview(main)
-        function = (_NameOfGraph if self._sort == "graph" else _Name)(lambda: memo, shown=shown, topic=topic).drawn
+        function = _Name(lambda: memo, shown=shown, topic=given.topic).drawn
         texts = (_text(each, whole=True) for each in (main, *also, settings))
         whole = timeless("\n".join([given.exact, *texts]), datetime.now().astimezone())
         self._warn_of_twins(whole)

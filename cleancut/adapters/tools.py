@@ -20,7 +20,7 @@ from typing import Any, Final, Literal, TypeAlias, TypeVar, cast, get_args, over
 
 import msgspec
 
-from cleancut.adapters.inputs import input_of
+from cleancut.adapters.inputs import input_of, stay_awake_in_step
 from cleancut.adapters.messages import Say
 from cleancut.adapters.models import noted_failure
 from cleancut.adapters.second_call import Stretch, record, record_blocking
@@ -386,7 +386,10 @@ def once(function: Any = None, /, *, cut_off: CutOff = "doubt", ignore: tuple[st
         objects = [*values_bound_to(function), *([given.pop("self")] if "self" in given else ())]
         earlier: dict[str, str] = {}
         counts = {key: _plain(name, key, value, objects, earlier) for key, value in given.items()}
-        topic = input_of(counts).topic if cut_off == "repeat" else ""
+        topic = ""
+        if cut_off == "repeat":
+            topic = input_of(counts, whole=True).topic
+            stay_awake_in_step()
         work = Work(functools.partial(function, *arguments, **keywords), tuple(objects), function, topic=topic)
         if earlier:
             work.__cleancut_earlier_arguments__ = (counts | earlier,)

@@ -194,3 +194,9 @@ def mark_emitted(handler: object, arguments: Any) -> None:
     if isinstance(handler, _messages.StreamMessagesHandler):
         _namespace, _mode, (message, _metadata) = arguments[0]
         handler.seen.add(message.id)
+
+
+def is_subgraph(task: Any) -> bool:
+    """Whether a task's node is a compiled graph, as opposed to a function that calls one."""
+    node = getattr(task.proc, "steps", [task.proc])[0]
+    return any(node is graph for graph in task.subgraphs)

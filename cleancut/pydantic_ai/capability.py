@@ -288,7 +288,9 @@ async def _prepare_inner_run(original: Any, agent: Agent[Any, Any], *prompt: Any
         past = given.get("message_history") or ()
         main = [*prompt, given.get("user_prompt"), past[-1:]]
         told = [given.get("instructions"), *pinned.prompts_of(agent)]
-        given["run_id"] = await Naming("run").name(main, agent.name, past, given.get("deps"), settings=told) or None
+        also = agent.name, past, given.get("deps")
+        subject = given.get("instructions"), given.get("deps"), agent.name, past
+        given["run_id"] = await Naming("run").name(main, *also, subject=subject, settings=told) or None
     return await original(agent, *prompt, **given)
 
 

@@ -39,7 +39,7 @@ from cleancut.adapters import (
     showing,
     tool_step,
 )
-from cleancut.adapters.inputs import input_of
+from cleancut.adapters.inputs import input_of, stay_awake_in_step
 from cleancut.adapters.models import in_client
 from cleancut.adapters.nested import nested_runs
 from cleancut.adapters.recording.streams import complete_streams
@@ -180,7 +180,9 @@ class _Direct(WrapperModel):
             return _report(await self.wrapped.request(*given, **named))
 
         sent = given[0] if given else named["messages"]
-        return await _answer_step(answer, about=input_of(sent[-1:], self.model_name, sent), asked=_asked(sent))
+        stay_awake_in_step()
+        about = input_of(sent[-1:], self.model_name, sent, subject=sent)
+        return await _answer_step(answer, about=about, asked=_asked(sent))
 
 
 def _prepare_direct(original: Callable[..., Model], *arguments: Any, **keywords: Any) -> Model:

@@ -61,6 +61,7 @@ class InnerContext(Context):
         "pool",
         "release_thread",
         "repeats",
+        "stays_awake",
         "step_name",
         "top",
         "within",
@@ -73,6 +74,8 @@ class InnerContext(Context):
         self.outer, self.step_name, self.within = outer, step, within
         self.top: Context = top_of(outer)
         self._begins: Callable[[], None] | None = begins
+        self.stays_awake = False
+        """The turn must not sleep while this step runs."""
         self.held: Held | None = None
         """See `hold_sends`."""
         self.release_thread: Callable[[], None] | None = None

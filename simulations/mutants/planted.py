@@ -1497,7 +1497,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         **_SUB_AGENTS,
     ),
     "new-token-loses-record": Mutant(
-        what="a run whose client has a new token takes the record of another",
+        what="a run whose settings have changed takes the record of another",
         patch=at_same_way.new_token_loses_record,
         **_ANY_ORDER,
     ),
@@ -1514,9 +1514,9 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=at_same_way.known_by_input_alone,
         **_ANY_ORDER,
     ),
-    "places-count-after-a-move": Mutant(
-        what="a request goes by its place after the order has changed",
-        patch=at_same_way.places_count_after_a_move,
+    "new-after-a-move": Mutant(
+        what="a request that is reordered and reworded pays again",
+        patch=at_same_way.new_after_a_move,
         **_ANY_ORDER,
     ),
     "replaced-records-count": Mutant(

@@ -150,17 +150,34 @@ def known_by_input_alone(patcher: Patcher) -> None:
 
 def borrows_without_decision(patcher: Patcher) -> None:
     """A request gets the record of another input, and no operator is asked."""
-    patcher.method(Inputs, "needs_decision", lambda _: lambda self, call, made: False)
+
+    def choose(original: Any) -> Any:
+        def without_decision(self: Inputs, call: Any, *, has_acted: bool) -> Any:
+            made = original(self, call, has_acted=has_acted)
+            call.borrows = False
+            return made
+
+        return without_decision
+
+    patcher.method(Inputs, "choose", choose)
 
 
 def new_token_loses_record(patcher: Patcher) -> None:
-    """A run whose client has a new token looks for its record only in its own lane."""
-    patcher.method(Inputs, "alike", lambda _: lambda self, call: None)
+    """A run whose settings have changed looks for its record only in its own lane."""
+
+    def unclaimed(original: Any) -> Any:
+        return lambda self, call: [made for made in original(self, call) if made.traits.lane == call.lane]
+
+    patcher.method(Inputs, "unclaimed", unclaimed)
 
 
-def places_count_after_a_move(patcher: Patcher) -> None:
-    """A request takes the record at its place, although another has shown that the order has changed."""
-    patcher.method(Inputs, "takes", lambda takes: lambda self, *given: takes(self, *given) or self._moved.clear())
+def new_after_a_move(patcher: Patcher) -> None:
+    """A reworded request is new once another has shown that the order has changed."""
+
+    def choose(original: Any) -> Any:
+        return lambda self, call, *, has_acted: original(self, call, has_acted=has_acted and not self._moved)
+
+    patcher.method(Inputs, "choose", choose)
 
 
 def replaced_records_count(patcher: Patcher) -> None:

@@ -372,7 +372,7 @@ MEANT_FOR: Final = {
     "borrows-without-decision": "I47",
     "known-by-place": "I47",
     "known-by-input-alone": "I47",
-    "places-count-after-a-move": "I29 I47",
+    "new-after-a-move": "I47",
     "replaced-records-count": "I47",
     "model-runs-on": "I47",
     "stand-in-not-awaited": "I31",

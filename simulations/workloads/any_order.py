@@ -27,8 +27,9 @@ if TYPE_CHECKING:
 _PEOPLE: Final = ("ann", "bob", "cid", "dan")
 _REWORDED: Final = "in other words"
 _WAYS: Final = ("shuffled", "together", "ids", "reworded", "unpaid", "objects", "tokens")
-"""In turn: a loop over a set, which only asks; a ``gather`` over it; a random id in each prompt; new words in each run; a
-list of those who are not done yet; and two more of ``gather``: one prompt with an object for each, and a client's new token."""
+"""In turn: a loop over a set, which only asks; a ``gather`` over it; a random id in each system prompt; new words in
+each run; a list in which the paid come last and reworded; and two more of ``gather``: one prompt with settings for
+each person, and settings that change in each run."""
 
 
 class _Request:
@@ -55,11 +56,18 @@ class AnyOrder(Cancels):
         """By job and person: the token of the answer that a node has seen."""
         self._accepted: set[str] = set()
         """Tokens of the records that the operator has given to reworded requests."""
+        self._changed_lists: set[bytes] = set()
+        """Ids of the messages whose node has skipped somebody who was paid."""
+        self._restored_lists: set[bytes] = set()
+        """Those for which the operator has restored the original list."""
 
     def parked(self, life: ParticipantLife, turn: Parked) -> None:
-        """Only a reworded request may need an operator."""
-        if turn.cause != "diverged" or not turn.step.startswith("model") or _REWORDED not in turn.call:
+        """Only a reworded request, or one that follows a skipped payment, may need an operator."""
+        has_changed = turn.message.id in self._changed_lists or _REWORDED in turn.call
+        if turn.cause != "diverged" or not turn.step.startswith("model") or not has_changed:
             super().parked(life, turn)
+            return
+        self._restored_lists.add(turn.message.id)
         life.run(self._accept(life, turn.token), name="operator")
 
     async def _accept(self, life: ParticipantLife, token: str) -> None:
@@ -76,10 +84,10 @@ class AnyOrder(Cancels):
         # A power cut may lose an end until the next step begins. With another id, the second request has another token.
         unsynced: dict[tuple[str, str], str] = {}
 
-        async def one(who: str) -> None:
+        async def one(who: str, *, reworded: bool = False) -> None:
             prompt = f"{who} {self._random.between(0, 10**9)}" if way in {"ids", "reworded"} else who
             prompt = "pay" if way == "objects" else prompt
-            if way == "reworded":
+            if way == "reworded" or reworded:
                 prompt = f"{prompt}, {_REWORDED}"
             whole = {"objects": who, "tokens": f"{who} {self._random.between(0, 10**9)}"}.get(way)
             options: dict[str, Any] = {"intent": whole, "diverged": "replay"} if whole else {}
@@ -88,7 +96,7 @@ class AnyOrder(Cancels):
             )
             about, token, asked = await current().step(request.ask, prompt, name="model", repeatable=True, **options)
             expect(about == who, f"{job} ({way}) asks about {who}, and gets the answer about {about}")
-            is_allowed = way != "reworded" or asked == prompt or token in self._accepted
+            is_allowed = way == "ids" or asked == prompt or token in self._accepted
             expect(is_allowed, f"{job} gets the answer to another prompt, and no operator has agreed")
             first = self._answers.get((job, who), token)
             (unsynced if way == "ids" else self._answers)[job, who] = first
@@ -104,12 +112,18 @@ class AnyOrder(Cancels):
                 people.append("eve")  # she has no record, and may come first
             if together or way == "shuffled":
                 people.sort(key=lambda _: self._random.between(0, 10**9))
-            while way == "unpaid" and people[1:] and (job, people[1]) in self._answers:
-                del people[0]
+            message_id = bytes(ctx.message_id)
+            skips_paid = way == "unpaid" and message_id not in self._restored_lists
+            skipped = []
+            while skips_paid and people[1:] and (job, people[1]) in self._answers:
+                skipped.append(people.pop(0))
+                self._changed_lists.add(message_id)
             if together:
                 await asyncio.gather(*map(one, people))
             for who in () if together else people:
                 await one(who)
+            for who in skipped:
+                await one(who, reworded=True)
 
         await ctx.step(Part(node).run, job, name="node", repeatable=True, timeout=None)
         await super().book_and_wait(ctx, work, run)

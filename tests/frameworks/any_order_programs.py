@@ -9,10 +9,11 @@ from langchain_core.tools import tool
 from langchain_openai import ChatOpenAI
 from langgraph.func import task
 from langgraph.graph import START, MessagesState, StateGraph
-from pydantic_ai import ModelRequest, direct
+from pydantic_ai import Agent, ModelRequest, direct
 
 import cleancut.langgraph
 from cleancut import CallCancelled, DidNotHappen, History, Participant, Rejected, TakeRecorded, current
+from cleancut.testing import Cluster
 from tests.frameworks.nested_programs import buy, made
 from tests.frameworks.rig import act
 from tests.waiting import until
@@ -139,26 +140,87 @@ async def until_parked(folder, how, names, resend=False):
         return parked.reason, answered
 
 
-async def reworded(folder, how, why):
-    """A sub-agent gets other words each time that its turn runs. Returns how often it has run, and how many questions it has asked."""
-    ask, runs, asked = asker(how), [], 0
+async def reworded(folder, how):
+    """A sub-agent gets other words in each attempt of its turn. Returns the number of attempts."""
+    ask, runs = asker(how), []
 
     async def work() -> str:
         """Buy tea."""
         runs.append("again")
-        await ask(f"{runs}: DO {'confirm() | ' * (why == 'sleep')}buy(tea)")
-        if why == "outage" and len(runs) < 3:
+        await ask(f"{runs}: DO buy(tea)")
+        if len(runs) < 3:
             raise ConnectionError
         return "done"
 
-    async with Participant(hosts=[desk(how, work)], folder=folder, idle_after=0.05) as host:
-        reply = asyncio.create_task(host.call("desk/ann", "DO work()"))
-        operator = asyncio.create_task(settling(host, reply))
-        while await until(lambda: reply.done() or (host.questions() and not host.agents)) and not reply.done():
-            asked += 1
-            await host.answer(host.questions()[0].token, "yes")
-        await operator
-    return len(runs), asked
+    async with Participant(hosts=[desk(how, work)], folder=folder) as host:
+        await settling(host, asyncio.create_task(host.call("desk/ann", "DO work()")))
+    return len(runs)
+
+
+async def slow_approval(_folder, how):
+    """A sub-agent whose prompt would change on replay waits for an hour. Returns how often it was started."""
+    ask = asker(how)
+    runs = []
+
+    async def work() -> str:
+        """Buy tea."""
+        runs.append("again")
+        return str(await ask(f"{runs}: DO confirm() | buy(tea)"))
+
+    async with Cluster(hosts=[desk(how, work)]) as cluster:
+        await cluster.send("desk/ann", "DO work()")
+        (question,) = await until(cluster.questions)
+        await cluster.advance("1h")
+        await cluster.answer(question.token, "yes")
+        await cluster.idle()
+    return len(runs)
+
+
+async def without_operator(folder, kind):
+    """Why the turn has parked, or "" if it has finished."""
+    async with Participant(hosts=[kind], folder=folder) as host:
+        reply = asyncio.create_task(host.call("desk/ann", "DO work()", token="1"))
+        await until(lambda: host.parked or reply.done())
+        if reply.cancel():
+            return host.parked[0].cause
+        await reply
+        return ""
+
+
+async def with_prompts(folder, how, prompts, together=False):
+    ask = asker(how)
+
+    async def work() -> str:
+        """Pay all."""
+        if together:
+            await asyncio.gather(*map(ask, prompts))
+        for prompt in () if together else prompts:
+            await ask(prompt)
+        return await current().step(act, "tell", repeatable=True)
+
+    return await without_operator(folder, desk(how, work))
+
+
+async def with_change(folder, how, changed):
+    """One sub-agent pays. `changed` names the part of its input that differs."""
+    parts = {"system": "Be brief.", "date": "3 May 2026", "earlier": "Hello.", "object": "ann"}
+    parts[changed] = "4 May 2026"
+    text = f"The invoice of {parts['date']}: DO buy(tea)"
+    messages = [{"role": "user", "content": content} for content in (parts["earlier"], text)]
+    customer = Customer(parts["object"])
+
+    async def work() -> str:
+        """Pay."""
+        if how == "pydantic_ai":
+            clerk = Agent("openai-chat:m", tools=[buy], instructions=parts["system"])
+            await clerk.run(text, deps=customer, message_history=[ModelRequest.user_text_prompt(parts["earlier"])])
+        elif how == "openai_agents":
+            await agents.Runner.run(made(how, [buy]).clone(instructions=parts["system"]), messages, context=customer)
+        else:
+            await made(how, [buy]).ainvoke({"messages": [("system", parts["system"]), *messages]}, context=customer)
+        return await current().step(act, "tell", repeatable=True)
+
+    return await without_operator(folder, desk(how, work))
 
 
 async def in_parts(folder, parts):
@@ -193,16 +255,16 @@ class Customer:
 
 
 async def with_one_prompt(folder, how, where, names, together):
-    """Sub-agents whose customer is only in `where`. With ``prompt``, they have a client whose token each process gets anew."""
-    found, client = {}, Customer(uuid.uuid4().hex)
+    """Sub-agents whose customer is only in `where`."""
+    found = {}
 
     async def one(name):
         async def pay() -> str:
             """Pay the customer."""
             return await buy(name)
 
-        clerk, text = made(how, [pay]), f"{name * (where == 'prompt')} DO pay()"
-        context, told = {"object": Customer(name), "prompt": client}.get(where), name if where == "settings" else None
+        clerk, text = made(how, [pay]), "DO pay()"
+        context, told = {"object": Customer(name)}.get(where), name if where == "settings" else None
         if how == "pydantic_ai":
             found[name] = (await clerk.run(text, deps=context, instructions=told)).output
         elif how == "openai_agents":

@@ -67,7 +67,7 @@ def tools_with(inner):
 
 
 async def stopped(folder, outer, inner, how):
-    """The transcript after a stop at an approval of a sub-agent that has paid. Its turn is asleep, or has just been loaded."""
+    """The transcript after a stop at an approval of a sub-agent that has paid. Its turn has just been loaded."""
 
     async def confirm() -> str:
         """Ask a person."""
@@ -87,13 +87,13 @@ async def stopped(folder, outer, inner, how):
         """Delegate."""
         await clerk.run("DO buy(tea) | confirm()")
 
-    repeated = ["confirm", inner] if how == "asleep" else ["confirm"]  # a turn sleeps only inside such tools
+    repeated = ["confirm", inner] if how == "repeatable" else ["confirm"]
     kind = getattr(cleancut, outer).kind(
         "desk", made(outer, [locals()[inner]]), cut_off=dict.fromkeys(repeated, "repeat")
     )
-    async with Participant(hosts=[kind], folder=folder, idle_after=0.05 if how == "asleep" else 60) as host:
+    async with Participant(hosts=[kind], folder=folder) as host:
         reply = asyncio.create_task(host.call("desk/ann", f"DO {inner}()", token="1"))
-        await until(lambda: host.questions() and (how != "asleep" or not host.agents))
+        await until(host.questions)
         reply.cancel()
     async with Participant(hosts=[kind], folder=folder) as host:
         await until(host.questions)

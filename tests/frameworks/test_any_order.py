@@ -40,17 +40,36 @@ def test_each_gets_its_own_answer_and_none_is_asked_twice(rig, how, together):
     assert asked(rig) == ["ann", "bob", "cid", "dan"]
 
 
-@pytest.mark.thorough(but=[f"{each}-cid dan-False" for each in RUNS])
-@pytest.mark.parametrize(("names", "together"), [("cid dan", False), ("dan cid ann bob", True)])
+@pytest.mark.thorough(but=["graph"])
 @pytest.mark.parametrize("how", RUNS)
-def test_each_is_paid_once_if_the_paid_have_left_the_list_or_all_come_in_another_order(rig, how, names, together):
-    rig.kill_at("DO buy(cid) #1", TALK, how, BUY, "ann bob cid dan", together)
-    process = rig.start(TALK, how, BUY, names, together)
-    assert_own(process.result(), names)
-    # A graph's payments are inside its nodes. Those of the others are left over in the tool itself, so a person is asked.
-    assert ("asked:" in process.output) == ("graph" not in how and not together)
+def test_each_is_paid_once_if_all_come_in_another_order(rig, how):
+    rig.kill_at("DO buy(cid) #1", TALK, how, BUY, "ann bob cid dan", True)
+    process = rig.start(TALK, how, BUY, "dan cid ann bob", True)
+    assert_own(process.result(), "ann bob cid dan")
+    assert DECIDED not in process.output
     assert rig.tool_calls() == {"buy ann": 1, "buy bob": 1, "buy cid": 1, "buy dan": 1}
     assert set(rig.model_calls().values()) == {1}
+
+
+@pytest.mark.thorough(but=["graph-False", "graph-True", "pydantic_ai-True"])
+@pytest.mark.parametrize("together", [False, True])
+@pytest.mark.parametrize("how", RUNS)
+def test_a_run_that_is_reordered_and_reworded_waits_and_does_not_pay_again(rig, how, together):
+    program = TALK.replace(":talk", ":with_prompts"), how
+    rig.kill_at("tell", *program, ["DO buy(ann)", "DO buy(bob)"], together)
+    assert rig.run(*program, ["DO buy(bob)", "DO buy(cid)", "Please DO buy(ann)"], together) == "diverged"
+    assert rig.tool_calls() == {"buy ann": 1, "buy bob": 1}
+
+
+@pytest.mark.thorough(but=["graph", "pydantic_ai"])
+@pytest.mark.parametrize("how", ["graph", "pydantic_ai", "openai_agents"])
+def test_only_a_changed_system_prompt_gets_the_record_without_an_operator(rig, how):
+    program = TALK.replace(":talk", ":with_change"), how
+    rig.kill_at("tell", *program, "nothing")
+    for changed in ("date", "earlier", "object"):
+        assert rig.run(*program, changed) == "diverged", changed
+    assert rig.run(*program, "system") == ""
+    assert rig.tool_calls() == {"buy tea": 1, "tell": 1}
 
 
 @pytest.mark.thorough(but=["request", "graph"])
@@ -106,11 +125,17 @@ def test_a_stop_after_the_kill_knows_all_payments_in_any_order(rig, how):
     assert rig.tool_calls() == {"buy ann": 1, "buy bob": 1}
 
 
-@pytest.mark.thorough(but=["graph-outage", "graph-sleep"])
-@pytest.mark.parametrize("why", ["outage", "sleep"])
+@pytest.mark.thorough(but=["graph"])
 @pytest.mark.parametrize("how", ["graph", "graph_in_task", "graph_in_tool", "pydantic_ai"])
-def test_a_reworded_run_keeps_its_payment_through_retries_and_its_question_through_sleep(rig, how, why):
-    assert rig.run(TALK.replace(":talk", ":reworded"), how, why) == {"outage": [3, 0], "sleep": [3, 1]}[why]
+def test_a_reworded_run_keeps_its_payment_through_retries(rig, how):
+    assert rig.run(TALK.replace(":talk", ":reworded"), how) == 3
+    assert rig.tool_calls() == {"buy tea": 1}
+
+
+@pytest.mark.thorough(but=["graph", "pydantic_ai"])
+@pytest.mark.parametrize("how", RUNS)
+def test_a_slow_approval_does_not_rebuild_the_prompt_of_a_nested_run(rig, how):
+    assert rig.run(TALK.replace(":talk", ":slow_approval"), how) == 1
     assert rig.tool_calls() == {"buy tea": 1}
 
 
@@ -204,20 +229,18 @@ FRAMEWORKS = ["graph", "pydantic_ai", "openai_agents"]
 
 @pytest.mark.thorough(
     but=[
-        "graph-prompt-True",
         *(f"{each}-{where}" for each in FRAMEWORKS for where in ("object-True", "settings-False")),
     ]
 )
 @pytest.mark.parametrize("together", [False, True])
-@pytest.mark.parametrize("where", ["object", "settings", "prompt"])
+@pytest.mark.parametrize("where", ["object", "settings"])
 @pytest.mark.parametrize("how", FRAMEWORKS)
-def test_runs_are_told_apart_by_objects_and_settings_but_a_new_token_loses_no_record(rig, how, where, together):
+def test_runs_are_told_apart_by_objects_and_settings(rig, how, where, together):
     rig.kill_at("tell", ONE_PROMPT, how, where, "ann bob", together)
-    process = rig.start(ONE_PROMPT, how, where, "cid bob ann" if together else "bob cid ann", together)
+    process = rig.start(ONE_PROMPT, how, where, "cid bob ann" if together else "bob ann cid", together)
     assert_own(process.result(), "ann bob cid")
     assert rig.tool_calls() == {"buy ann": 1, "buy bob": 1, "buy cid": 1, "tell": 1}
-    assert ("is left over" in process.output) == (how != "graph" and not together)
-    assert ("It gets that record" in process.output, "looks the same" in process.output) == (where == "prompt", False)
+    assert not any(text in process.output for text in (DECIDED, "It gets that record", "looks the same"))
 
 
 def test_the_log_says_when_runs_differ_in_nothing_that_can_be_read(rig):

@@ -2,6 +2,7 @@
 
 import asyncio
 import uuid
+from contextlib import suppress
 
 import pytest
 
@@ -33,7 +34,7 @@ async def test_an_interrupt_with_a_fresh_id_takes_its_first_answer_after_sleep(l
     async with Participant(hosts=[lg.kind("desk", lg.chain(review))], folder=tmp_path / "d", idle_after=0.05) as host:
         reply = asyncio.create_task(host.call("desk/ann", "go"))
         for word in ("one", "two"):
-            (asked,) = await until(lambda: not host.agents and host.questions())
+            (asked,) = await until(lambda: (before == "a subgraph" or not host.agents) and host.questions())
             await answer(host, asked.question, word)
         assert await reply == "one two"
     if before in {"nothing", "a request"}:
@@ -42,7 +43,7 @@ async def test_an_interrupt_with_a_fresh_id_takes_its_first_answer_after_sleep(l
         assert rig.tool_calls() == {"buy tea": 1}
 
 
-@pytest.mark.parametrize("holds", ["nothing", "a changed context", "an unsavable context", "callbacks", "a fresh id"])
+@pytest.mark.parametrize("holds", ["nothing", "a changed context", "an unsavable context", "callbacks", "a prompt"])
 async def test_a_turn_sleeps_only_if_that_loses_nothing(lg, holds):
     from langchain_core.callbacks import BaseCallbackHandler
 
@@ -54,7 +55,10 @@ async def test_a_turn_sleeps_only_if_that_loses_nothing(lg, holds):
         lg.interrupt("ship?")
 
     async def ship(state, runtime):
-        await lg.chain(approve).ainvoke({"messages": str(uuid.uuid4()) if holds == "a fresh id" else "parcel"})
+        if holds == "a prompt":
+            await lg.chain(approve).ainvoke({"messages": "parcel"})
+        else:
+            await approve(state)
         return {"messages": [("ai", " ".join(runtime.context["parcel"]))]}
 
     desk = lg.kind(
@@ -187,6 +191,42 @@ async def test_a_stream_that_cannot_be_recorded_rejects_the_message_after_a_cras
 
     with pytest.raises(Rejected, match="stream of node node/write cannot be recorded"):
         await crashing(lg.kind("desk", lg.chain(node)), "go", gate, tmp_path)
+
+
+@pytest.mark.parametrize("blocks", [False, True])
+@pytest.mark.parametrize("how", ["plain", "group", "local class", "handled"])
+async def test_a_file_in_the_state_backend_outlasts_its_tool_s_error_and_a_crash(lg, tmp_path, how, blocks):
+    from deepagents.backends import StateBackend
+    from deepagents.middleware.filesystem import FilesystemState
+    from langchain_core.tools import ToolException
+
+    class FullError(Exception):
+        pass
+
+    gate = Gate()
+    errors = {"group": ExceptionGroup("all", [OSError()]), "local class": FullError(gate), "handled": ToolException()}
+
+    def write() -> str:
+        """Write a file."""
+        StateBackend().write("/a.txt", "tea")
+        raise errors.get(how, OSError())
+
+    async def awrite() -> str:
+        """Write a file."""
+        return write()
+
+    save = lg.tool(write if blocks else awrite)
+    save.handle_tool_error = True
+
+    async def node(state):
+        with suppress(OSError, ExceptionGroup, FullError):
+            await save.ainvoke({})
+        await lg.buy.ainvoke("tea")
+        await gate()
+
+    desk = lg.kind("desk", lg.chain(node, state=FilesystemState))
+    _, state = await crashing(desk, "go", gate, tmp_path, lg.GetState())
+    assert [*state["files"]] == ["/a.txt"]
 
 
 @pytest.mark.parametrize("cut_off", ["doubt", "tell", "repeat"])

@@ -9,7 +9,7 @@ FRAMEWORKS = ("langgraph", "pydantic_ai", "openai_agents")
 ONE_OF_EACH = ["langgraph-pydantic_ai", "pydantic_ai-openai_agents", "openai_agents-langgraph", "langgraph-model"]
 PAIRS = [(outer, inner) for outer in FRAMEWORKS for inner in (*FRAMEWORKS, "model")]
 # The SDK's turn stays in memory while it waits inside a tool.
-STOPS = [*((each, "loaded") for each in FRAMEWORKS), ("langgraph", "asleep"), ("pydantic_ai", "asleep")]
+STOPS = [*((each, "loaded") for each in FRAMEWORKS), ("langgraph", "repeatable"), ("pydantic_ai", "repeatable")]
 
 
 @pytest.mark.thorough(but=ONE_OF_EACH)

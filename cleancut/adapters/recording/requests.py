@@ -45,7 +45,6 @@ _VARIES: Final = re.compile(
 )
 """A time of day, a UUID, and a long word with a digit in it, which a Unix time is, too."""
 _CLOCK: Final = re.compile(r"(?<!\d)(?:(\d\d):(\d\d):(\d\d)|(\d{10})(?:\d{3}){0,3})(?:\.\d+)?(?!\d)")
-_TIME_OF_DAY: Final = re.compile(r"\d\d?:\d\d:\d\d(?:\.\d+)?(?: ?[AP]M)?")
 _MINUTES: Final = re.compile(r":\d\d:")
 _BORDER: Final = re.compile(r"(\}, \{|\n)")
 """Between two messages, or two lines. No date, time or id reaches across it."""
@@ -120,18 +119,6 @@ def _without_now(text: str, now: datetime) -> str:
 def timeless(text: str, now: datetime) -> str:
     """A digest of a text without the current time of day."""
     return _digest(_without_now(text, now) if _MINUTES.search(text) else text)
-
-
-def has_ids(text: str) -> bool:
-    """Whether a short text contains something that looks like a random id."""
-    return _VARIES.search(_TIME_OF_DAY.sub("", _DATE.sub("", text))) is not None
-
-
-def undated(text: str) -> str:
-    """A digest of a short text without dates and times. Ids count, since one may name an invoice."""
-    if _DIGIT.search(text):
-        text = _TIME_OF_DAY.sub("\0", _DATE.sub("\1", text))
-    return _digest(text)
 
 
 @lru_cache(_PIECES_MAX)

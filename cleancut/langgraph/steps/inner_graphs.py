@@ -8,9 +8,10 @@ LangGraph numbers them in starting order, so after a crash one could get the rec
 from __future__ import annotations
 
 import weakref
+from contextvars import ContextVar
 from typing import Any, Final
 
-from cleancut.adapters.inputs import Naming, stay_awake_for_ids
+from cleancut.adapters.inputs import Naming
 from cleancut.langgraph import pinned
 from cleancut.langgraph.inner_streams import tap_streams
 from cleancut.langgraph.message_ids import new_ids, restore_ids
@@ -21,6 +22,26 @@ from cleancut.langgraph.steps.caller import Caller
 INNER_GRAPH: Final = "__cleancut_graph"
 _NOT_SETTINGS: Final = ("__", "checkpoint_", "run_id")
 """How the keys of ``configurable`` begin that LangGraph and Cleancut set."""
+ENCLOSING_TASK: Final[ContextVar[Any]] = ContextVar("cleancut enclosing task", default=None)
+"""The task of the node whose function is running."""
+
+
+def _settings_of(task: Any) -> tuple[object, dict[str, object]]:
+    """A task's runtime context, and the program's part of its ``configurable``."""
+    conf = task.config[keys.CONF]
+    context = getattr(conf.get(keys.CONFIG_KEY_RUNTIME), "context", None)
+    return context, {key: value for key, value in conf.items() if not str(key).startswith(_NOT_SETTINGS)}
+
+
+def _own_settings_of(task: Any, outer: Any) -> tuple[object, dict[str, object]]:
+    """The settings that a graph was called with. Those that it inherits are the same for all graphs of its node."""
+    context, configured = _settings_of(task)
+    if outer is None:
+        return context, configured
+    outer_context, inherited = _settings_of(outer)
+    if context is outer_context:
+        context = None
+    return context, {key: value for key, value in configured.items() if value is not inherited.get(key)}
 
 
 class _InnerGraph:
@@ -44,13 +65,10 @@ class _InnerGraph:
         main = state.get("messages") or task.input
         if state.get("messages") and isinstance(main, list):
             main = main[-1]
-        conf = task.config[keys.CONF]
-        context = getattr(conf.get(keys.CONFIG_KEY_RUNTIME), "context", None)
-        configured = {key: value for key, value in conf.items() if not str(key).startswith(_NOT_SETTINGS)}
+        # These are digested before the messages, which may be too many to compare.
+        scalars = {key: value for key, value in state.items() if isinstance(value, str | int | float)}
+        outer = ENCLOSING_TASK.get()
         saved = run.saved_messages()
-        subject = {key: value for key, value in state.items() if isinstance(value, str | int | float)}
-        if str(getattr(main, "id", "")) not in saved:
-            stay_awake_for_ids([main, subject])
         self._naming.memo = new_ids(task.writes, saved)
         name = await self._naming.name(
             main,
@@ -58,8 +76,9 @@ class _InnerGraph:
             task.name,
             run.part.answers,
             task.input,
-            subject=subject,
-            settings=(context, configured),
+            subject=(_own_settings_of(task, outer), scalars, task.input),
+            settings=_settings_of(task),
+            recorded=outer is not None and pinned.is_subgraph(outer),
             blocks=caller.blocks,
             secret=run.may_encrypt,
         )

@@ -19,7 +19,7 @@ from langchain_core.runnables import ensure_config
 from langgraph.constants import TAG_NOSTREAM
 
 from cleancut import adapters
-from cleancut.adapters.inputs import input_of, stay_awake_for_ids
+from cleancut.adapters.inputs import input_of, stay_awake_in_step
 from cleancut.adapters.models import in_client
 from cleancut.adapters.nested import nested_runs
 from cleancut.adapters.values import is_of_the_program
@@ -67,11 +67,10 @@ async def _model(
     )  # later UUIDs of the lane rest on this one being drawn
     # Threads may share a lane, so there the whole prompt must tell requests apart.
     whole = repr([getattr(each, "content", each) for each in asked]) if caller.blocks else ""
-    if asked and isinstance(asked[-1], HumanMessage) and asked[-1].id not in caller.run.saved_messages():
-        stay_awake_for_ids(asked[-1])
+    stay_awake_in_step()
     if not caller.run.stored:
         which = vars(model).get("model_name") or vars(model).get("model")
-        about = input_of(asked[-1:], which, caller.run.part.answers, whole or asked)
+        about = input_of(asked[-1:], which, caller.run.part.answers, whole or asked, subject=asked, whole=caller.blocks)
     elif caller.blocks:
         about = ref_of(whole.encode()).hex()
     new = itertools.takewhile(lambda each: isinstance(each, HumanMessage | ToolMessage), reversed(asked))

@@ -19,7 +19,7 @@ from langgraph.types import Command
 
 from cleancut.adapters import Approval
 from cleancut.adapters.nested import nested_runs, own_transcript
-from cleancut.adapters.turns import Work
+from cleancut.adapters.turns import Work, setting
 from cleancut.adapters.values import Changes, stay_awake
 from cleancut.langgraph import pinned
 from cleancut.langgraph.inner_streams import StreamRecorder
@@ -34,7 +34,7 @@ from cleancut.langgraph.message_ids import assign_ids
 from cleancut.langgraph.pinned import keys, only_writes
 from cleancut.langgraph.running import RUNNING
 from cleancut.langgraph.steps.caller import Caller
-from cleancut.langgraph.steps.inner_graphs import INNER_GRAPH, name_of_task
+from cleancut.langgraph.steps.inner_graphs import ENCLOSING_TASK, INNER_GRAPH, name_of_task
 from cleancut.langgraph.steps.interrupts import QUESTIONS, Interrupts, Outcome, outcome_of
 from cleancut.langgraph.values import Values, reach
 from cleancut.langgraph.writes import attach, check_targets, detached, kept, loaded, packed, unpacked
@@ -202,7 +202,7 @@ class _Node:
         self._conf.update(given | {keys.CONFIG_KEY_SEND: self._send})
         part.held[:] = part.settled
         part.just_answered = False
-        with self._watching_context(), nested_runs(self._run.rules) as transcripts:
+        with self._watching_context(), setting(ENCLOSING_TASK, self._task), nested_runs(self._run.rules) as transcripts:
             try:
                 how, what = await outcome_of(self._caller, self._invoke, given, part)
             finally:

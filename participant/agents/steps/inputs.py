@@ -1,20 +1,15 @@
 """Which record a request to a model, or the run of an agent, gets if none has its input (P14). Pure.
 
-A framework's node or tool need not take the same way each time. It may loop over a set, or over the invoices that are still
-open. So its place alone does not make a call the same as an earlier one. Each has a *topic*: what it is about, without
-dates and times, as `Traits.objects`. It is matched with a record of its lane
+A framework's node or tool need not replay deterministically. It may loop over a set, or over the invoices that are
+still open. So its place does not make a call the same as an earlier one.
 
-1. that has the same topic, since a deploy may have changed the instructions around it;
-2. or on which an act or a question may rest. The call may be a reworded one, which must not pay again, or another one,
-   which must not get that result. So it has diverged, and an operator decides (`Inputs.needs_decision`).
+If the turn may have acted and a finished record is unclaimed, in any lane, the call waits for an operator. It may be
+that record's call reworded, which must not pay again, or another call, which must not get that result. Otherwise it
+is new.
 
-Neither holds once a call has found its own record at another place, which shows that the order has changed.
-
-The input of a run also has the program's objects and its settings. These may name a customer, or hold a token that each
-process gets anew. So a run first takes a record of any lane that is equal without them, as `Traits.holds` tells.
-
-With `Call.any_lane`, a call whose lane has no record looks in the others, since a deploy may have put it into a task. A graph
-needs that: its payments are inside its nodes, where a new run would not see that they are left over.
+A system prompt belongs to the program, and a deploy may edit it (P16). So each call has a *topic*, its input without
+such settings, as `Traits.objects`. It takes a record of the same topic without an operator, unless calls of that topic
+have changed their order.
 
 A call that is done anew takes over the *slot* of the record at its place. What follows rests on the new record, so later
 runs find the old one only by its own input.
@@ -60,8 +55,11 @@ class Inputs:
         for position, made in sorted(earlier.items()):
             if made.traits.holds and (position in ends or newest.get((position[1], _slot(made))) is made):
                 self._alike[position[1], made.traits.holds][position] = made
+        self._replaced = earlier.keys() - {made.position for made in newest.values()}
+        self._spare_slot = min([0, *map(_slot, earlier.values())])
+        """Counts down, so that it collides with no ordinal."""
         self._moved: dict[str, set[bytes]] = {}
-        """By name: the topics, and `Traits.holds`, of the calls that have found their records out of place."""
+        """By name: the topics of the calls that have found their own records out of place."""
         self._found: set[tuple[str, bytes]] = set()
         self._lent: set[tuple[str, bytes]] = set()
         """Names and intents of the ends that their own calls have got, and of those that others have."""
@@ -79,58 +77,77 @@ class Inputs:
         found = self._alike[call.name, call.holds].values()
         return min(found, key=lambda made: made.traits.lane != call.lane, default=None)
 
-    def nearest(self, call: Call) -> Made | None:
-        """A record that differs only in objects, or the next one of its lane that has its topic, or the one at its place."""
-        if alike := self.alike(call):
-            return alike
-        ahead = [*self._ahead[call.name, call.lane].values()]
-        if call.any_lane and not ahead:
-            ahead = [made for (name, _), lane in self._ahead.items() if name == call.name for made in lane.values()]
-        return next((made for made in ahead if made.traits.objects in {call.objects, b""}), ahead[0] if ahead else None)
+    def unclaimed(self, call: Call) -> list[Made]:
+        """The records that may be this call's, the most likely first."""
+        records = [*self._ahead[call.name, call.lane].values()]
+        for (name, lane), ahead in self._ahead.items():
+            if name == call.name and lane != call.lane:
+                records += [made for made in ahead.values() if made.traits.objects]
+        return sorted(
+            records, key=lambda made: (made.traits.objects not in {call.objects, b""}, not _is_alike(call, made))
+        )
 
     def choose(self, call: Call, *, has_acted: bool) -> Made | None:
-        """The record for a call that equals none. None: it is done anew."""
-        made = self.nearest(call)
-        if made is None or not made.traits.objects:  # records of released versions have no topic
-            return made
-        # If two calls have the same input now, the first may have taken the record of the second without having moved.
-        moved = set() if (call.name, call.intent) in self._found else self._moved.get(call.name, set())
-        shared = call.holds if _is_alike(call, made) else call.objects
-        is_same = made.traits.objects == call.objects or _is_alike(call, made)
-        may_take = shared not in moved if is_same else has_acted and not moved
+        """The record for a call that equals none, or None if it is new. Sets `Call.borrows` if it must wait."""
+        records = self.unclaimed(call)
+        if not records:
+            return None
+        nearest = records[0]
+        if not nearest.traits.objects:  # releases before 0.3.0 recorded no topic
+            return nearest
         # A claim without an end keeps its intent, so it would pass this call's result off as that of the other input.
-        if may_take and made.position in self._ends:
-            return made
-        if _is_alike(call, made) and made.position not in self._ends:
-            self.takes(call, made)  # its own claim shows whether it has moved
-        call.slot = _slot(made)
-        self._ahead[call.name, made.traits.lane].pop(call.slot, None)
+        ended = [made for made in records if made.position in self._ends]
+        if self._is_same(call, nearest, has_acted=has_acted):
+            if nearest.position in self._ends:
+                return nearest
+        elif has_acted and ended:
+            # An unfinished call has no result to give: its function runs, and the steps inside are matched one by one.
+            finished = [made for made in ended if made.position not in self._unfinished]
+            call.borrows = bool(finished)
+            return (finished or ended)[0]
+        elif nearest.traits.lane != call.lane:
+            return None
+        call.slot = _slot(nearest)
+        self._claim(nearest)
+        self._replaced.add(nearest.position)
         return None
+
+    def _is_same(self, call: Call, made: Made, *, has_acted: bool) -> bool:
+        """Whether a call differs from a record only in the program's settings."""
+        moved = self._moved.get(call.name, set())
+        if (call.name, call.intent) in self._found:
+            moved = set()  # of two equal calls, the first may have taken the second's record without having moved
+        if made.traits.objects == call.objects:
+            return call.objects not in moved
+        if made.traits.code:
+            return False
+        # Release 0.3.0 computed topics differently, so the turns that it began follow its rule.
+        return _is_alike(call, made) or (has_acted and not moved and made is self.at_place(call))
 
     def takes(self, call: Call, made: Made) -> None:
         """A call gets a record."""
         if call.by_input and self.is_guess(call, made):
             self._lent.add((call.name, self._ends[made.position]))
-        is_own = made.intent == call.intent and not self.is_guess(call, made)
-        if call.by_input and (is_own or _is_alike(call, made)):
+        elif call.by_input and made.intent == call.intent:
             self._found.add((call.name, call.intent))
             if self.at_place(call) is not made:
-                self._moved.setdefault(call.name, set()).update((call.objects, call.holds if is_own else b""))
+                self._moved.setdefault(call.name, set()).add(call.objects)
         call.slot = made.traits.slot
-        self._alike[call.name, made.traits.holds].pop(made.position, None)
-        self._ahead[call.name, made.traits.lane].pop(_slot(made), None)
+        if call.by_input and made.position in self._replaced:
+            # A payment may rest on it from now on, so later runs must see it beside its replacement.
+            self._spare_slot -= 1
+            call.slot = self._spare_slot
+        self._claim(made)
 
-    def needs_decision(self, call: Call, made: Made) -> bool:
-        """Whether a call was matched with the result of another topic."""
-        if made.position in self._unfinished:
-            return False  # its function runs with the new input, and the steps inside are matched one by one
-        if not made.traits.code:
-            return False  # releases before 0.4.0 computed topics differently
-        return made.traits.objects not in {b"", call.objects} and not _is_alike(call, made)
+    def _claim(self, made: Made) -> None:
+        name = made.position[1]
+        self._alike[name, made.traits.holds].pop(made.position, None)
+        if made.position not in self._replaced:
+            self._ahead[name, made.traits.lane].pop(_slot(made), None)
 
     @staticmethod
     def disputed(made: Made) -> Made:
-        """How such a record is stored. It keeps its own input, or the next run would take it without a decision."""
+        """A borrowed record keeps its own input, or the next run would take it without a decision."""
         return replace(made, traits=replace(made.traits, disputed=True))
 
     def is_guess(self, call: Call, made: Made) -> bool:

@@ -125,9 +125,9 @@ class Matcher:
             free += 1
         mine = (made for made in self._all((kind, name, call.lane)) if not is_another(made.traits.owner, call.owner))
         made = self.inputs.choose(call, has_acted=has_acted) if call.by_input else next(mine, None)
-        is_alike = call.by_input and made is self.inputs.alike(call)
+        has_topic = call.by_input and made is not None and bool(made.traits.objects)
         # An ordinal that is missing before it was that of a call of which nothing is known here, and comes first.
-        if made is not None and (made.position[2] < free or is_alike) and made.position in self.left:
+        if made is not None and (made.position[2] < free or has_topic) and made.position in self.left:
             self._take(call, made)
             return made
         call.ordinal, self._next[kind, name] = free, free + 1

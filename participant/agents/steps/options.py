@@ -246,7 +246,6 @@ def step_call(
         diverged="replay" if diverged == "again" else diverged,
         again=diverged == "again",
         by_input=repeats and getattr(holder, "__cleancut_by_input__", False) is True,
-        any_lane=repeats and getattr(holder, "__cleancut_any_lane__", False) is True,
     )
 
 

@@ -374,8 +374,7 @@ class Call(msgspec.Struct, kw_only=True):
     declared_earlier: bytes = b""
     """`declared` as release 0.3.0 encoded it, if that differs."""
     by_input: bool = False
-    any_lane: bool = False
-    """This and the one before: see `participant.agents.steps.inputs`."""
+    """See `participant.agents.steps.inputs`."""
     traits: Traits | None = None
     """Set when it has its place."""
     course: Course | None = None

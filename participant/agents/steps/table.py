@@ -477,7 +477,7 @@ def _diverged(agent: str, call: Call, token: str, recorded: str) -> StepDiverged
     if call.borrows:
         remedy = (
             f"If both inputs mean the same, run `cleancut effects settle {token} --take-recorded`. "
-            "Otherwise cancel the message and send it again"
+            "Otherwise cancel the message, and send one for the work that remains"
         )
         error.saying(error.why, remedy, error.call)
     return error

@@ -32,18 +32,18 @@ def place_by_input(context: Context, call: Call) -> Rejected | None:
         )
         log.error("agent %s: %s", context.self_id, why)
         return Rejected(why)
-    if (here := matcher.inputs.nearest(call)) is not None:
-        host: Any = context.host
-        token = run.tokens.get(here.position) or host.steps.dispatcher.token_at(host, context, here.position, 0)
+    host: Any = context.host
+    records = matcher.inputs.unclaimed(call)
+    for record in records:
+        token = run.tokens.get(record.position) or host.steps.dispatcher.token_at(host, context, record.position, 0)
         if token in run.top.have_run:
-            matcher.inputs.has_steps(here)
-    made = matcher.at_last(call, has_acted=here is not None and _may_have_acted(context))
-    if made is not None and matcher.inputs.needs_decision(call, made):
-        call.borrows = True
+            matcher.inputs.has_steps(record)
+    made = matcher.at_last(call, has_acted=bool(records) and _may_have_acted(context))
+    if call.borrows:
         call.diverged = "refuse"
         # An operator accepts an intent. This one is the same in the next run, even if the input changes again.
         call.intent = intent_digest(b"another input")
-    elif here is not None and matcher.inputs.is_guess(call, here):
+    elif records and matcher.inputs.is_guess(call, made or records[0]):
         kind = context.self_id.partition("/")[0]
         outcome = "It runs again" if made is None else "It gets that record"
         warn_once(

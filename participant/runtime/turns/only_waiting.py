@@ -58,6 +58,8 @@ def waits_of(host: AgentHost, steps: StepRunner | None, calls: CallRunner) -> Sl
     contexts = list(_contexts(host.turn.context))
     if any(MARK in each for each in host.journals.values()) or not all(_rests(each, calls) for each in contexts):
         return None
+    if any(inner.stays_awake for context in contexts for inner in run_of(context).inner):
+        return None
     inside = [cast("StepCall", run_of(each).step) for each in contexts[1:]]
     tokens = {token for each in contexts for token in run_of(each).calls.tokens}
     running = sorted(token for token in tokens if steps is not None and token in steps.running)

@@ -12,9 +12,9 @@ from tests.unit.participant.agents.steps.test_matching import call, pay
 
 
 def last_run(*runs):
-    """Whose answer each request of the last run gets. The digits of a word are an id, ``!`` pays, and ``?`` is cut off.
+    """Whose answer each request of the last run gets, until one waits for an operator.
 
-    What follows a ``/`` is in an object.
+    A word's digits, and what follows a ``/``, are in its system prompt. ``!`` pays, and ``?`` is interrupted.
     """
     earlier, ends, answers, has_acted = {}, {}, {}, False
     for run in runs:
@@ -28,8 +28,11 @@ def last_run(*runs):
                 if matcher.inputs.was_lent(new):
                     return " ".join([*got, "refused"])
                 matcher.at_last(new, has_acted=acted_before)
-            traits = Traits(new.holds, new.owner, "", True, 0, 0, 0, objects=new.objects, slot=new.slot)
+            if new.borrows:
+                return " ".join([*got, f"waits:{answers[new.position]}"])
+            traits = Traits(new.holds, new.owner, "", True, 0, 0, 0, objects=new.objects, slot=new.slot, code=1)
             made = earlier.setdefault(new.position, Made(new.position, new.intent, traits))
+            earlier[new.position] = Made(made.position, made.intent, traits)
             got.append(answers.get(new.position, "new"))
             has_acted |= "!" in word
             if "?" not in word:
@@ -43,19 +46,23 @@ def last_run(*runs):
     [
         (["ann bob", "cid bob ann"], "new bob ann"),
         (["ann1 bob2", "bob3 ann4"], "bob2 ann1"),
-        (["ann! bob", "ANN BOB CID"], "ann bob new"),
-        (["ann! bob!", "bob cid"], "bob new"),
-        (["order1! order2!", "order2 order3"], "order2 new"),
+        (["ann! bob", "ANN BOB CID"], "waits:ann"),
+        (["ann! bob!", "bob cid"], "bob waits:ann"),
+        (["ann! bob!", "bob ANN"], "bob waits:ann"),
+        (["ann! bob!", "bob ann cid"], "bob ann new"),
+        (["bob? ann!", "ANN"], "waits:ann"),
+        (["ann", "cid ann!", "cid ANN"], "cid waits:ann"),
+        (["order1! order2!", "order2 order3"], "order2 waits:order1"),
         (["ann! bob1! cid", "cid bob2"], "cid bob1"),
-        (["ann!", "bob ann"], "ann refused"),
-        (["ann", "Ann!", "ANN"], "Ann"),
-        (["ann bob", "Ann bob cid!", "ANN bob CID"], "Ann bob cid"),
+        (["ann!", "bob ann"], "waits:ann"),
+        (["ann", "Ann!", "ANN"], "waits:Ann"),
+        (["ann bob", "Ann bob cid!", "ANN bob CID"], "waits:Ann"),
         (["order1?", "order2", "order2 order1"], "order2 new"),
-        (["monday! tuesday!", "tuesday tuesday"], "tuesday monday"),
-        (["pay/ann! pay/bob!", "pay/bob pay/cid pay/ann"], "pay/bob new pay/ann"),
+        (["monday! tuesday!", "tuesday tuesday"], "tuesday waits:monday"),
+        (["pay/ann! pay/bob!", "pay/bob pay/cid pay/ann"], "pay/bob waits:pay/ann"),
         (["pay/ann!", "pay/bob pay/ann"], "pay/ann refused"),
-        (["ann/old! bob/old!", "bob/new cid/new ann/new"], "bob/old new ann/old"),
-        (["order1/old! order2/same!", "order2/same order1/new"], "order2/same order1/old"),
+        (["ann/old! bob/old!", "bob/new cid/new ann/new"], "bob/old waits:ann/old"),
+        (["order1/old! order2/same!", "order2/same order1/new"], "order2/same waits:order1/old"),
     ],
 )
 def test_each_rule(runs, got):
@@ -73,8 +80,20 @@ def test_an_input_counts_by_its_values_and_not_by_addresses_orders_or_the_clock(
         return input_of(f"It is {datetime.now(UTC):%T.%f}.", Deps(customer, object()), dict.fromkeys(keys), {*keys})
 
     ann, bob = given("ann", "ab"), given("bob", "ab")
-    assert ann == given("ann", "ba")
-    assert (ann.topic == bob.topic, ann.exact == bob.exact) == (True, False)
+    assert ann.exact == given("ann", "ba").exact != bob.exact
+
+
+@pytest.mark.parametrize("shape", [lambda role, text: (role, text), lambda role, text: {"role": role, "content": text}])
+def test_only_system_messages_are_outside_the_topic(shape):
+    def topic(system="Be brief.", earlier="Hello.", last="Pay the invoice of 3 May 2026, 10:00:00."):
+        messages = [shape("system", system), shape("user", earlier), shape("user", last)]
+        return input_of(messages[-1:], messages, subject=messages).topic
+
+    assert topic() == topic(system="Be kind.")
+    assert topic() != topic(earlier="I am Bob.")
+    assert topic() != topic(last="Pay the invoice of 4 May 2026, 10:00:00.")
+    assert topic() != topic(last="Pay the invoice of 3 May 2026, 11:00:00.")
+    assert topic(last="ann".center(5000)) != topic(last="bob".center(5000))
 
 
 def test_an_input_that_holds_itself_or_is_long_has_a_digest():
@@ -83,13 +102,13 @@ def test_an_input_that_holds_itself_or_is_long_has_a_digest():
     assert input_of(ring) != input_of([*range(10**5)]) != input_of([*range(10**5 + 1)])
 
 
-@pytest.mark.parametrize(("any_lane", "has_acted", "ordinal"), [(True, True, 0), (True, False, 1), (False, True, 1)])
-def test_only_a_graph_that_may_have_paid_takes_a_reworded_record_of_another_lane(any_lane, has_acted, ordinal):
+@pytest.mark.parametrize(("has_acted", "ordinal"), [(True, 0), (False, 1)])
+def test_a_run_that_may_have_paid_waits_for_a_reworded_record_of_another_lane(has_acted, ordinal):
     old, new = call(pay, "ann"), call(pay, "Ann", lane=".1")
     made = Made(old.position, old.intent, Traits(old.holds, old.owner, "", True, 0, 0, 0, objects=b"ann"))
-    new.by_input, new.any_lane, new.objects = True, any_lane, b"Ann"
+    new.by_input, new.objects = True, b"Ann"
     Matcher([made], {old.position: old.intent}, by_order=False).at_last(new, has_acted=has_acted)
-    assert new.ordinal == ordinal
+    assert (new.ordinal, new.borrows) == (ordinal, has_acted)
 
 
 def test_a_run_with_a_new_token_finds_its_record_in_another_lane_and_behind_an_unknown_call():
