@@ -460,7 +460,7 @@ async def test_work_side_by_side_finds_its_own_records_in_any_order(lg, llm, rig
 
     helper, gate, runs = lg.create_agent(llm, []), Gate(), []
     work = {
-        "model": lambda name: llm.invoke(f"{name} at 12:00:{len(runs):02}").content,
+        "model": lambda name: llm.invoke([("system", f"It is 12:00:{len(runs):02}."), ("user", name)]).content,
         "tool": order.invoke,
         "graph": lambda name: helper.invoke({"messages": [name]})["messages"][-1].content,
     }

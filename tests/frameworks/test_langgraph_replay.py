@@ -193,9 +193,45 @@ async def test_a_stream_that_cannot_be_recorded_rejects_the_message_after_a_cras
         await crashing(lg.kind("desk", lg.chain(node)), "go", gate, tmp_path)
 
 
+@pytest.mark.parametrize("crashes", [False, True])
+async def test_a_tool_s_writes_outlast_a_crash_after_its_error_has_ended_its_node(lg, llm, tmp_path, crashes):
+    from langgraph.config import get_config
+
+    gate = Gate()
+
+    @lg.tool
+    async def save() -> str:
+        """Keep a note."""
+        get_config()["configurable"]["__pregel_send"]([("notes", ["kept"])])
+        raise Rejected("full")
+
+    async def inner(state):
+        await save.ainvoke({})
+
+    async def outer(state):
+        with suppress(Rejected):
+            await lg.chain(inner, state=lg.Shopping).ainvoke(state)
+        await lg.buy.ainvoke("tea")
+        if crashes:
+            await gate()
+        raise Rejected("given up")
+
+    async with Cluster([], hosts=[lg.kind("desk", lg.chain(outer, state=lg.Shopping))], local=tmp_path) as cluster:
+        if crashes:
+            before = await cluster.epoch()
+            lost = asyncio.create_task(cluster.call("desk/ann", "go", token="1"))
+            await until(lambda: gate.reached)
+            lost.cancel()
+            await cluster.crash("p1")
+            await cluster.restore(before)
+        with pytest.raises(Rejected, match="given up"):
+            await cluster.call("desk/ann", "go", token="1")
+        assert (await cluster.call("desk/ann", lg.GetState()))["notes"] == ["kept"]
+
+
 @pytest.mark.parametrize("blocks", [False, True])
 @pytest.mark.parametrize("how", ["plain", "group", "local class", "handled"])
-async def test_a_file_in_the_state_backend_outlasts_its_tool_s_error_and_a_crash(lg, tmp_path, how, blocks):
+async def test_a_file_in_the_state_backend_outlasts_its_tool_s_error_and_a_crash(lg, llm, tmp_path, how, blocks):
     from deepagents.backends import StateBackend
     from deepagents.middleware.filesystem import FilesystemState
     from langchain_core.tools import ToolException

@@ -44,6 +44,8 @@ from participant.agents.steps.rules import INNER
 _FEW: Final = 4
 _STREAM: Final = "stream"
 """The note that holds a `StreamRecorder`'s record."""
+_WRITES: Final = "writes"
+"""The note of a failed node that holds what its finished tools and inner nodes have written."""
 
 
 async def run_node(caller: Caller, inner: Callable[..., Any], task: Any, *more: Any, **settings: Any) -> Any:
@@ -154,8 +156,22 @@ class _Node:
         try:
             return await self._record(f"node {ascii(self._task.name)[1:-1][:100]}", self._body, place)
         except Exception as error:
-            self._run.part.notes += add_notes(detached(error))
+            notes = detached(error)
+            if notes and notes[-1][0] == _WRITES:
+                _, refs, blobs = notes.pop()
+                if not self._part.parts:  # the error is replayed, so no tool has run
+                    self._part.writes = unpacked(self._run.serde, {}, refs, blobs)
+            self._run.part.notes += add_notes(notes)
             raise
+
+    def _notes_of_failure(self) -> list[Any]:
+        """The calls and writes that a replay of this node's error does not reach."""
+        notes: list[Any] = [*calls_so_far()]
+        writes = self._part.done()
+        refs, blobs = packed(Values(self._run.serde, {}), writes, self._channels)
+        if saved := [[name, ref] for name, ref in refs if ref[:1] != b"!"]:
+            notes.append([_WRITES, saved, blobs])
+        return notes
 
     async def _record(self, name: str, body: Callable[[], Awaitable[Any]], argument: object) -> Any:
         """Take a step that runs again if a rollback has changed the graph's state."""
@@ -177,7 +193,7 @@ class _Node:
                 if how in QUESTIONS and self._must_wait_inside():
                     how, what = await self._wait_inside(how, what)
         except Exception as error:
-            attach(error, calls_so_far())  # a replay of this error does not reach the calls
+            attach(error, self._notes_of_failure())
             raise
         self._replayed = False
         notes = [*part.notes]
