@@ -76,6 +76,15 @@ def stay_awake_in_step() -> None:
         context.stays_awake = True
 
 
+def is_message_dict(value: object) -> bool:
+    """Whether a value is a chat message in the form of a dict."""
+    match value:
+        case {"role": str(role), "content": _} | {"type": str(role), "content": _}:
+            return role in {"user", "human", "assistant", "ai", "system", "developer", "tool"}
+        case _:
+            return False
+
+
 def _is_system_message(value: object) -> bool:
     match value:
         case {"role": str(role)} | tuple((str(role), _)):
@@ -102,6 +111,8 @@ def _texts(value: Any, depth: int, *, whole: bool = False, system: bool = True) 
     elif sort == "set":
         yield from sorted(str(each) for each in value if isinstance(each, _SCALARS))
     elif sort == "dict":
+        if is_message_dict(value):  # LangGraph gives it a random id
+            value = {key: item for key, item in value.items() if key != "id"}
         for pair in sorted(value.items(), key=lambda each: str(each[0])):
             yield from _texts(pair, depth, whole=whole, system=system)
     elif sort == "message":

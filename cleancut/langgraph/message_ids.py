@@ -13,6 +13,7 @@ from langchain_core.messages import BaseMessage, convert_to_messages
 from langgraph.graph.message import add_messages
 from langgraph.types import Overwrite
 
+from cleancut.adapters.inputs import is_message_dict
 from cleancut.langgraph import pinned
 
 
@@ -43,15 +44,22 @@ def _items(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
 
-def _new_messages(name: str, value: Any, saved: Container[str]) -> Iterator[tuple[str, int, BaseMessage]]:
+def _id_of(item: Any) -> str:
+    """A message's id, or "" if it has none or is no message."""
+    if isinstance(item, BaseMessage):
+        return item.id or ""
+    return str(item.get("id") or "") if is_message_dict(item) else ""
+
+
+def _new_messages(name: str, value: Any, saved: Container[str]) -> Iterator[tuple[str, int, Any]]:
     for index, item in enumerate(_items(value)):
-        if isinstance(item, BaseMessage) and item.id and item.id not in saved:
+        if _id_of(item) and _id_of(item) not in saved:
             yield f"{name} {index}", index, item
 
 
 def new_ids(writes: Any, saved: Container[str]) -> dict[str, str]:
     """The ids of the messages in `writes` that are not `saved`, by channel and index."""
-    return {key: str(item.id) for name, value in writes for key, _, item in _new_messages(name, value, saved)}
+    return {key: _id_of(item) for name, value in writes for key, _, item in _new_messages(name, value, saved)}
 
 
 def restore_ids(writes: Any, saved: Container[str], recorded: Mapping[str, str]) -> None:
@@ -61,5 +69,6 @@ def restore_ids(writes: Any, saved: Container[str], recorded: Mapping[str, str])
         items = [*_items(value)]
         for key, index, item in _new_messages(name, value, saved):
             if key in recorded and recorded[key] not in present:
-                items[index] = item.model_copy(update={"id": recorded[key]})
+                update = {"id": recorded[key]}
+                items[index] = item.model_copy(update=update) if isinstance(item, BaseMessage) else {**item, **update}
                 writes[position] = name, items if isinstance(value, list) else items[0]

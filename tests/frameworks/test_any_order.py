@@ -51,7 +51,7 @@ def test_each_is_paid_once_if_all_come_in_another_order(rig, how):
     assert set(rig.model_calls().values()) == {1}
 
 
-@pytest.mark.thorough(but=["graph-False", "graph-True", "pydantic_ai-True"])
+@pytest.mark.thorough(but=["graph-False", "pydantic_ai-True"])
 @pytest.mark.parametrize("together", [False, True])
 @pytest.mark.parametrize("how", RUNS)
 def test_a_run_that_is_reordered_and_reworded_waits_and_does_not_pay_again(rig, how, together):
@@ -61,7 +61,7 @@ def test_a_run_that_is_reordered_and_reworded_waits_and_does_not_pay_again(rig, 
     assert rig.tool_calls() == {"buy ann": 1, "buy bob": 1}
 
 
-@pytest.mark.thorough(but=["graph", "pydantic_ai"])
+@pytest.mark.thorough(but=["graph"])
 @pytest.mark.parametrize("how", ["graph", "pydantic_ai", "openai_agents"])
 def test_only_a_changed_system_prompt_gets_the_record_without_an_operator(rig, how):
     program = TALK.replace(":talk", ":with_change"), how
