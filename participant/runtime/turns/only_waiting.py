@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.host import AgentHost
+    from participant.agents.inner import InnerContext
     from participant.agents.steps.rules import StepCall
     from participant.runtime.steps.runner import StepRunner
     from participant.runtime.turns.calls import CallRunner
@@ -58,7 +59,7 @@ def waits_of(host: AgentHost, steps: StepRunner | None, calls: CallRunner) -> Sl
     contexts = list(_contexts(host.turn.context))
     if any(MARK in each for each in host.journals.values()) or not all(_rests(each, calls) for each in contexts):
         return None
-    if any(inner.stays_awake for context in contexts for inner in run_of(context).inner):
+    if any(cast("InnerContext", inner).stays_awake for inner in contexts[1:]):
         return None
     inside = [cast("StepCall", run_of(each).step) for each in contexts[1:]]
     tokens = {token for each in contexts for token in run_of(each).calls.tokens}
