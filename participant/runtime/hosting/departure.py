@@ -155,11 +155,15 @@ class Departure:
             # The next host must find in the effect ledger which turns the log has lost.
             await self._until(lambda: self._steps is None or not self._steps.busy)
             # An epoch collects the workspace files beside this log only for agents that are awake.
-            await self._until(lambda: not any(host.stored and host.files for host in self._core.roster.hosts), end)
+            await self._until(self._agents_with_files_are_awake, end)
             await self._file_agents(end)
             need_ledger = await self._need_ledger(end)
             if machine.incarnation == incarnation and not self._core.lifetime.ended.is_set():
                 self._suspend(need_ledger)
+
+    def _agents_with_files_are_awake(self) -> bool:
+        # If the class here declares no workspace, only the saved record shows that a waking agent has one.
+        return not any(host.stored and (host.files or host.stored.files) for host in self._core.roster.hosts)
 
     def _in_vain(self) -> bool:
         """Whether the process is to end, its turns have ended, and no epoch can be expected."""
