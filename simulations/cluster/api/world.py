@@ -125,9 +125,9 @@ class ApiWorld:
         for module, name in [(import_module(each), name) for name, users in _USERS_OF.items() for each in users]:
             stack.callback(setattr, module, name, getattr(module, name))
             setattr(module, name, in_place[name])
-        overloads = logging.getLogger("cleancut.refusals.overload")
-        stack.callback(setattr, overloads, "filters", overloads.filters)
-        overloads.filters = []  # its throttle goes by the wall clock
+        for throttled in map(logging.getLogger, ("cleancut.refusals.overload", "cleancut.refusals.outage")):
+            stack.callback(setattr, throttled, "filters", throttled.filters)
+            throttled.filters = []  # its throttle goes by the wall clock
         for logger in map(logging.getLogger, ("cleancut.api", "aiohttp.server")):
             logger.addFilter(self._no_defect)
             stack.callback(logger.removeFilter, self._no_defect)
