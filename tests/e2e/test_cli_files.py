@@ -163,7 +163,7 @@ def test_the_page_undoes_only_what_its_preview_has_shown_and_redoes_it(program, 
     tab.press("Undo")
     tab.confirm("Undo")
     tab.follow("Redo")
-    assert read(program.work) == FIRST
+    assert read(program.work) == FIRST | {"notes": b"a person's\n"}
     tab.press("Redo")
     tab.confirm("Redo")
     tab.shows("Undo…")
