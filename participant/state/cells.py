@@ -233,6 +233,7 @@ class ObjectCell(Cell):
 
     def clear(self) -> None:
         """Back to the default."""
+        self.replayed = False  # An undo can unset a replayed value, which leaves nothing to check.
         default = cast("Value[Any]", self.spec).fresh_default()
         self.live, self.turns = MISSING, 0
         self.stored = MISSING if default is MISSING else self.form.save(default, self.state.agent_id, self.name)

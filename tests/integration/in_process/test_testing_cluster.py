@@ -157,7 +157,7 @@ async def test_a_crash_after_idle_loses_no_turn_although_the_log_is_slow_to_begi
     assert started == ["heart/a"]
 
 
-async def test_a_log_of_turns_names_what_newer_code_drops_and_is_used(tmp_path, caplog) -> None:
+async def test_a_log_of_turns_names_the_field_that_the_code_lacks_and_is_used(tmp_path, caplog) -> None:
     class Smaller(msgspec.Struct, frozen=True):
         cents: int
 
@@ -185,8 +185,7 @@ async def test_a_log_of_turns_names_what_newer_code_drops_and_is_used(tmp_path, 
         await cluster.resume()
         agent = cluster["wallet/w"]
         assert (agent.paid["a"], agent.last, agent.every) == (Smaller(5), Smaller(5), [Smaller(5)])
-    for field in ("paid", "last", "every"):
-        assert f"field {field} fits its class: ValueError: there is no field 'hops'" in caplog.text
+    assert "A saved Smaller holds records with the unknown field hops. It is preserved" in caplog.text
 
 
 async def test_a_message_is_handled_and_an_epoch_holds_the_state() -> None:
