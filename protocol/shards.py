@@ -98,11 +98,15 @@ class Shards(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
 
     def numbers(self, kind: str) -> list[int]:
         """The shards of a kind, ascending."""
-        mask, found = self.bits.get(kind, 0), []
-        while mask:  # each topology asks this for each member, which has few of them
-            found.append(number := mask.bit_length() - 1)
-            mask ^= 1 << number
-        return found[::-1]
+        mask = self.bits.get(kind, 0)
+        found: list[int] = []
+        # Each topology asks this for each member, whose shards form a few consecutive ranges.
+        while mask:
+            lowest = mask & -mask
+            carried = mask + lowest  # The carry clears the lowest range, and sets the bit above it.
+            found += range(lowest.bit_length() - 1, (carried & -carried).bit_length() - 1)
+            mask &= carried
+        return found
 
     def first(self, kind: str, count: int) -> Shards:
         """At most so many shards of a kind."""
