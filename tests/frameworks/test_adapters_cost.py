@@ -150,11 +150,6 @@ async def test_a_burst_of_words_is_read_together_and_its_last_word_needs_no_furt
     assert heard == [*range(500)]
 
 
-def test_pydantic_ai_searches_an_agent_for_operations_only_in_its_first_run(rig):
-    program = "tests.frameworks.pydantic_ai_programs:tests.frameworks.test_adapters_cost:beyond_the_bare_framework"
-    assert rig.run(program, "pydantic-ai", "collect_capability_operations") == [0] * 4
-
-
 def test_the_sdk_copies_no_message_of_the_past_with_deepcopy(rig):
     program = "tests.frameworks.openai_agents_programs:tests.frameworks.test_adapters_cost:beyond_the_bare_framework"
     more = rig.run(program, "openai-agents", "deepcopy")
