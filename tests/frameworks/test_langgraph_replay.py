@@ -266,9 +266,11 @@ async def test_a_file_in_the_state_backend_outlasts_its_tool_s_error_and_a_crash
 
 
 @pytest.mark.parametrize("cut_off", ["doubt", "tell", "repeat"])
-async def test_a_failed_tool_s_writes_outlast_a_crash_while_its_neighbor_runs(lg, llm, tmp_path, cut_off):
+async def test_a_failed_tool_s_writes_outlast_a_crash_while_its_neighbor_runs(lg, llm, tmp_path, monkeypatch, cut_off):
     from langgraph.config import get_config
 
+    # The neighbor's step must make the error durable, without the help of the delayed background write.
+    monkeypatch.setattr("participant.runtime.steps.trails._SOON_SECONDS", 3600)
     gate = Gate()
     failed = asyncio.Event()
 

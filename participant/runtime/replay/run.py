@@ -828,10 +828,24 @@ class Run:
     async def keep(self, *, durable: bool) -> None:
         """Something is about to happen outside. All that has led to it must be found again after a crash."""
         self.cancel_if_over()
-        trail = self.order.trail
-        if self._ledger is not None and trail is not None and (trail.due or trail.pages):
-            await self._ledger.keep(self._context, trail, durable=durable)
+        if self._ledger is None:
+            return
+        for context in self.contexts_to_keep():
+            await self._ledger.keep(context, run_of(context).trail, durable=durable)
             self.cancel_if_over()
+
+    def contexts_to_keep(self) -> list[Context]:
+        """This run's context and the enclosing ones, if their trails belong in the effect ledger.
+
+        A nested step may depend on what an enclosing run has seen meanwhile, such as the error of a parallel step.
+        """
+        context = self._context
+        found = [context] if self.in_ledger else []
+        while context.within:
+            context = cast("InnerContext", context).outer
+            if run_of(context).in_ledger:
+                found.append(context)
+        return found
 
     async def record_beginning(self) -> None:
         """A message is about to leave for another agent, which may act on it. So this turn may have something to undo.

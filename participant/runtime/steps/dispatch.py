@@ -341,7 +341,7 @@ class Dispatcher:
         if run.has_past and self._may_be_closed(way) and run.came_to(way.begun):
             await self._questions.resting.use(way.host.id, do.token)
             run.cancel_if_over()
-        if run.order.closed or run.in_ledger:
+        if run.order.closed or run.in_ledger or (context.within and run.contexts_to_keep()):
             await run.keep(durable=False)
             if run.holds(way.begun):
                 way.facts = way.facts or self._new_facts(way)
