@@ -51,7 +51,7 @@ def test_each_is_paid_once_if_all_come_in_another_order(rig, how):
     assert set(rig.model_calls().values()) == {1}
 
 
-@pytest.mark.thorough(but=["graph-False", "pydantic_ai-True"])
+@pytest.mark.thorough(but=["pydantic_ai-True"])
 @pytest.mark.parametrize("together", [False, True])
 @pytest.mark.parametrize("how", RUNS)
 def test_a_run_that_is_reordered_and_reworded_waits_and_does_not_pay_again(rig, how, together):
@@ -81,7 +81,7 @@ def test_a_request_with_another_id_is_made_again_if_nothing_rests_on_it(rig, how
     assert asked(rig) == ["ann", "ann", "bob"]
 
 
-@pytest.mark.thorough(but=["graph-INV00000001-INV00000002", "pydantic_ai-ann-bob"])
+@pytest.mark.thorough(but=["graph-INV00000001-INV00000002"])
 @pytest.mark.parametrize(("paid", "unpaid"), [("ann", "bob"), ("INV00000001", "INV00000002")])
 @pytest.mark.parametrize("how", RUNS)
 def test_an_open_invoice_never_gets_the_record_of_a_paid_one(rig, how, paid, unpaid):

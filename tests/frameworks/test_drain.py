@@ -7,13 +7,13 @@ import pytest
 
 from tests.waiting import block_until
 
-SERVE = "tests.frameworks.drain_programs:serve"
-FINISH = "tests.frameworks.drain_programs:finish"
+SERVE = "tests.frameworks.team_programs:tests.frameworks.drain_programs:serve"
+FINISH = "tests.frameworks.team_programs:tests.frameworks.drain_programs:finish"
 FRAMEWORKS = ["langgraph", "pydantic-ai", "openai-agents"]
 pytestmark = pytest.mark.parametrize("framework", FRAMEWORKS)
 
 
-@pytest.mark.thorough(but=[f"nested-{framework}" for framework in FRAMEWORKS])
+@pytest.mark.thorough(but=["nested-langgraph", "nested-openai-agents"])
 @pytest.mark.parametrize("text", ["DO buy(tea) | buy(milk)", "DO delegate()"], ids=["loop", "nested"])
 def test_sigterm_suspends_a_tool_loop_between_two_calls(rig, framework, text):
     rig.hold("buy tea")
@@ -33,7 +33,7 @@ def test_sigterm_suspends_a_tool_loop_between_two_calls(rig, framework, text):
     assert not rig.model_calls("cut")
 
 
-@pytest.mark.thorough(but=[f"2-{framework}" for framework in FRAMEWORKS])
+@pytest.mark.thorough(but=["2-pydantic-ai"])
 @pytest.mark.parametrize("threads", [2, 42])
 def test_a_plain_tool_is_claimed_only_once_it_has_a_thread(rig, framework, threads):
     """42 threads are more than the pools of asyncio and anyio have."""

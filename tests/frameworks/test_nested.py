@@ -38,7 +38,7 @@ def test_a_stop_of_a_turn_that_does_not_run_keeps_a_sub_agent_s_payment(rig, fra
     assert (questions, rig.tool_calls(), rig.model_calls().total()) == (0, {"buy tea": 1}, 3)
 
 
-@pytest.mark.thorough(but=["node-pydantic_ai", "sync_node-openai_agents", *ONE_OF_EACH[:3]])
+@pytest.mark.thorough(but=["node-pydantic_ai", "sync_node-openai_agents", "openai_agents-langgraph"])
 @pytest.mark.parametrize(
     ("place", "inner"), [*product(("node", "sync_node"), FRAMEWORKS[1:]), *product(FRAMEWORKS, FRAMEWORKS)]
 )
