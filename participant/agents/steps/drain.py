@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 _RESERVE_SECONDS_MAX: Final = 3.0
 """The part of a shutdown's timeout that is reserved for outputs and the last epoch."""
-_LEAD_IN_SECONDS_MAX: Final = 1.0
-"""A script that gives input and then leaves expects a quick turn to complete, even if it has not started yet."""
+_LEAD_IN_SECONDS_MAX: Final = 6.0
+"""A script that gives input and then leaves relies on its running turns getting this long."""
 
 
 class Deadlines(NamedTuple):
@@ -43,7 +43,7 @@ def deadlines(now: float, timeout: float, *, lead_in: bool = False) -> Deadlines
     reserve = min(timeout / 3, _RESERVE_SECONDS_MAX)
     grace = timeout - reserve
     return Deadlines(
-        lead_in=now + (min(grace / 10, _LEAD_IN_SECONDS_MAX) if lead_in else 0),
+        lead_in=now + (min(grace / 4, _LEAD_IN_SECONDS_MAX) if lead_in else 0),
         nested=now + grace / 4,
         messages=now + timeout / 3,
         steps=now + grace,

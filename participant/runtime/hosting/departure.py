@@ -77,6 +77,8 @@ class Departure:
         self.alone_since: int | None = None
         """When the connection to the coordinators was lost; None: there is one."""
         self._last = False
+        self._warns_of_suspended = False
+        """A program that leaves without a signal may be a script that has no next process."""
         self._portable: dict[str, list[str]] = {}
         """See `StepRunner.portable_entries`."""
         self.over = False
@@ -103,6 +105,7 @@ class Departure:
         `lead_in` is False after a signal, so that no further step starts.
         """
         self._last = last
+        self._warns_of_suspended = lead_in
         until = deadlines(asyncio.get_running_loop().time(), seconds, lead_in=lead_in)
         step_drain = Drain(None, until, self._scheduler.calls.callees)
         try:
@@ -199,6 +202,15 @@ class Departure:
         await self._until(has_finished, end)
         scheduler.paused = True
         drain.sealed = True
+        suspended = set() if self._steps is None else self._steps.gate.agents_suspended()
+        if suspended and self._warns_of_suspended:
+            log.warning(
+                "%s leaves with unfinished turns, which continue in the next process (%d, such as that of %s). "
+                "To finish them here, await wait_idle() first",
+                self._core.id,
+                len(suspended),
+                min(suspended),
+            )
 
     async def _handle_messages(self, end: float) -> None:
         scheduler = self._scheduler

@@ -16,6 +16,7 @@ from participant.runtime.hosting import departure, release
 from participant.runtime.offline.folder_reader import effects_page
 from participant.runtime.steps import thread_slots
 from protocol.control.messages import Fenced, Left
+from protocol.limits import LEAVE_SECONDS
 from protocol.shards import SHARDS, Shards
 from tests.integration.in_process.test_handover import World
 from tests.waiting import until
@@ -374,3 +375,20 @@ async def test_the_answer_to_a_late_heartbeat_does_not_fail_a_completed_leave(wo
     driver.feed(ControlArrived(message=Fenced(**address, reason="not live here")))
     await driver.lifetime.ended.wait()
     assert driver.lifetime.failure is None
+
+
+def test_a_script_that_leaves_may_start_steps_for_six_seconds(monkeypatch):
+    monkeypatch.undo()
+    until = drain.deadlines(0, LEAVE_SECONDS, lead_in=True)
+    assert [drain.may_start([], now, until, awaited=False) for now in (5.9, 6.1)] == [True, False]
+
+
+async def test_a_script_is_warned_of_the_turns_that_it_leaves_unfinished(tmp_path, caplog):
+    async with team_in(tmp_path) as team:
+        await team.ingest(ANN, Job("handler"))
+        await until(lambda: BANK.calls)
+        leaving = asyncio.ensure_future(team.leave())
+        await until(lambda: team._driver.departure.waits)
+        BANK.finish(1)
+        await leaving
+    assert f"unfinished turns, which continue in the next process (1, such as that of {ANN})" in caplog.text
