@@ -61,8 +61,10 @@ async def test_after_an_undone_rollout_a_timer_that_blocks_nothing_waits_for_the
     await deploy(cluster, "p2", OldTill("canary"))
     await cluster.advance(61)
     assert (held(cluster), cluster.dead_letters) == (["till/canary"], ())
-    await cluster.epoch()  # a replay of the log would set the timer again, by the real clock
+    await cluster.epoch()
     await deploy(cluster, "p2", NewTill("canary"))
+    # The crash may come before the log is based on that epoch. Its replay then sets the timer by the real clock.
+    await cluster.advance(61)
     assert cluster["till/canary"].paid == [7]
 
 
