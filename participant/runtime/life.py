@@ -175,7 +175,7 @@ class Life:
         if resources.shared_log is not None:
             from participant.runtime.stand_in import StandIns
 
-            await StandIns(driver, resources).begin()
+            await start_with_room(asyncio.sleep, StandIns(driver, resources).begin, self._given_up)
         await driver.start(self._given_up)
         if self._rejoin is not None:
             self._rejoin.started()

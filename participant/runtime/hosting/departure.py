@@ -138,6 +138,7 @@ class Departure:
                 if handle_messages and not self._scheduler.paused:
                     await self._handle_messages(until.messages)
                 await self._finish_steps(drain, until.steps)
+                await self._until(self._strands_no_messages, until.steps)
                 await self.save_outside_edits(None, until.outputs)
                 await self._file_agents(until.steps)
                 await self._release_outputs(until.outputs)
@@ -159,10 +160,26 @@ class Departure:
             await self._until(lambda: self._steps is None or not self._steps.busy)
             # An epoch collects the workspace files beside this log only for agents that are awake.
             await self._until(self._agents_with_files_are_awake, end)
+            await self._until(self._strands_no_messages, end)
             await self._file_agents(end)
             need_ledger = await self._need_ledger(end)
             if machine.incarnation == incarnation and not self._core.lifetime.ended.is_set():
                 self._suspend(need_ledger)
+
+    def _strands_no_messages(self) -> bool:
+        """Whether leaving now would keep no message from a kind that the other members host.
+
+        A message for a shard that is between two hosts waits here, and is suspended along with the shards here. If
+        nobody else has their code, as after a canary, it would wait for that code too.
+        """
+        machine = self._core.machine
+        if machine.topology is None or not machine.router.unrouted:
+            return True
+        staying = [member for member in machine.topology.members if member.id != self._core.id and not member.leaving]
+        hosted = {kind for member in staying for kind in member.hosts}
+        if hosted.issuperset(machine.router.shards.kinds):
+            return True
+        return hosted.isdisjoint(message.target.partition("/")[0] for message, _ in machine.router.unrouted)
 
     def _agents_with_files_are_awake(self) -> bool:
         # If the class here declares no workspace, only the saved record shows that a waking agent has one.
