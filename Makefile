@@ -93,7 +93,7 @@ test-lowest: $(STAMP) ## the README's example and a cluster, with the lowest ver
 	@$(PY) -m pip --python $(LOWEST)/bin/python install -qq --disable-pip-version-check --no-compile -r $(LOWEST)/requirements.txt
 	@$(PY) -m pip --python $(LOWEST)/bin/python install -qq --disable-pip-version-check --no-deps --no-build-isolation --no-index -e .
 	$(LOWEST)/bin/python -m pytest -q -p no:cacheprovider tests/smoke/test_cluster.py \
-	  tests/unit/participant/agents/test_messages.py tests/unit/participant/state/encoding/test_models.py \
+	  tests/unit/participant/agents/messaging/test_messages.py tests/unit/participant/state/encoding/test_models.py \
 	  "tests/e2e/test_docs.py::test_the_commands_of_a_page_do_what_it_shows[README.md]"
 
 # Its result depends on what the package index has today, so .ci/run leaves it out.

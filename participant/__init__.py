@@ -21,7 +21,7 @@ if TYPE_CHECKING:
         CallTimeout as CallTimeout,
         Rejected as Rejected,
     )
-    from participant.agents.schedules import every as every
+    from participant.agents.scheduling.schedules import every as every
     from participant.agents.context import Context as Context
     from participant.agents.failures.policies import (
         Backoff as Backoff,
@@ -31,10 +31,10 @@ if TYPE_CHECKING:
         Stop as Stop,
         Stopped as Stopped,
     )
-    from participant.agents.messages import message as message
-    from participant.agents.migrations import migration as migration
+    from participant.agents.messaging.messages import message as message
+    from participant.agents.persistence.migrations import migration as migration
     from participant.agents.restoration import Restoration as Restoration
-    from participant.agents.running import current as current
+    from participant.agents.hosting.running import current as current
     from participant.agents.steps.codec import Codec as Codec
     from participant.agents.steps.rules import (
         DidNotHappen as DidNotHappen,
@@ -47,8 +47,8 @@ if TYPE_CHECKING:
         StepUndecided as StepUndecided,
     )
     from participant.agents.streaming import Missed as Missed, Restarted as Restarted, Words as Words
-    from participant.agents.usage import report_usage as report_usage
-    from participant.runtime.calling.stream import Stream as Stream
+    from participant.agents.steps.usage import report_usage as report_usage
+    from participant.runtime.api.calling.stream import Stream as Stream
     from participant.config import ParticipantConfig as ParticipantConfig
     from participant.effects.backend import EffectBackend as EffectBackend
     from participant.effects.entries import State as State
@@ -84,7 +84,7 @@ if TYPE_CHECKING:
     from participant.clients.blocking_client import BlockingClient as BlockingClient, BlockingStream as BlockingStream
     from participant.clients.client import Client as Client
     from participant.runtime.participant import Participant as Participant
-    from participant.runtime.steps.settlement import (
+    from participant.runtime.execution.steps.settlement import (
         AnswerResult as AnswerResult,
         Happened as Happened,
         Question as Question,
@@ -109,7 +109,7 @@ else:
                 "CallTimeout",
                 "Rejected",
             ),
-            "participant.agents.schedules": ("every",),
+            "participant.agents.scheduling.schedules": ("every",),
             "participant.agents.context": ("Context",),
             "participant.agents.failures.policies": (
                 "Backoff",
@@ -119,10 +119,10 @@ else:
                 "Stop",
                 "Stopped",
             ),
-            "participant.agents.messages": ("message",),
-            "participant.agents.migrations": ("migration",),
+            "participant.agents.messaging.messages": ("message",),
+            "participant.agents.persistence.migrations": ("migration",),
             "participant.agents.restoration": ("Restoration",),
-            "participant.agents.running": ("current",),
+            "participant.agents.hosting.running": ("current",),
             "participant.agents.steps.codec": ("Codec",),
             "participant.agents.steps.rules": (
                 "DidNotHappen",
@@ -158,15 +158,15 @@ else:
                 "StepInDoubt",
                 "TurnDiverged",
             ),
-            "participant.agents.usage": ("report_usage",),
+            "participant.agents.steps.usage": ("report_usage",),
             "participant.hooks": ("Hook", "StepInfo", "ThreadInfo", "TurnInfo", "WaitInfo"),
             "participant.rules.cut": ("EpochView",),
             "participant.rules.rule": ("Rule", "Verdict", "rule"),
             "participant.clients.blocking_client": ("BlockingClient", "BlockingStream"),
             "participant.clients.client": ("Client",),
-            "participant.runtime.calling.stream": ("Stream",),
+            "participant.runtime.api.calling.stream": ("Stream",),
             "participant.runtime.participant": ("Participant",),
-            "participant.runtime.steps.settlement": ("AnswerResult", "Happened", "Question", "TakeRecorded"),
+            "participant.runtime.execution.steps.settlement": ("AnswerResult", "Happened", "Question", "TakeRecorded"),
             "participant.state.fields": ("keyed", "value"),
             "participant.state.workspace": ("Workspace", "current_workspace", "workspace"),
         },

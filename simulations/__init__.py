@@ -14,13 +14,13 @@ _demand_package("coordinator", "certificate_ends")
 
 if TYPE_CHECKING:
     # isort: off
-    from simulations.users.simulate import Simulated as Simulated, simulate as simulate
-    from simulations.users.workload import Cut as Cut
+    from simulations.user_agents.simulate import Simulated as Simulated, simulate as simulate
+    from simulations.user_agents.workload import Cut as Cut
 else:
     __getattr__, __dir__, __all__ = lazy_exports(
         __name__,
         {
-            "simulations.users.simulate": ("Simulated", "simulate"),
-            "simulations.users.workload": ("Cut",),
+            "simulations.user_agents.simulate": ("Simulated", "simulate"),
+            "simulations.user_agents.workload": ("Cut",),
         },
     )

@@ -1,6 +1,6 @@
-"""``python -m simulations.chaos`` runs `simulations.real.chaos`."""
+"""``python -m simulations.chaos`` runs `simulations.processes.chaos`."""
 
 import runpy
 
 if __name__ == "__main__":
-    runpy.run_module("simulations.real.chaos", run_name="__main__", alter_sys=True)
+    runpy.run_module("simulations.processes.chaos", run_name="__main__", alter_sys=True)

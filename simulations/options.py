@@ -193,9 +193,9 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     sealed: bool = False
     """Each participant has a key of its own, and frames are encrypted."""
     reader: bool = False
-    """After the run, a log is read while it is written (`simulations.edges.log_reader`)."""
+    """After the run, a log is read while it is written (`simulations.components.edges.log_reader`)."""
     transports: bool = False
-    """After the run, the product's transports carry frames: MQTT with `broker`, else WebSocket (`simulations.edges.transports`)."""
+    """After the run, the product's transports carry frames: MQTT with `broker`, else WebSocket (`simulations.components.edges.transports`)."""
     deep: bool = True
     """Every fourth manifest is also judged by the product's own `verify`: down to the chunks; False: without them."""
     recovery: bool = False
@@ -260,7 +260,7 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     brisk: bool = False
     """With `database`: the leader has the rules of a ledger that is in that database, too (`Leader`'s ``in_database``)."""
     mutant: str = ""
-    """A planted bug (`simulations.mutants.planted`), for judging the harness."""
+    """A planted bug (`simulations.mutants.catalog`), for judging the harness."""
 
 
 class Fault(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -351,7 +351,7 @@ def check_run(run: Run) -> None:
     from simulations.faults.injection import KINDS
     from simulations.faults.operators.asking import ENTRY_POINTS
     from simulations.faults.points import OUTSIDE_POINTS, POINTS, RECOVERY_POINTS, SEALED_POINTS, TURN_POINTS
-    from simulations.mutants.planted import MUTANTS
+    from simulations.mutants.catalog import MUTANTS
 
     options = run.options
     workloads = (*RECOVERING_WORKLOADS, "user") if run.user is not None else RECOVERING_WORKLOADS

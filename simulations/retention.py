@@ -1,6 +1,6 @@
-"""``python -m simulations.retention`` runs `simulations.small.retention`."""
+"""``python -m simulations.retention`` runs `simulations.components.retention`."""
 
 import runpy
 
 if __name__ == "__main__":
-    runpy.run_module("simulations.small.retention", run_name="__main__", alter_sys=True)
+    runpy.run_module("simulations.components.retention", run_name="__main__", alter_sys=True)

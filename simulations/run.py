@@ -19,11 +19,11 @@ import msgspec
 
 from simulations.cluster.cluster import SimulatedCluster
 from simulations.cluster.demands import demand_nothing_left, demand_scrub
-from simulations.edges.log_reader import read_beside_writer
-from simulations.edges.transports import carry_frames
+from simulations.components.edges.log_reader import read_beside_writer
+from simulations.components.edges.transports import carry_frames
 from simulations.faults.injection import Injector
 from simulations.faults.operators.forking import options_of_fork, run_fork
-from simulations.mutants.planted import planted
+from simulations.mutants.catalog import planted
 from simulations.oracles.liveness import (
     commits_at_work,
     demand_all_members,

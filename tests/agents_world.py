@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from participant.agents.failures.policies import DeadLettered
-from participant.agents.host import AgentHost
-from participant.agents.messages import MessageRegistry
+from participant.agents.hosting.host import AgentHost
+from participant.agents.messaging.messages import MessageRegistry
 from participant.snapshots.capture import Capturer
 from participant.snapshots.loading import load_agent
 from participant.state.fields import CutClock

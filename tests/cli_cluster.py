@@ -9,7 +9,7 @@ import threading
 from pathlib import Path
 from typing import Any
 
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 
 ROOT = Path(__file__).resolve().parents[1]
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("CLEANCUT_")}

@@ -109,4 +109,4 @@ def _no_settings_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def _short_shutdowns(monkeypatch: pytest.MonkeyPatch) -> None:
     """Many tests end while a handler hangs on purpose, and each would wait for the whole grace period."""
-    monkeypatch.setattr("participant.runtime.life.LEAVE_SECONDS", 9.0)
+    monkeypatch.setattr("participant.runtime.lifecycle.lifecycle.LEAVE_SECONDS", 9.0)

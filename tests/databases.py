@@ -13,7 +13,7 @@ from pathlib import Path
 import psycopg
 import pymysql
 
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.prerequisites import program
 from tests.redis_server import _die_with_parent
 from tests.waiting import block_until

@@ -9,7 +9,7 @@ import sys
 import time
 from pathlib import Path
 
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.doc_pages import ROOT, Command, same_shape
 
 PATIENCE = 30.0

@@ -7,11 +7,11 @@ import msgspec
 from participant.effects.ledger import Fenced, encode_change
 from participant.logs.parts import Life, PartName, Stretch
 from participant.logs.recovery import LogIdentity
-from participant.runtime.disk.folder import LocalFolder, Owner
-from participant.runtime.disk.log_files import LogFiles
+from participant.runtime.persistence.disk.folder import LocalFolder, Owner
+from participant.runtime.persistence.disk.log_files import LogFiles
 from protocol.system.files import Files, FolderFiles
-from simulations.small.raft.prng import Prng
-from simulations.storage.log_disk import SimulatedFiles
+from simulations.components.raft.prng import Prng
+from simulations.world.storage.log_disk import SimulatedFiles
 
 IDENTITY = LogIdentity("demo", "p1")
 INPUTS, TURNS, EFFECTS = PartName

@@ -13,8 +13,8 @@ from participant.agents.failures.policies import Backoff
 from participant.logs.parts import PartName, Stretch
 from participant.logs.recovery import LogIdentity
 from participant.logs.turns.records import EndedRecord, TurnRecord, encode_record
-from participant.runtime.disk.folder import Life
-from participant.runtime.disk.log_files import LogFiles
+from participant.runtime.persistence.disk.folder import Life
+from participant.runtime.persistence.disk.log_files import LogFiles
 from participant.state.changes import NOTHING
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep

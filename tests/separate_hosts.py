@@ -7,7 +7,7 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
-from simulations.real.chaos.network import ROUTER, Network
+from simulations.processes.chaos.network import ROUTER, Network
 from tests import databases
 from tests.waiting import block_until
 from tests.worker_program import Add, Pass

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from cleancut import Context, Participant, handler
 from participant.agents.failures import isolation
-from participant.runtime.turn_log.log import TurnLog
+from participant.runtime.execution.turn_log.log import TurnLog
 from tests import worker_program
 from tests.worker_program import Add, Where, serve
 

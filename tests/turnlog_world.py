@@ -7,8 +7,8 @@ import msgspec
 
 from participant import Agent, Context, DeadLetter, Stop, handler, keyed, value
 from participant.agents.failures.policies import DeadLettered
-from participant.agents.host import AgentHost
-from participant.agents.messages import MessageRegistry, encode_envelope
+from participant.agents.hosting.host import AgentHost
+from participant.agents.messaging.messages import MessageRegistry, encode_envelope
 from participant.logs.turns.replay import Replay, Replayed
 from participant.logs.turns.writer import TurnLogWriter
 from participant.state.cells import WholeCell

@@ -57,8 +57,8 @@ if TYPE_CHECKING:
     )
     from cleancut.adapters.turns import in_turn as in_turn
     from cleancut.adapters.versions import tried_with as tried_with
-    from participant.agents.history import show_results as show_results
-    from participant.agents.inner import hold_sends as hold_sends, release_sends as release_sends
+    from participant.agents.persistence.history import show_results as show_results
+    from participant.agents.steps.nested import hold_sends as hold_sends, release_sends as release_sends
     from participant.agents.steps.rules import WithSteps as WithSteps
 else:
     __getattr__, __dir__, __all__ = lazy_exports(
@@ -96,8 +96,8 @@ else:
             ),
             "cleancut.adapters.turns": ("in_turn",),
             "cleancut.adapters.versions": ("tried_with",),
-            "participant.agents.history": ("show_results",),
-            "participant.agents.inner": ("hold_sends", "release_sends"),
+            "participant.agents.persistence.history": ("show_results",),
+            "participant.agents.steps.nested": ("hold_sends", "release_sends"),
             "participant.agents.steps.rules": ("WithSteps",),
         },
     )

@@ -31,7 +31,7 @@ from participant.agents.steps.rules import Parking
 from protocol.errors import FencedError, NoHost, describe
 
 if TYPE_CHECKING:
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
 
 
 def verdict(error: BaseException, *, lasting: tuple[type[BaseException], ...] = ()) -> Rejected | None:

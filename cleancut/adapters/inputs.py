@@ -25,8 +25,8 @@ from cleancut.adapters.recording.requests import timeless
 from cleancut.adapters.turns import Work, awaited, setting
 from cleancut.adapters.values import is_of_the_program
 from participant import current
-from participant.agents.inner import InnerContext
-from participant.agents.lanes import LANE
+from participant.agents.replay.lanes import LANE
+from participant.agents.steps.nested import InnerContext
 from participant.agents.steps.rules import INNER
 from participant.effects.entries import plain_name
 from participant.state.warn_once import warn_once

@@ -63,7 +63,7 @@ MAKERS: Final = {
     "langchain.agents.factory.create_agent": _GRAPH,
     "langchain.chat_models.base.init_chat_model": MODEL,
     "langgraph.prebuilt.chat_agent_executor.create_react_agent": _GRAPH,
-    "participant.agents.running.current": "participant.agents.context.Context",
+    "participant.agents.hosting.running.current": "participant.agents.context.Context",
     "pydantic_ai.agent.Agent": "pydantic_ai.agent.Agent",
 }
 """Each only makes an object of this class."""

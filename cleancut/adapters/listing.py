@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from cleancut.adapters.tool_code import MADE_OF_STEPS
 from cleancut.adapters.tools import ONCE_RULE
-from participant.agents.interruptions import Interruption, Interruptions
+from participant.agents.steps.interruptions import Interruption, Interruptions
 
 if TYPE_CHECKING:
     from cleancut.adapters.tools import CutOff, ToolRules

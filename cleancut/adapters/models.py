@@ -18,7 +18,7 @@ from cleancut.adapters.turns import Work, awaited, setting
 from cleancut.adapters.values import is_of_the_program
 from participant import Backoff, Codec, Context, Rejected, Restarted, Retry, current
 from participant.agents.failures.pauses import asked_pause_ns, errors_in
-from participant.agents.lanes import ONE_LANE
+from participant.agents.replay.lanes import ONE_LANE
 from participant.agents.steps.rules import INNER
 from participant.state.fields import TURN_CONTEXT
 from protocol.errors import SnapshotError

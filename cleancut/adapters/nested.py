@@ -11,7 +11,7 @@ from cleancut.adapters.inputs import NAMES_ALL_RUNS, RUN_NAMED
 from cleancut.adapters.tools import ToolRules, runs_in_steps
 from cleancut.adapters.transcript import Transcript, current_transcript, writing_into
 from cleancut.adapters.turns import setting
-from participant.agents.inner import InnerContext
+from participant.agents.steps.nested import InnerContext
 from participant.agents.steps.rules import INNER
 
 _SCOPE: Final[ContextVar[tuple[Transcript, list[Transcript]] | None]] = ContextVar("cleancut nested runs", default=None)

@@ -15,8 +15,8 @@ from typing import Final
 from cleancut.adapters.tool_code import Reading
 from cleancut.adapters.turns import awaited, setting
 from participant import InDoubt, current
-from participant.agents.inner import InnerContext
 from participant.agents.steps.interrupted import HARMLESS, MAY_ACT, has_run_an_agent, is_resumable
+from participant.agents.steps.nested import InnerContext
 from participant.agents.steps.rules import INNER
 
 _STRETCH: Final[ContextVar[Stretch | None]] = ContextVar("cleancut harmless stretch of a tool", default=None)

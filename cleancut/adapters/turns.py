@@ -60,7 +60,7 @@ class Work:
     """
 
     __cleancut_catches_up__ = True
-    """See `participant.runtime.replay.cancellation`."""
+    """See `participant.runtime.execution.replay.cancellation`."""
     __cleancut_earlier_arguments__: tuple[object, ...] | None = None
     """The step's arguments as release 0.3.0 recorded them, if they differ."""
 

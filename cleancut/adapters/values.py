@@ -23,7 +23,7 @@ from participant.state.warn_once import warn_once
 from protocol.errors import Unsavable
 
 if TYPE_CHECKING:
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
 
 
 def stay_awake() -> None:

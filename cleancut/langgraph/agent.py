@@ -58,7 +58,7 @@ from cleancut.langgraph.tuples import with_lists
 from cleancut.langgraph.values import Values, ref_of
 from cleancut.langgraph.writes import can_keep, check_targets
 from participant import Context, Rejected, handler, keyed, message, value
-from participant.agents.interruptions import Interruptions
+from participant.agents.steps.interruptions import Interruptions
 from participant.state.warn_once import warn_once
 from participant.state.workspace import Folder, as_field
 

@@ -13,7 +13,7 @@ from langgraph.prebuilt import ToolNode
 from cleancut.adapters.listing import describe_tool, listing
 from cleancut.adapters.tools import ONCE_RULE, ToolRules
 from cleancut.langgraph.harmless import function_of, rule_of
-from participant.agents.interruptions import Interruption, Interruptions
+from participant.agents.steps.interruptions import Interruption, Interruptions
 from participant.state.warn_once import warn_once
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from langchain_core.runnables.config import ContextThreadPoolExecutor
 from cleancut.adapters.turns import setting
 from cleancut.langgraph.running import RUNNING, running
 from participant import current
-from participant.agents.lanes import LANE
+from participant.agents.replay.lanes import LANE
 from participant.agents.steps.rules import INNER
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once

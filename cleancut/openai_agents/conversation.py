@@ -23,7 +23,7 @@ from cleancut.openai_agents.listing import list_team
 from cleancut.openai_agents.pinned import FRAMEWORK
 from cleancut.openai_agents.steps import RUN, Run, check, team
 from participant import Agent, Context, handler, keyed, value
-from participant.agents.interruptions import Interruptions
+from participant.agents.steps.interruptions import Interruptions
 from participant.state.warn_once import warn_once
 from participant.state.workspace import Folder, as_field
 from protocol import LocalProtocolError

@@ -9,7 +9,7 @@ import agents
 from cleancut.adapters.listing import describe_tool, describe_toolset, listing
 from cleancut.openai_agents.pinned import is_agent_tool
 from cleancut.openai_agents.steps import team
-from participant.agents.interruptions import Interruption, Interruptions
+from participant.agents.steps.interruptions import Interruption, Interruptions
 
 if TYPE_CHECKING:
     from cleancut.adapters import ToolRules

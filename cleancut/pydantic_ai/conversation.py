@@ -24,7 +24,7 @@ from cleancut.pydantic_ai.memory import Memory
 from cleancut.pydantic_ai.pinned import FRAMEWORK
 from cleancut.pydantic_ai.steps import SHARED
 from participant import Agent, Context, handler, keyed, value
-from participant.agents.interruptions import Interruptions
+from participant.agents.steps.interruptions import Interruptions
 from participant.state.workspace import Folder, as_field
 
 _OURS: Final = {"user_prompt", "message_history", "conversation", "deferred_tool_results", "run_id"}

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from pydantic_ai.toolsets import AbstractToolset
 
     from cleancut.adapters import ToolRules
-    from participant.agents.interruptions import Interruptions
+    from participant.agents.steps.interruptions import Interruptions
 
 
 def list_toolsets(toolsets: Iterable[AbstractToolset[Any]], rules: ToolRules) -> Interruptions:

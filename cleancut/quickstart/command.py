@@ -15,8 +15,8 @@ import click
 
 from cleancut.quickstart.runs import Books, both
 from cleancut.quickstart.story import ORDER, PLANS, VICTIM
+from coordinator.cli.display.output import note, print_json, print_table, say
 from coordinator.cli.exits import Exit, Failure
-from coordinator.cli.output import note, print_json, print_table, say
 
 PACKAGES: Final = {"langgraph": "langgraph", "pydantic-ai": "pydantic-ai-slim", "openai-agents": "openai-agents"}
 """Each framework by the name of its extra, with its distribution. A user's ``agents.py`` cannot pass for one of these."""

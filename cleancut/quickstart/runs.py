@@ -20,9 +20,9 @@ from cleancut.quickstart.wire import post_until_answered, serve
 from coordinator.cli.exits import Exit, Failure
 from participant import Client
 from participant.testing.model import StandInModel
-from simulations.real.demo import children
-from simulations.real.demo.cluster import LocalCluster
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo import children
+from simulations.processes.demo.cluster import LocalCluster
+from simulations.processes.demo.ports import free_ports
 
 _PATIENCE_SECONDS: Final = 180
 """For each thing that is awaited. It only ends a run that hangs."""

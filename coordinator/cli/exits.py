@@ -89,7 +89,7 @@ def from_http(status: int, code: str, message: str, hint: str) -> Failure:
         message: Its sentence; from the network.
         hint: What it says to do; from the network.
     """
-    from coordinator.cli.output import safe
+    from coordinator.cli.display.output import safe
 
     match status:
         case 400 | 413:

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import msgspec
 
+from coordinator.cli.display.output import note
 from coordinator.cli.exits import Exit, Failure
-from coordinator.cli.output import note
 from protocol.limits import MIB
 from protocol.values import arrays
 

@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import click
 
+from coordinator.cli.arguments.command_line import ARGUMENTS, PLACE, without_passwords
+from coordinator.cli.arguments.flag_values import reading_as_settings
+from coordinator.cli.arguments.options import cluster_options
 from coordinator.cli.exits import Exit, Failure, as_failure
-from coordinator.cli.flag_values import reading_as_settings
-from coordinator.cli.options import cluster_options
 from coordinator.cli.plugins import SUMMARIES, load_plugin, plugin_commands
-from coordinator.cli.typed import ARGUMENTS, PLACE, without_passwords
 from protocol.errors import SnapshotError
 from protocol.version import __version__
 
@@ -31,48 +31,69 @@ if TYPE_CHECKING:
 
 COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "agent": (
-        "coordinator.cli.commands.agent:agent",
+        "coordinator.cli.commands.agents.agent:agent",
         "Single agents: where they are, what they did; move or resume one.",
     ),
-    "audit": ("coordinator.cli.commands.audit:audit", "Who has ordered what, and who was refused."),
-    "backup": ("coordinator.cli.commands.backup:backup", "Copy a folder or cluster, also while it runs."),
-    "check": ("coordinator.cli.commands.check:check", "Try new code on what is stored, before a deploy."),
-    "completion": ("coordinator.cli.commands.completion:completion", "Print the completion script of a shell."),
-    "coordinator": ("coordinator.cli.commands.serve:coordinator", "Run one coordinator."),
-    "coordinators": ("coordinator.cli.commands.coordinators:coordinators", "The coordinators; add or remove one."),
+    "audit": ("coordinator.cli.commands.security.audit:audit", "Who has ordered what, and who was refused."),
+    "backup": ("coordinator.cli.commands.recovery.backup:backup", "Copy a folder or cluster, also while it runs."),
+    "check": ("coordinator.cli.commands.development.check:check", "Try new code on what is stored, before a deploy."),
+    "completion": (
+        "coordinator.cli.commands.development.completion:completion",
+        "Print the completion script of a shell.",
+    ),
+    "coordinator": ("coordinator.cli.commands.operations.serve:coordinator", "Run one coordinator."),
+    "coordinators": (
+        "coordinator.cli.commands.operations.coordinators:coordinators",
+        "The coordinators; add or remove one.",
+    ),
     "dead-letters": (
-        "coordinator.cli.commands.dead_letters:dead_letters",
+        "coordinator.cli.commands.agents.dead_letters:dead_letters",
         "Messages that could not be handled; retry or drop them.",
     ),
-    "doctor": ("coordinator.cli.commands.doctor:doctor", "Check what commonly goes wrong, and say what to do."),
+    "doctor": (
+        "coordinator.cli.commands.operations.doctor:doctor",
+        "Check what commonly goes wrong, and say what to do.",
+    ),
     "effects": (
-        "coordinator.cli.commands.effects:effects",
+        "coordinator.cli.commands.agents.steps:effects",
         "What agents did in the world; settle what is in doubt.",
     ),
     "epoch": (
-        "coordinator.cli.commands.epoch:epoch",
+        "coordinator.cli.commands.epochs.epoch:epoch",
         "Look at epochs; start, abort, name and verify them; go back to one.",
     ),
-    "events": ("coordinator.cli.commands.events:events", "What happens in the cluster, as it happens."),
-    "files": ("coordinator.cli.commands.files:files", "An agent's files, at any kept epoch or input."),
-    "keys": ("coordinator.cli.commands.keys:keys", "Make a cluster's secret, certificates and tokens; revoke tokens."),
-    "log": ("coordinator.cli.commands.log:log", "Move participants' logs into PostgreSQL."),
-    "move": ("coordinator.cli.commands.move:move", "Move a folder or a cluster into a database."),
-    "mqtt": ("coordinator.cli.commands.mqtt:mqtt", "Print the access rules for an MQTT broker."),
-    "new": ("coordinator.cli.commands.new:new", "Write a project with a team of agents and its tests."),
-    "openapi": ("coordinator.cli.commands.openapi:openapi", "Print the OpenAPI document of the HTTP API."),
-    "participants": ("coordinator.cli.commands.cluster:participants", "The participants and what they are doing."),
-    "policy": ("coordinator.cli.commands.policy:policy", "When epochs are started: show it, change it."),
-    "questions": ("coordinator.cli.commands.questions:questions", "What agents ask of people; answer it."),
-    "recover": ("coordinator.cli.commands.recover:recover", "Go on after data was lost, or from a backup."),
-    "rules": ("coordinator.cli.commands.rules:rules", "What must hold over all agents; try a rule on old epochs."),
-    "status": ("coordinator.cli.commands.cluster:status", "Whether all is well, and what waits."),
-    "store": ("coordinator.cli.commands.store:store", "The store of epochs: check it, see what fills it, copy it."),
-    "task": ("coordinator.cli.commands.task:task", "All that came of one input, as a tree."),
-    "timers": ("coordinator.cli.commands.timers:timers", "The timers and schedules that come next."),
-    "topology": ("coordinator.cli.commands.cluster:topology", "Members and channels."),
-    "ui": ("coordinator.cli.commands.ui:ui", "Open the page: see what agents do and did, and answer them."),
-    "verify": ("coordinator.cli.commands.verify:verify", "Prove exported epochs whole and genuine."),
+    "events": ("coordinator.cli.commands.operations.events:events", "What happens in the cluster, as it happens."),
+    "files": ("coordinator.cli.commands.agents.files:files", "An agent's files, at any kept epoch or input."),
+    "keys": (
+        "coordinator.cli.commands.security.keys:keys",
+        "Make a cluster's secret, certificates and tokens; revoke tokens.",
+    ),
+    "log": ("coordinator.cli.commands.recovery.log:log", "Move participants' logs into PostgreSQL."),
+    "move": ("coordinator.cli.commands.recovery.move:move", "Move a folder or a cluster into a database."),
+    "mqtt": ("coordinator.cli.commands.security.mqtt:mqtt", "Print the access rules for an MQTT broker."),
+    "new": ("coordinator.cli.commands.development.new:new", "Write a project with a team of agents and its tests."),
+    "openapi": ("coordinator.cli.commands.development.openapi:openapi", "Print the OpenAPI document of the HTTP API."),
+    "participants": (
+        "coordinator.cli.commands.operations.cluster:participants",
+        "The participants and what they are doing.",
+    ),
+    "policy": ("coordinator.cli.commands.epochs.policy:policy", "When epochs are started: show it, change it."),
+    "questions": ("coordinator.cli.commands.agents.questions:questions", "What agents ask of people; answer it."),
+    "recover": ("coordinator.cli.commands.recovery.recover:recover", "Go on after data was lost, or from a backup."),
+    "rules": (
+        "coordinator.cli.commands.epochs.rules:rules",
+        "What must hold over all agents; try a rule on old epochs.",
+    ),
+    "status": ("coordinator.cli.commands.operations.cluster:status", "Whether all is well, and what waits."),
+    "store": (
+        "coordinator.cli.commands.storage.store:store",
+        "The store of epochs: check it, see what fills it, copy it.",
+    ),
+    "task": ("coordinator.cli.commands.agents.task:task", "All that came of one input, as a tree."),
+    "timers": ("coordinator.cli.commands.agents.timers:timers", "The timers and schedules that come next."),
+    "topology": ("coordinator.cli.commands.operations.cluster:topology", "Members and channels."),
+    "ui": ("coordinator.cli.commands.operations.ui:ui", "Open the page: see what agents do and did, and answer them."),
+    "verify": ("coordinator.cli.commands.epochs.verify:verify", "Prove exported epochs whole and genuine."),
 }
 """Name -> where it is, and its line in the list."""
 
@@ -155,7 +176,7 @@ def root(
     as_json: bool,
 ) -> None:
     """Stateful AI agents that survive crashes and deploys, built on consistent global snapshots."""
-    from coordinator.cli.settings import Given
+    from coordinator.cli.arguments.settings import Given
 
     context.obj = Given(
         coordinators=coordinators,
@@ -247,7 +268,7 @@ def _help_width() -> int:
 
 
 def _trace() -> None:
-    from coordinator.cli.output import note
+    from coordinator.cli.display.output import note
     from protocol.settings import read_bool
 
     try:
@@ -264,7 +285,7 @@ def _trace() -> None:
 
 
 def _tell(failure: Failure, *, as_json: bool) -> int:
-    from coordinator.cli.output import note, print_json
+    from coordinator.cli.display.output import note, print_json
 
     failure.message = without_passwords(failure.message)
     if as_json and not failure.shown:

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from docs.generate import command, http_api, openapi, python_api, settings
-from simulations.small.strategies.pictures import pictures
+from simulations.components.strategies.pictures import pictures
 
 if TYPE_CHECKING:
     from collections.abc import Callable

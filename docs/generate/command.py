@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from coordinator.cli.arguments.options import cluster_options
 from coordinator.cli.exits import Exit
-from coordinator.cli.options import cluster_options
 from coordinator.cli.root import root
 from docs.generate.text import MADE, table
 

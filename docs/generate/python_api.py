@@ -29,7 +29,7 @@ Import each name from `cleancut`, unless its section names another module. `help
 """
 SECTIONS: Final = {
     "Agents": ("participant.agents", "participant.state"),
-    "Steps and questions": ("participant.agents.steps", "participant.runtime.steps", "participant.effects"),
+    "Steps and questions": ("participant.agents.steps", "participant.runtime.execution.steps", "participant.effects"),
     "Failure policies": ("participant.agents.failures",),
     "Participants": ("participant",),
     "Clients": ("participant.clients.client", "participant.clients.blocking_client"),

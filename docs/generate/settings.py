@@ -8,7 +8,7 @@ from dataclasses import MISSING, fields
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
-from coordinator.cli.commands.serve import coordinator
+from coordinator.cli.commands.operations.serve import coordinator
 from coordinator.config import ENV_PREFIX, CoordinatorConfig, HttpTlsConfig, PeerConfig, TlsConfig
 from coordinator.policy import FIRST_POLICY, PolicySettings
 from coordinator.retention import DEFAULT
@@ -17,7 +17,7 @@ from participant import Participant
 from participant.config import ParticipantConfig
 from protocol.limits import KIB, MIB
 from protocol.system import failpoints
-from simulations.users import location
+from simulations.user_agents import location
 
 if TYPE_CHECKING:
     from dataclasses import Field

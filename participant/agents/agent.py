@@ -38,15 +38,15 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache, wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar, get_args, get_origin, overload
 
-from participant.agents import defined_again
 from participant.agents.context import Context
 from participant.agents.failures.policies import PATIENT, DeadLetter, Retry, Stop
-from participant.agents.message_types import shown_type
-from participant.agents.messages import MessageRegistry, is_message_type
-from participant.agents.migrations import migrations_of
-from participant.agents.reading import reading
+from participant.agents.hosting.reading import reading
+from participant.agents.messaging import redefinition
+from participant.agents.messaging.message_types import shown_type
+from participant.agents.messaging.messages import MessageRegistry, is_message_type
+from participant.agents.persistence.migrations import migrations_of
 from participant.agents.restoration import Restoration
-from participant.agents.schedules import Every, schedules_of
+from participant.agents.scheduling.schedules import Every, schedules_of
 from participant.state.encoding.exact import is_plain
 from participant.state.encoding.serializers import SERIALIZERS
 from participant.state.fields import TURN_CONTEXT, AgentState, Field, Keyed, Serializer, whole_cell
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from participant.agents.failures.policies import FailurePolicy
-    from participant.agents.interruptions import Interruptions
+    from participant.agents.steps.interruptions import Interruptions
 
 F = TypeVar("F", bound="Callable[..., Any]")
 
@@ -111,7 +111,7 @@ class Handler:
         never_awaits: It is a coroutine function without any await. It runs to its end at once, and needs no task.
         may_await: It is a coroutine function that may wait, so its turn may last.
         blocking: It must run in a thread.
-        read_only: `function` needs no turn (`participant.agents.reading`).
+        read_only: `function` needs no turn (`participant.agents.hosting.reading`).
     """
 
     __slots__ = ("blocking", "function", "may_await", "name", "never_awaits", "read_only")
@@ -247,7 +247,7 @@ class Agent:
         cls.__cleancut_handlers__ = _handlers(cls, sys._getframe(1).f_locals)  # noqa: SLF001 - as typing.NamedTuple does
         warn_of_unsaved(cls, stacklevel=2)
         _warn_of_yield(cls)
-        defined_again.defined(cls)
+        redefinition.defined(cls)
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Agent:  # noqa: ANN401, PYI034 - users' __init__ takes anything
         """Make the state before any ``__init__`` runs, so that subclasses may set fields in any order."""

@@ -18,11 +18,11 @@ import msgspec
 from blake3 import blake3
 
 from participant.agents.blocking import BlockingContext
-from participant.agents.code_digest import start_digest
 from participant.agents.failures.policies import Retry
-from participant.agents.lanes import LANE, Lane, Lanes
-from participant.agents.messages import encode_envelope, encode_payload, too_long
-from participant.agents.schedules import (
+from participant.agents.messaging.messages import encode_envelope, encode_payload, too_long
+from participant.agents.persistence.code_digest import start_digest
+from participant.agents.replay.lanes import LANE, Lane, Lanes
+from participant.agents.scheduling.schedules import (
     CANCEL_TIMER_TYPE,
     Every,
     checked_key,
@@ -58,11 +58,11 @@ from protocol.outputs.output import output_id
 if TYPE_CHECKING:
     from collections.abc import Container
 
-    from participant.agents.messages import MessageRegistry
+    from participant.agents.messaging.messages import MessageRegistry
+    from participant.agents.replay.history import Made
     from participant.agents.steps.objects import Fixtures
     from participant.agents.steps.rules import Steps
     from participant.agents.streaming import Streamer, TurnSource
-    from participant.agents.trail import Made
     from participant.state.in_step import HandlerAtRest
     from protocol.epochs.journal import Position
     from protocol.headers import Headers
@@ -143,7 +143,7 @@ class Caller(Protocol):
 
 
 class TurnRun(Protocol):
-    """What a host needs of the participant's part that has a turn take the same way again (`participant.agents.trail`)."""
+    """What a host needs of the participant's part that has a turn take the same way again (`participant.agents.replay.history`)."""
 
     undone: bool
     """The turn has ended without a commit."""
@@ -286,7 +286,7 @@ class Context:
     )
 
     within = ""
-    """The token of the step whose function has this context (`participant.agents.inner`); "": a handler has it."""
+    """The token of the step whose function has this context (`participant.agents.steps.nested`); "": a handler has it."""
 
     # One context is made for each message, so it must be cheap: positional arguments, and rare lists are made when
     # needed.

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from blake3 import blake3
 
-from participant.agents.messages import encode_envelope
+from participant.agents.messaging.messages import encode_envelope
 from protocol.envelope import Envelope
 from protocol.ids import MESSAGE_ID_BYTES, AgentId
 

@@ -99,7 +99,7 @@ class StepSource:
         self.number = 0
         """It gets one with its first item."""
         self.usage = {} if usage is None else usage
-        """What it has reported (`participant.agents.usage`), with the attempts before."""
+        """What it has reported (`participant.agents.steps.usage`), with the attempts before."""
         self.over = False
         self.unheard = False
         """No turn waits for the step."""

@@ -18,11 +18,11 @@ from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, Self, TypeVar, overload
 
-from participant.agents.cancelling import WhenBusy
+from participant.agents.hosting.cancelling import WhenBusy
 from participant.clients.client import Client
-from participant.runtime.calling.stream import Stream
-from participant.runtime.outside.input_log import Taken
-from participant.runtime.steps.settlement import AnswerResult, Question
+from participant.runtime.api.calling.stream import Stream
+from participant.runtime.api.ingress.input_log import Taken
+from participant.runtime.execution.steps.settlement import AnswerResult, Question
 from protocol.errors import Refused
 from protocol.undo.report import UndoReport
 

@@ -18,21 +18,21 @@ import msgspec
 from participant.agents.calls.answer_types import schema_of
 from participant.agents.calls.answers import value_of
 from participant.agents.calls.errors import CallCancelled, CallFailed, CallTimeout
-from participant.agents.cancelling import WhenBusy, check_when_busy
-from participant.agents.messages import MessageRegistry
+from participant.agents.hosting.cancelling import WhenBusy, check_when_busy
+from participant.agents.messaging.messages import MessageRegistry
 from participant.agents.steps.rules import nanoseconds
 from participant.logs.inputs import check_token
+from participant.runtime.api.calling.api_link import NOT_REACHED, UNKNOWN_OUTCOME, ApiLink, Entrance
+from participant.runtime.api.calling.going_back import GoingBack
+from participant.runtime.api.calling.quiet import QUIET_WANTED, until_quiet
+from participant.runtime.api.calling.remote import Awaited, Feed, Remote
+from participant.runtime.api.calling.stream import Stream
+from participant.runtime.api.ingress.input_log import Taken
+from participant.runtime.api.ingress.replies import Outcome
+from participant.runtime.api.ingress.reply_json import model_json
 from participant.runtime.base.trace import input_headers
-from participant.runtime.calling.api_link import NOT_REACHED, UNKNOWN_OUTCOME, ApiLink, Entrance
-from participant.runtime.calling.going_back import GoingBack
-from participant.runtime.calling.quiet import QUIET_WANTED, until_quiet
-from participant.runtime.calling.remote import Awaited, Feed, Remote
-from participant.runtime.calling.stream import Stream
-from participant.runtime.one_folder.settings import NamedFolder
-from participant.runtime.outside.input_log import Taken
-from participant.runtime.outside.replies import Outcome
-from participant.runtime.outside.reply_json import model_json
-from participant.runtime.steps.settlement import AnswerResult, Question
+from participant.runtime.execution.steps.settlement import AnswerResult, Question
+from participant.runtime.lifecycle.folder_mode.settings import NamedFolder
 from participant.state.encoding.schema import type_name
 from protocol.calls import CANCELLED, PENDING
 from protocol.errors import ConfigError, Refused, Unsavable, describe

@@ -14,7 +14,7 @@ from contextlib import closing
 from functools import partial
 from typing import Final
 
-from participant.runtime.calling.api_link import NOT_REACHED, Entrance
+from participant.runtime.api.calling.api_link import NOT_REACHED, Entrance
 from protocol.errors import ConfigError, Refused, StoreError
 from protocol.limits import LEAD_BEAT_NS
 from protocol.postgres.cluster import TABLES, read_cluster

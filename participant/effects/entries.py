@@ -50,7 +50,7 @@ class Kind(StrEnum):
     QUESTION = "question"
     """A question that somebody outside answers."""
     TRAIL = "trail"
-    """A page of a turn's trail (`participant.agents.trail`), in `Entry.result`. It is done when it is claimed."""
+    """A page of a turn's trail (`participant.agents.replay.history`), in `Entry.result`. It is done when it is claimed."""
 
 
 class State(StrEnum):
@@ -150,7 +150,7 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     places: tuple[Place, ...] = ()
     """That have had it, oldest first, each in its own history (`participant.effects.undone`); empty: its own alone."""
     traits: bytes = b""
-    """See `participant.agents.trail.Traits`; empty: they were not recorded."""
+    """See `participant.agents.replay.history.Traits`; empty: they were not recorded."""
     origin: str = ""
     """`Envelope.origin` of its turn's message; empty: it comes from no input, or data format 3 has written this."""
 

@@ -1,1 +1,1 @@
-"""Format and reading of the logs on a participant's own disk. Pure; `participant.runtime.disk` has the files."""
+"""Format and reading of the logs on a participant's own disk. Pure; `participant.runtime.persistence.disk` has the files."""

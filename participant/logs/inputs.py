@@ -37,7 +37,7 @@ from protocol.ids import MESSAGE_ID_BYTES, MessageId
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from participant.agents.messages import MessageRegistry
+    from participant.agents.messaging.messages import MessageRegistry
     from participant.agents.versions.policy import MessageVersions
     from participant.logs.segment import Batch
     from protocol.envelope import Envelope

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from msgspec.structs import replace
 
-from participant.agents.host import decode_envelope
-from participant.agents.messages import encode_envelope
+from participant.agents.hosting.host import decode_envelope
+from participant.agents.messaging.messages import encode_envelope
 from participant.logs.inputs import InputRecord, JoinRecord, MarkRecord, TokensRecord
 from protocol.headers import LEFT_OUT
 from protocol.limits import LEAVE_OUT_TOKENS_MAX, MESSAGE_BYTES_MAX

@@ -37,7 +37,7 @@ from protocol.limits import LOG_BATCH_BYTES_MAX, LOG_HEADER_BYTES_MAX
 
 _MAGIC: Final = b"CLCTLOG2"
 _OLD_MAGIC: Final = b"CLCTLOG1"
-"""Of the three logs that earlier versions wrote (`participant.runtime.disk.old_logs`)."""
+"""Of the three logs that earlier versions wrote (`participant.runtime.persistence.disk.old_logs`)."""
 _PREFIX: Final = struct.Struct(">8sII")
 _BATCH_MAGIC: Final = b"CLB1"
 _UNSYNCED_MAGIC: Final = b"CLB2"

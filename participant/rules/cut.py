@@ -15,8 +15,8 @@ from numbers import Number
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
-from participant.agents.message_types import RESERVED_PREFIX, named
-from participant.agents.messages import MessageRegistry
+from participant.agents.messaging.message_types import RESERVED_PREFIX, named
+from participant.agents.messaging.messages import MessageRegistry
 from protocol.calls import UNDO_FIELD, UNDO_PREFIX
 from protocol.epochs.contents import decode_value
 from protocol.epochs.journal import FinishedStep

@@ -10,8 +10,8 @@ from types import ModuleType
 from typing import Any, Literal, TypeAlias, overload
 
 from participant.agents.agent import Agent
-from participant.agents.messages import MessageRegistry
-from participant.agents.schedules import duration_ns
+from participant.agents.messaging.messages import MessageRegistry
+from participant.agents.scheduling.schedules import duration_ns
 from participant.rules.cut import EpochView, Reads, Series
 from protocol.control.rules import RULE_PATTERN, VerdictState
 from protocol.epochs.stored import read_outline

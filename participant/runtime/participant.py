@@ -1,4 +1,4 @@
-"""`Participant`: a process's agents as a member of a cluster. `participant.runtime.driver` does its work."""
+"""`Participant`: a process's agents as a member of a cluster. `participant.runtime.lifecycle.driver` does its work."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Never, Self, TypeVar, overload
 
-from participant.agents import defined_again
 from participant.agents.agent import Agent
-from participant.agents.cancelling import WhenBusy
 from participant.agents.failures.policies import DeadLettered, Retrying
+from participant.agents.hosting.cancelling import WhenBusy
+from participant.agents.messaging import redefinition
 from participant.agents.steps.rules import nanoseconds
 from participant.config import ParticipantConfig, check_interpreter
 from participant.effects.backend import EffectBackend
@@ -23,29 +23,21 @@ from participant.effects.parked import Parked
 from participant.events import ParticipantEvent
 from participant.hooks import Hook
 from participant.rules.rule import Rule
+from participant.runtime.api.calling.api_link import UNKNOWN_OUTCOME
+from participant.runtime.api.calling.going_back import GoingBack
+from participant.runtime.api.calling.quiet import look_from, until_quiet
+from participant.runtime.api.calling.stream import Stream
+from participant.runtime.api.ingress.input_log import Taken
 from participant.runtime.base.clock import Clock
 from participant.runtime.base.own_loop import OwnLoop, on_own_loop
 from participant.runtime.base.plain_log import keep_logs_plain
 from participant.runtime.base.signals import SIGNALS
 from participant.runtime.base.trace import input_headers
-from participant.runtime.calling.api_link import UNKNOWN_OUTCOME
-from participant.runtime.calling.going_back import GoingBack
-from participant.runtime.calling.quiet import look_from, until_quiet
-from participant.runtime.calling.stream import Stream
-from participant.runtime.connection.client import Control
-from participant.runtime.control.durability import (
+from participant.runtime.cluster.control.durability import (
     again_after_a_second_start,
 )
-from participant.runtime.disk.folder import LocalFolder
-from participant.runtime.disk.processes import NOTED
-from participant.runtime.life import Life
-from participant.runtime.one_folder.open_folder import OpenFolder
-from participant.runtime.one_folder.settings import NamedFolder
-from participant.runtime.operators.failures import Decided, dead_lettered, stop_reason
-from participant.runtime.outside.input_log import Taken
-from participant.runtime.shared.observer import Observer
-from participant.runtime.shared.program import Program
-from participant.runtime.steps.settlement import (
+from participant.runtime.cluster.operators.failures import Decided, dead_lettered, stop_reason
+from participant.runtime.execution.steps.settlement import (
     AnswerResult,
     Question,
     Settlement,
@@ -55,6 +47,14 @@ from participant.runtime.steps.settlement import (
     questions_of,
     settle,
 )
+from participant.runtime.lifecycle.folder_mode.open_folder import OpenFolder
+from participant.runtime.lifecycle.folder_mode.settings import NamedFolder
+from participant.runtime.lifecycle.lifecycle import Life
+from participant.runtime.network.connection.client import Control
+from participant.runtime.persistence.disk.folder import LocalFolder
+from participant.runtime.persistence.disk.processes import NOTED
+from participant.runtime.shared.observer import Observer
+from participant.runtime.shared.program import Program
 from participant.sinks.base import Sink
 from protocol.control.embedded import ApiPort
 from protocol.errors import ConfigError, Overloaded, Refused
@@ -75,8 +75,8 @@ from protocol.settings import bare
 if TYPE_CHECKING:
     from types import TracebackType
 
-    from participant.runtime.one_url.open_database import OpenDatabase
-    from participant.runtime.steps.runner import StepRunner
+    from participant.runtime.execution.steps.runner import StepRunner
+    from participant.runtime.lifecycle.database_mode.open_database import OpenDatabase
 
 T = TypeVar("T")
 
@@ -253,7 +253,7 @@ class Participant(Life, GoingBack):
         given = [name for name, value in settings.items() if value]
         # Tests that bring their own connections never go to the database of their environment.
         if database or (database is None and control is None and bare(os.environ.get("CLEANCUT_DATABASE", ""))):
-            from participant.runtime.one_url.settings import complete
+            from participant.runtime.lifecycle.database_mode.settings import complete
 
             settings, moved = complete(settings, database, folder if isinstance(folder, str | os.PathLike) else None)
             folder = None
@@ -272,7 +272,7 @@ class Participant(Life, GoingBack):
             raise ConfigError("log", "is for a cluster; a program that runs alone keeps its log in its folder")
         config = ParticipantConfig(**settings | {"durability": settings["durability"] or "epoch"})
         if config.database:
-            from participant.runtime.one_url import open_database
+            from participant.runtime.lifecycle.database_mode import open_database
 
             own_database = open_database.OpenDatabase(config, named=given, port=port, moved=moved)
         program = Program(
@@ -318,7 +318,7 @@ class Participant(Life, GoingBack):
         self._entered, self._own_loop = True, OwnLoop()
         # Not earlier: a web server may fork one worker after the other from a process that has made this object.
         self._boot_id = self._boot_id or secrets.token_hex(16) + NOTED
-        defined_again.starts(self, self._program.classes)
+        redefinition.starts(self, self._program.classes)
         keep_logs_plain()
         try:
             await self._start()
@@ -596,7 +596,7 @@ class Participant(Life, GoingBack):
             self._own_loop.demand("stream")
         caller = self._running().caller
         if self._rejoin is not None:
-            from participant.runtime.one_url.rejoin import RejoiningStream
+            from participant.runtime.lifecycle.database_mode.rejoin import RejoiningStream
 
             how = {"seconds": timeout, "wanted": answer, "when_busy": when_busy}
             way = RejoiningStream(self._rejoin, agent, message, token, headers=input_headers(headers, labels), **how)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
-from participant.agents.trail import decode_traits
+from participant.agents.replay.history import decode_traits
 from participant.effects.entries import Kind, State, effect_token
 from participant.effects.ledger import Known
 from participant.machine.outbox import DELIVERED

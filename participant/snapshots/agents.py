@@ -22,10 +22,10 @@ if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Sequence
 
     from participant.agents.calls.replies import Block
-    from participant.agents.carried import CarriedState
-    from participant.agents.files import FilesAtCut
-    from participant.agents.host import AgentHost
-    from participant.agents.migrations import SavedField
+    from participant.agents.hosting.files import FilesAtCut
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.persistence.carried import CarriedState
+    from participant.agents.persistence.migrations import SavedField
     from participant.snapshots.packing import Chunk, ChunkWriter
     from participant.snapshots.segments import SavedCell
     from protocol.epochs.dead_letters import Letter

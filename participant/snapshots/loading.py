@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from participant.agents.migrations import SavedField
+from participant.agents.persistence.migrations import SavedField
 from protocol.epochs.contents import decode_journal, decode_letters, decode_outputs, decode_questions, decode_replies
 from protocol.epochs.json_form import from_json
 from protocol.errors import ObjectCorrupt
@@ -14,7 +14,7 @@ from protocol.errors import ObjectCorrupt
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from participant.state.encoding.serializers import PickleAllowed
     from protocol.calls import Answer
     from protocol.epochs.dead_letters import Letter

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from collections.abc import Generator, Iterable, Iterator
     from typing import TypeAlias
 
-    from participant.agents.migrations import SavedField
+    from participant.agents.persistence.migrations import SavedField
     from participant.snapshots.packing import Chunk, ChunkWriter
 
     Steps: TypeAlias = Generator[None, None, "SavedCell"]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from participant.agents.unmade import NO_STATE, Unmade
+from participant.agents.hosting.placeholder import NO_STATE, Unmade
 from participant.effects.reach import added
 from protocol.epochs.turn_index import turn_of
 from protocol.errors import RecoveryError
@@ -20,7 +20,7 @@ from protocol.limits import SLEEPING_MESSAGES_MAX
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from participant.snapshots.loading import SavedAgent
     from participant.state.encoding.serializers import PickleAllowed
     from protocol.envelope import Envelope

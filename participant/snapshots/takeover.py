@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 from blake3 import blake3
 
-from participant.agents.messages import encode_envelope
+from participant.agents.messaging.messages import encode_envelope
 from protocol.channels.items import KIND_MESSAGE, item_kind, message_payload
 from protocol.epochs.contents import decode_channel, decode_envelope
 from protocol.epochs.documents import canonical_json

@@ -8,7 +8,7 @@ from datetime import datetime
 from heapq import heappop, heappush
 from time import monotonic_ns, time_ns
 
-from participant.agents.schedules import NS_PER_SECOND
+from participant.agents.scheduling.schedules import NS_PER_SECOND
 from protocol.ids import Instant
 
 

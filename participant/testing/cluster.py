@@ -32,25 +32,25 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, cast
 
 from participant.agents.agent import Agent
 from participant.agents.calls.errors import CallTimeout
-from participant.agents.cancelling import WhenBusy
 from participant.agents.failures.policies import DeadLettered
-from participant.agents.messages import MessageRegistry
-from participant.agents.schedules import NS_PER_SECOND, duration_ns
+from participant.agents.hosting.cancelling import WhenBusy
+from participant.agents.messaging.messages import MessageRegistry
+from participant.agents.scheduling.schedules import NS_PER_SECOND, duration_ns
 from participant.effects.backend import MemoryEffects
 from participant.events import ParticipantEvent
 from participant.hooks import Hook
 from participant.rules.cut import EpochView as EpochView  # noqa: PLC0414 - programs import it from here
 from participant.rules.rule import Rule, Verdict, listed_rules
-from participant.runtime.calling.going_back import GoingBack
-from participant.runtime.calling.quiet import QUIET_WANTED
-from participant.runtime.calling.stream import Stream
-from participant.runtime.connection.local import LocalControl
-from participant.runtime.operators.failures import Decided
+from participant.runtime.api.calling.going_back import GoingBack
+from participant.runtime.api.calling.quiet import QUIET_WANTED
+from participant.runtime.api.calling.stream import Stream
+from participant.runtime.cluster.operators.failures import Decided
+from participant.runtime.execution.steps.settlement import AnswerResult, Question, Settlement
+from participant.runtime.network.connection.local import LocalControl
+from participant.runtime.network.transports.memory import Faults, MemoryHub, MemoryTransport
 from participant.runtime.participant import Participant
 from participant.runtime.shared.program import hosted_classes
-from participant.runtime.steps.settlement import AnswerResult, Question, Settlement
-from participant.runtime.transports.memory import Faults, MemoryHub, MemoryTransport
-from participant.runtime.user_code.hooks import listed_hooks
+from participant.runtime.shared.user_code.hooks import listed_hooks
 from participant.sinks.base import Sink
 from participant.sinks.memory import MemorySink
 from participant.testing.clock import ManualClock
@@ -70,7 +70,7 @@ from protocol.storage.memory import MemoryStore
 if TYPE_CHECKING:
     from types import TracebackType
 
-    from participant.runtime.driver import Driver
+    from participant.runtime.lifecycle.driver import Driver
 
 log = logging.getLogger("cleancut.testing")
 
@@ -116,7 +116,7 @@ class Cluster(GoingBack):
         sinks: Where agents emit to; `cleancut.sinks.MemorySink` is one for tests. Shared by all participants.
         hooks: As for `Participant`. Shared by all participants.
         rules: As for `Participant`. All participants have them, and `epoch` waits for their `verdicts`.
-        faults: What happens to frames on the network: see `participant.runtime.transports.memory`.
+        faults: What happens to frames on the network: see `participant.runtime.network.transports.memory`.
         store: Default: one in memory, gone with the cluster.
         local: Folder for what participants keep on their own disks, such as outside input. Without one, a rollback that
             undoes the work of an input also loses the input.

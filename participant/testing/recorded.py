@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
 from participant.effects.entries import Entry
-from participant.runtime.ledgers.redis_ledger import RedisEffects
 from participant.runtime.offline.folder_reader import read_effects, whole_effects
+from participant.runtime.persistence.ledgers.redis_ledger import RedisEffects
 from protocol.errors import ConfigError, StoreError
 from protocol.ids import ClusterIdentity
 from protocol.postgres_url import names_postgres
@@ -65,8 +65,8 @@ def at_server(url: str, cluster: str, identity: str) -> Ledger:
 
 
 def _in_postgres(url: str, cluster: str, identity: str) -> Ledger:
-    from participant.runtime.postgres.database import Database
-    from participant.runtime.postgres.step_rows import StepRows
+    from participant.runtime.persistence.postgres.database import Database
+    from participant.runtime.persistence.postgres.step_rows import StepRows
 
     try:
         database = Database(url, cluster, reads_only=True)

@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 Position: TypeAlias = tuple[str, str, int, bytes]
 """Identifies a step or question within its turn: kind, name, ordinal, key."""
 TRAIL: Final = "trail"
-"""The kind of entries that are no steps: their results are pages of the turn's trail (`participant.agents.trail`)."""
+"""The kind of entries that are no steps: their results are pages of the turn's trail (`participant.agents.replay.history`)."""
 CANCEL: Final = "cancel"
-"""The kind of the entry which says that the message is cancelled (`participant.agents.cancelling`)."""
+"""The kind of the entry which says that the message is cancelled (`participant.agents.hosting.cancelling`)."""
 ROUND: Final = "round of "
 """The kind of a failed entry begins so once it is to be done anew (`participant.agents.failures.failed_steps`)."""
 USED: Final = "used "

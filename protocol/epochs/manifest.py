@@ -79,7 +79,7 @@ class StopCause(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     reason: Text
     code: Text = ""
-    """Digest of the code that failed (`participant.agents.code_digest`)."""
+    """Digest of the code that failed (`participant.agents.persistence.code_digest`)."""
     full: bool = False
     """No code failed: the agent has too many dead letters."""
 
@@ -214,7 +214,7 @@ class AgentSnapshot(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_de
     """Other effect ledgers than `LocalSnapshot.ledger` that may hold steps of this agent: those of its former hosts and of lost disks
     (`participant.effects.reach`). Sorted."""
     past: Count = 0
-    """Digest of the messages that have led to its state (`participant.agents.trail.past_after`); 0: its handlers make no steps."""
+    """Digest of the messages that have led to its state (`participant.agents.replay.history.past_after`); 0: its handlers make no steps."""
     waits: SleepingTurn | None = None
     """Its turn was put away, and need not run before its wait ends. The first chunk of `mailbox` is then the array's header."""
     files: Files | None = None
@@ -318,7 +318,7 @@ class LocalSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     sleepers: FiledSleepers | msgspec.UnsetType = msgspec.UNSET
     """Further agents, which sleep. A reader that wants all of them in `agents` uses `sleeper_files.with_sleepers`."""
     shard_notes: dict[LedgerName, Shards] | msgspec.UnsetType = msgspec.UNSET
-    """What agents must know that begin in these shards (`participant.agents.shard_notes`)."""
+    """What agents must know that begin in these shards (`participant.agents.persistence.shard_notes`)."""
     build: Text = ""
     clock: int | msgspec.UnsetType = msgspec.UNSET
     """The participant's monotonic clock at the cut, ns. Unset: no agent has `timers_at`."""

@@ -83,7 +83,7 @@ class Handled(msgspec.Struct, array_like=True):
 
 
 class Effect(msgspec.Struct, array_like=True):
-    """A step that must not be repeated. `participant.agents.trail.Traits` describes the parts that are compared."""
+    """A step that must not be repeated. `participant.agents.replay.history.Traits` describes the parts that are compared."""
 
     token: str
     name: str

@@ -10,7 +10,7 @@ import logging
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from participant.agents.host import AgentHost
+from participant.agents.hosting.host import AgentHost
 from protocol.channels.frames import FrameCodec
 from protocol.control.messages import Registered, Restore, StartEpoch, TopologyChanged
 from protocol.epochs.digests import manifest_key, snapshot_key
@@ -39,9 +39,6 @@ from simulations.oracles.judges import Oracles
 from simulations.oracles.recovery.handovers import Handovers
 from simulations.oracles.recovery.placement import Placements
 from simulations.oracles.stored.durability import check_all_committed
-from simulations.storage.database import DatabaseLog
-from simulations.storage.local_disk import LocalDisk
-from simulations.storage.object_store import SimulatedStore
 from simulations.workloads.catalog import workload_of
 from simulations.world.event_queue import MS, SECOND, World
 from simulations.world.network import Network
@@ -49,6 +46,9 @@ from simulations.world.prng import stream
 from simulations.world.probes import Probes
 from simulations.world.replicated_log import ReplicatedLog
 from simulations.world.state_forms import AwaitingForms
+from simulations.world.storage.database import DatabaseLog
+from simulations.world.storage.local_disk import LocalDisk
+from simulations.world.storage.object_store import SimulatedStore
 from simulations.world.topologies import names_of, spares_of, targets_of
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from coordinator.ledger import LedgerState
     from participant.agents.agent import Agent
     from participant.agents.failures.policies import DeadLettered
-    from participant.agents.turn import Turn
+    from participant.agents.hosting.turn import Turn
     from protocol.control.messages import ToParticipant
     from simulations.cluster.api.world import ApiWorld
     from simulations.cluster.lines import Client

@@ -16,16 +16,16 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from participant.effects import backend
 from participant.logs.parts import Life
-from participant.runtime.ledgers import postgres_ledger
-from participant.runtime.postgres import database, folder
-from participant.runtime.steps import ledger_client
+from participant.runtime.execution.steps import ledger_client
+from participant.runtime.persistence.ledgers import postgres_ledger
+from participant.runtime.persistence.postgres import database, folder
 from simulations.cluster.lockstep import Lockstep
-from simulations.storage.local_disk import ROOT
-from simulations.storage.log_disk import ProcessDied
-from simulations.storage.step_tables import Failed
-from simulations.storage.tables import Tables, UnknownStatement
 from simulations.world.event_queue import MS, SECOND, US
 from simulations.world.prng import log_uniform, stream
+from simulations.world.storage.local_disk import ROOT
+from simulations.world.storage.log_disk import ProcessDied
+from simulations.world.storage.step_tables import Failed
+from simulations.world.storage.tables import Tables, UnknownStatement
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,9 +33,9 @@ if TYPE_CHECKING:
 
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife
-    from simulations.storage.database import DatabaseLog
-    from simulations.storage.step_tables import Rows, Values
     from simulations.world.event_queue import Process
+    from simulations.world.storage.database import DatabaseLog
+    from simulations.world.storage.step_tables import Rows, Values
 
 URL: Final = "postgresql://simulated/fleet"
 _SLOW: Final = 16

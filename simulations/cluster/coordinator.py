@@ -41,12 +41,12 @@ from simulations.cluster.sockets import ServerSocket
 from simulations.cluster.stores import ProcessStore
 from simulations.cluster.threads import SimulatedThreads
 from simulations.faults.operators.asking import pass_entry_points
-from simulations.mutants.planted import on
+from simulations.mutants.catalog import on
 from simulations.oracles.refusals import Refusals, Request
 from simulations.oracles.reports import HeardReports
 from simulations.oracles.stored.heads import HeadsRead
 from simulations.oracles.stored.rot import check_noticed
-from simulations.workloads.outside.bank import SinkFence
+from simulations.workloads.external.bank import SinkFence
 from simulations.world.event_queue import Process
 from simulations.world.prng import stream
 

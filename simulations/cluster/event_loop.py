@@ -107,7 +107,7 @@ class SimulatedLoop(base_events.BaseEventLoop):
         self._step_ns = step_ns
         self._queue: deque[events.Handle] = deque()
         self._ready = self._queue
-        """Here a log looks whether more work is ready (`participant.runtime.disk.log`)."""
+        """Here a log looks whether more work is ready (`participant.runtime.persistence.disk.log`)."""
         self._timers: dict[events.TimerHandle, Timer] = {}
         self._due = False
         self._serial = 0

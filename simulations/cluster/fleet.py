@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, cast
 
-from participant.runtime.build import open_resources
-from participant.runtime.stand_in import StandIns, stand_in
+from participant.runtime.lifecycle.recovery_worker import StandIns, stand_in
+from participant.runtime.shared.resources import open_resources
 from protocol.errors import SnapshotError, StoreError
 from simulations.cluster.connections import Server
 from simulations.cluster.participant import ParticipantLife
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from contextlib import ExitStack
 
     from coordinator.ledger import LedgerState
-    from participant.runtime.driver import Driver
+    from participant.runtime.lifecycle.driver import Driver
     from protocol.control.messages import StandIn
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.oracles.ghost import GhostLife

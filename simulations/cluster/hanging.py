@@ -22,9 +22,9 @@ from simulations.world.violations import LivenessViolation
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from participant.agents.host import AgentHost
-    from participant.agents.turn import Turn
-    from participant.runtime.turns.scheduler import TurnScheduler
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.hosting.turn import Turn
+    from participant.runtime.execution.turns.scheduler import TurnScheduler
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.event_loop import SimulatedLoop
     from simulations.cluster.participant import ParticipantLife

@@ -14,23 +14,23 @@ import coordinator.runtime.driver as driver
 import coordinator.runtime.participants.connections as connections
 import participant.effects.backend as backend
 import participant.runtime.base.backoff as backoff
-import participant.runtime.build as parts
-import participant.runtime.control.retention as retention
-import participant.runtime.disk.log as disk_log
-import participant.runtime.disk.log_files as log_files
-import participant.runtime.epochs.writer as writer
-import participant.runtime.history as history
-import participant.runtime.hosting.arrival as arrival
-import participant.runtime.hosting.scrubber as scrubber
-import participant.runtime.ledgers.local_ledger as local_ledger
-import participant.runtime.listeners as listeners
-import participant.runtime.operators.failures as failures
-import participant.runtime.replay.mishaps as mishaps
-import participant.runtime.replay.run as replay_run
-import participant.runtime.steps.ledger_client as ledger_client
-import participant.runtime.turn_log.file as turn_logger
-import participant.runtime.turn_log.log as turn_keeper
-import participant.runtime.wiring as wiring
+import participant.runtime.cluster.control.retention as retention
+import participant.runtime.cluster.hosting.arrival as arrival
+import participant.runtime.cluster.hosting.scrubber as scrubber
+import participant.runtime.cluster.operators.failures as failures
+import participant.runtime.execution.history as history
+import participant.runtime.execution.replay.mishaps as mishaps
+import participant.runtime.execution.replay.run as replay_run
+import participant.runtime.execution.steps.ledger_client as ledger_client
+import participant.runtime.execution.turn_log.file as turn_logger
+import participant.runtime.execution.turn_log.log as turn_keeper
+import participant.runtime.lifecycle.listeners as listeners
+import participant.runtime.lifecycle.wiring as wiring
+import participant.runtime.persistence.disk.log as disk_log
+import participant.runtime.persistence.disk.log_files as log_files
+import participant.runtime.persistence.epochs.writer as writer
+import participant.runtime.persistence.ledgers.local_ledger as local_ledger
+import participant.runtime.shared.resources as parts
 import protocol.history.segments as segments
 import protocol.history.tidy as tidy
 from coordinator.retention import Retention
@@ -135,7 +135,7 @@ class Limits:
         """The seed makes the keys of processes, since they get into addresses and frames."""
         from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-        from participant.runtime.transports import sealed
+        from participant.runtime.network.transports import sealed
 
         random = Random(f"{self._options.seed} keys")  # noqa: S311 - not a secret
         keys = SimpleNamespace(generate=lambda: X25519PrivateKey.from_private_bytes(random.randbytes(32)))

@@ -8,7 +8,7 @@ import time
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from participant.runtime.turns.other_threads import OtherThreads
+from participant.runtime.execution.turns.other_threads import OtherThreads
 from simulations.cluster.event_loop import RealWorldError
 
 if TYPE_CHECKING:

@@ -13,9 +13,9 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from participant.agents.lanes import LANE, NO_LANE
+from participant.agents.replay.lanes import LANE, NO_LANE
 from participant.agents.steps.rules import IN_STEP
-from participant.runtime.turns.blocking import OwnThread
+from participant.runtime.execution.turns.blocking import OwnThread
 from participant.state.fields import TURN_CONTEXT
 from simulations.cluster.event_loop import SimulatedLoop
 from simulations.cluster.lockstep import Lockstep

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, cast
 
-from participant.agents.shard_notes import ShardNotes
+from participant.agents.persistence.shard_notes import ShardNotes
 from participant.effects.parked import Parked
 from participant.logs.segment import CorruptLog
 from participant.machine.events import (
@@ -33,8 +33,8 @@ from participant.machine.events import (
     ResumeAgents,
     TurnCommitted,
 )
-from participant.runtime.disk.turn_base import read_base
-from participant.runtime.epochs.loader import Loaded
+from participant.runtime.persistence.disk.turn_base import read_base
+from participant.runtime.persistence.epochs.loader import Loaded
 from participant.snapshots.filed import Filed
 from simulations.cluster.loop import Killed
 from simulations.world.violations import Violation
@@ -43,11 +43,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from participant.agents.failures.policies import DeadLettered, Stopped
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from participant.machine.events import Effect, Event
-    from participant.runtime.disk.folder import LocalFolder
-    from participant.runtime.disk.turn_base import Recovered, TurnBase
-    from participant.runtime.driver import Driver
+    from participant.runtime.lifecycle.driver import Driver
+    from participant.runtime.persistence.disk.folder import LocalFolder
+    from participant.runtime.persistence.disk.turn_base import Recovered, TurnBase
     from protocol.control.messages import Restore
     from simulations.cluster.participant import ParticipantLife
 

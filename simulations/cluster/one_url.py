@@ -18,7 +18,7 @@ from coordinator.policy import PolicySettings
 from coordinator.runtime.database.group import RowGroup
 from coordinator.runtime.database.rows import WRITE, LedgerRows
 from coordinator.vigil import Vigil
-from participant.runtime.connection.in_database import LeaderNews, WorkerControl
+from participant.runtime.network.connection.in_database import LeaderNews, WorkerControl
 from protocol.control.embedded import Whereabouts
 from protocol.errors import StoreError
 from protocol.ids import Instant
@@ -27,10 +27,10 @@ from protocol.system.disk_space import SERVER_AWAY
 from simulations.cluster.connections import URL
 from simulations.cluster.coordinator import CoordinatorLife
 from simulations.oracles.election import ElectionOracle
-from simulations.storage.ledger_tables import LedgerTables
 from simulations.world.event_queue import MS, SECOND, US
 from simulations.world.prng import log_uniform, stream
 from simulations.world.replicated_log import ReplicatedLog
+from simulations.world.storage.ledger_tables import LedgerTables
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from protocol.postgres.pool import Pool
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife
-    from simulations.storage.step_tables import Rows
+    from simulations.world.storage.step_tables import Rows
 
 _WAY_NS: Final = 10 * MS
 """The longest way to the server, or back."""

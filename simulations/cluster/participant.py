@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from participant.events import EpochAborted, EpochCommitted
 from participant.machine.machine import ParticipantMachine
-from participant.runtime.connection.client import ControlClient, ControlListener
+from participant.runtime.network.connection.client import ControlClient, ControlListener
 from participant.runtime.participant import Participant
 from protocol.control.messages import Consult, StartEpoch
 from protocol.errors import Overloaded, Refused, SnapshotError
@@ -26,24 +26,24 @@ from simulations.cluster.stores import ProcessStore
 from simulations.cluster.threads import SimulatedThreads
 from simulations.cluster.transport import SimulatedTransport, secret_of
 from simulations.oracles.recovery.parked import EarlyFrames
-from simulations.storage.local_disk import ROOT, FolderOfLife, SimulatedFolder
 from simulations.world.event_queue import Process
 from simulations.world.prng import stream
+from simulations.world.storage.local_disk import ROOT, FolderOfLife, SimulatedFolder
 
 if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable, Coroutine, Sequence
 
     from participant.agents.agent import Agent
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from participant.effects.entries import Entry
     from participant.events import ParticipantEvent
     from participant.machine.events import ChannelsRecorded
-    from participant.runtime.disk.folder import LocalFolder
-    from participant.runtime.driver import Driver
-    from participant.runtime.outside.input_log import Taken
-    from participant.runtime.steps.settlement import Settlement
-    from participant.runtime.turns.scheduler import TurnScheduler
+    from participant.runtime.api.ingress.input_log import Taken
+    from participant.runtime.execution.steps.settlement import Settlement
+    from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from participant.runtime.lifecycle.driver import Driver
+    from participant.runtime.persistence.disk.folder import LocalFolder
     from protocol.control.messages import Consulted, ToParticipant
     from protocol.control.operator_requests import ConsultRequest
     from simulations.cluster.cluster import SimulatedCluster

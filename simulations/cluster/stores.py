@@ -1,4 +1,4 @@
-"""The object store as one process sees it: calls that block a thread, with the faults of `simulations.storage.object_store`."""
+"""The object store as one process sees it: calls that block a thread, with the faults of `simulations.world.storage.object_store`."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, TypeVar
 from protocol.errors import StoreError
 from protocol.storage.distant import DistantReads
 from simulations.cluster.loop import Killed
-from simulations.storage.object_store import DiedInPut
 from simulations.world.event_queue import SECOND
 from simulations.world.prng import stream
+from simulations.world.storage.object_store import DiedInPut
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

@@ -11,22 +11,22 @@ from concurrent.futures import Executor, Future
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from participant.runtime.disk.log_files import LogFiles
-from participant.runtime.disk.turn_base import write_base
+from participant.runtime.persistence.disk.log_files import LogFiles
+from participant.runtime.persistence.disk.turn_base import write_base
 from protocol.errors import StoreError
 from simulations.cluster.loop import Killed
-from simulations.storage.local_disk import SimulatedFolder
-from simulations.storage.log_disk import ProcessDied
 from simulations.world.event_queue import MS, SECOND
+from simulations.world.storage.local_disk import SimulatedFolder
+from simulations.world.storage.log_disk import ProcessDied
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.storage.local_disk import LocalDisk
     from simulations.world.event_queue import Process
     from simulations.world.prng import Prng
+    from simulations.world.storage.local_disk import LocalDisk
 
 
 class SimulatedThreads(Executor):

@@ -77,8 +77,8 @@ def explain_command(
 def _explain_test(file: Path, what: Run, target: Path, window: tuple[int | None, ...]) -> None:
     """Have the users' test draw the run of their agents."""
     from simulations.replay_files import compare
-    from simulations.users.location import EXPLAIN, WINDOW
-    from simulations.users.rerun import run_test
+    from simulations.user_agents.location import EXPLAIN, WINDOW
+    from simulations.user_agents.rerun import run_test
 
     told = run_test(file, what, {EXPLAIN: str(target.absolute()), WINDOW: json.dumps(window)})
     outcome = told.result()

@@ -29,7 +29,7 @@ def mutants_command(seeds: int, only: tuple[str, ...], jobs: int, write: Path | 
     """Plant bugs, one after the other, and tell at which seed each is caught, and by what."""
     from multiprocessing import get_context
 
-    from simulations.mutants.planted import MUTANTS, no_mutant
+    from simulations.mutants.catalog import MUTANTS, no_mutant
     from simulations.mutants.search import TABLE, read_table, row, with_table
 
     names = only or tuple(MUTANTS)
@@ -76,7 +76,7 @@ def shrink_command(file: Path, output: Path | None, trials: int) -> None:
     from simulations.replay_files import load
     from simulations.run import run
     from simulations.sweeps.shrink import Shrinker
-    from simulations.users.location import write
+    from simulations.user_agents.location import write
 
     what = load(file)
     target = output or file.with_suffix(".small.json")
@@ -106,8 +106,8 @@ def shrink_command(file: Path, output: Path | None, trials: int) -> None:
 
 def _shrink_test(file: Path, what: Run, target: Path, trials: int) -> None:
     """Have the users' test make the run of their agents smaller."""
-    from simulations.users.location import OUTPUT, SHRINK
-    from simulations.users.rerun import run_test
+    from simulations.user_agents.location import OUTPUT, SHRINK
+    from simulations.user_agents.rerun import run_test
 
     told = run_test(file, what, {SHRINK: str(trials), OUTPUT: str(target.absolute())})
     outcome = told.result()

@@ -9,23 +9,23 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from coordinator.cli.by_time import by_time
+from coordinator.cli.arguments.by_time import by_time
+from coordinator.cli.arguments.parameter_types import EPOCH, EpochKind
+from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.user_code import load
+from coordinator.cli.display.output import note, plural, print_json, say
 from coordinator.cli.exits import Exit, Failure
-from coordinator.cli.kinds import EPOCH, EpochKind
-from coordinator.cli.output import note, plural, print_json, say
-from coordinator.cli.settings import looks_at_cluster
-from coordinator.cli.stored_epoch import number_in, open_epoch, reads_a_store
-from coordinator.cli.user_code import load
+from coordinator.cli.sources.stored_epoch import number_in, open_epoch, reads_a_store
 from protocol.errors import ConfigError
 from simulations.commands.exits import EPILOG, EXITS
 from simulations.commands.sweep import SeedRange
 
 if TYPE_CHECKING:
-    from coordinator.cli.settings import Session
+    from coordinator.cli.arguments.settings import Session
     from participant.testing.moment import Moment
     from simulations.options import Run
     from simulations.run import Outcome
-    from simulations.users.moments import MomentPlan
+    from simulations.user_agents.moments import MomentPlan
 
 _BESIDE: Final = {
     "rules": "invariant",
@@ -115,7 +115,7 @@ def from_command(
     beside the agents are used as by `simulate`.
     """
     from simulations.commands.simulate import fault_kinds
-    from simulations.users.runs import in_words
+    from simulations.user_agents.runs import in_words
 
     kinds, moment = fault_kinds(faults), _moment(session, number, store, cluster, effects)
     out = out or Path(f"test_epoch_{moment.epoch}.py")
@@ -194,9 +194,9 @@ def _app(app: str, **options: str | None) -> tuple[dict[str, str], dict[str, Any
 
 def _plan(moment: Moment, given: dict[str, Any], leaps: int) -> MomentPlan:
     from participant.rules.cut import EpochView
-    from simulations.users.moments import MomentPlan
-    from simulations.users.simulate import PATIENCE
-    from simulations.users.workload import first_broken
+    from simulations.user_agents.moments import MomentPlan
+    from simulations.user_agents.simulate import PATIENCE
+    from simulations.user_agents.workload import first_broken
     from simulations.world.event_queue import SECOND
 
     rules = given.get("rules", ())
@@ -232,8 +232,8 @@ def _plan(moment: Moment, given: dict[str, Any], leaps: int) -> MomentPlan:
 def _search(plan: MomentPlan, seeds: range, kinds: list[str] | None, test: str) -> tuple[Run, Outcome, int]:
     """The first run that fails, or else the last one; its outcome; and the number of cuts that were judged."""
     from simulations.options import UserTest
-    from simulations.users.runs import draw, run_plan
-    from simulations.users.simulate import STEPS_MAX
+    from simulations.user_agents.runs import draw, run_plan
+    from simulations.user_agents.simulate import STEPS_MAX
 
     seed, cuts, lacking = seeds[0], 0, ""
     while True:
@@ -272,9 +272,9 @@ def _write(
     """Make a failure smaller, and write its test, moment, run and picture. Returns what is said to programs and to people."""
     from participant.testing.redaction import redacted
     from simulations.options import describe_fault
-    from simulations.users.location import write
-    from simulations.users.runs import UserShrinker, in_words, run_plan
-    from simulations.users.story import as_picture
+    from simulations.user_agents.location import write
+    from simulations.user_agents.runs import UserShrinker, in_words, run_plan
+    from simulations.user_agents.story import as_picture
 
     secrets = 0
     if redact:

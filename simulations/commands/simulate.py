@@ -186,8 +186,8 @@ def _carry_out(what: Run, *, trace: Path | None, as_json: bool, file: Path | Non
         if what.user is not None:
             click.echo(f"test: {what.user.test}")
     if what.user is not None and file is not None:
-        from simulations.users.location import TRACE
-        from simulations.users.rerun import run_test
+        from simulations.user_agents.location import TRACE
+        from simulations.user_agents.rerun import run_test
 
         return run_test(file, what, {TRACE: str(trace.absolute()) if trace is not None else os.devnull}).result()
     from simulations.replay_files import begin_trace, end_trace
@@ -231,7 +231,7 @@ def _register() -> None:
     from simulations.commands.judge import mutants_command, shrink_command
     from simulations.commands.moment import from_command
     from simulations.commands.sweep import sweep_command
-    from simulations.small.strategies.command import literature_command, strategies_command
+    from simulations.components.strategies.command import literature_command, strategies_command
 
     for command in (
         sweep_command,

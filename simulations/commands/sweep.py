@@ -100,7 +100,7 @@ def sweep_command(
     Ctrl-C ends it with the sums so far. A process that dies is named with its seed, and the others go on. With --dask the seeds
     run on a cluster's workers, which need this very build of Cleancut (`pip install 'cleancut[dask]'`); the sums are the same.
     """
-    from simulations.mutants.planted import MUTANTS, no_mutant
+    from simulations.mutants.catalog import MUTANTS, no_mutant
     from simulations.sweeps.coverage import WANTED_PROBES
     from simulations.sweeps.progress import Shown
     from simulations.sweeps.seeds import Totals, missing_probes
@@ -188,7 +188,7 @@ def _saved(outcome: Outcome, folder: Path, mutant: str, workload: str | None) ->
     """Store the run of a failing seed; its file."""
     from simulations.replay_files import stored
     from simulations.sweeps.seeds import drawn
-    from simulations.users.location import write
+    from simulations.user_agents.location import write
 
     file = _file_of(outcome, folder)
     write(file, stored(drawn(outcome.seed, mutant, workload=_workload_of(outcome, workload)), outcome))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from participant.runtime.connection.watchdog import SILENT_SECONDS, TELL_SECONDS
+from participant.runtime.network.connection.watchdog import SILENT_SECONDS, TELL_SECONDS
 from protocol.control.busy import Busy
 from simulations.options import Fault
 from simulations.oracles.busy import FOUND_NS

@@ -12,8 +12,8 @@ from coordinator.ledger import Ledger, recovery
 from coordinator.ledger.records import SEALED
 from coordinator.runtime.disasters.copies import copy_of
 from coordinator.runtime.disasters.recovery import make_anew
-from simulations.storage.desk import without_files_and_threads
 from simulations.world.event_queue import MS
+from simulations.world.storage.desk import without_files_and_threads
 
 if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster

@@ -9,9 +9,9 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from simulations.mutants.history import BUGS as HISTORY_BUGS
-from simulations.mutants.offline import BUGS as OFFLINE_BUGS
-from simulations.mutants.planted import MUTANTS
+from simulations.mutants.catalog import MUTANTS
+from simulations.mutants.epochs.history import BUGS as HISTORY_BUGS
+from simulations.mutants.epochs.offline import BUGS as OFFLINE_BUGS
 from simulations.run import run
 from simulations.sweeps.seeds import drawn, run_seed
 

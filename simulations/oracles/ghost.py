@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from participant.agents.host import decode_envelope
+from participant.agents.hosting.host import decode_envelope
 from participant.logs.inputs import came_with_token
 from protocol.control.messages import AwaitMarkers, Registered, Restore
 from protocol.ids import ParticipantId
@@ -27,7 +27,7 @@ from simulations.world.violations import Violation
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from participant.machine.events import (
         AnnounceEarly,
         AnnounceEpoch,
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
         Effect,
         RecordLocal,
     )
-    from participant.runtime.epochs.loader import Loaded
+    from participant.runtime.persistence.epochs.loader import Loaded
     from protocol.control.messages import ToParticipant
     from protocol.snapshot.topology import Topology
     from simulations.cluster.coordinator import CoordinatorLife

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from protocol.envelope import Envelope
     from protocol.epochs.manifest import ChunkRef, LocalSnapshot, Manifest
     from protocol.offline.reader import AgentState
-    from simulations.storage.store_view import StoreView
+    from simulations.world.storage.store_view import StoreView
 
 
 class _Pack:

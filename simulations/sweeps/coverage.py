@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from simulations.edges.transports import BROKER_FAULTS, FAULTS
+from simulations.components.edges.transports import BROKER_FAULTS, FAULTS
 from simulations.faults.hosts import FLEET_KINDS
 from simulations.faults.injection import KINDS, LOSSES_ONLY, TURNS_ONLY
 from simulations.faults.points import POINTS, SEALED_POINTS

@@ -27,7 +27,7 @@ from simulations.faults.same_way import draw_same_way
 from simulations.faults.swarm import draw_faults, draw_rota, draw_run
 from simulations.faults.undo import draw_undo
 from simulations.faults.waiters import draw_waiters
-from simulations.mutants.planted import MUTANTS
+from simulations.mutants.catalog import MUTANTS
 from simulations.options import ASKED_FOR
 from simulations.run import CRASH, Outcome, run
 from simulations.workloads.catalog import kind_of

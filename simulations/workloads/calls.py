@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     import participant
     from participant.agents.failures.policies import Stopped
     from participant.machine.events import DeadLetter
-    from participant.runtime.driver import Driver
+    from participant.runtime.lifecycle.driver import Driver
     from participant.sinks.base import Sink
     from protocol.offline.reader import EpochReader
     from simulations.cluster.api.world import ApiWorld

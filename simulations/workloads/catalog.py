@@ -19,12 +19,12 @@ from simulations.workloads.left_out import LeavingOut
 from simulations.workloads.mixed.workload import Mixed
 from simulations.workloads.orders import Orders
 from simulations.workloads.pipeline import Pipeline
+from simulations.workloads.replay.long_turns import LongTurns
+from simulations.workloads.replay.workload import SameWay, Sooner
 from simulations.workloads.ring import Ring
 from simulations.workloads.rota import Rota
 from simulations.workloads.routine.workload import Routine
 from simulations.workloads.ruled import Ruled
-from simulations.workloads.same_way.long_turns import LongTurns
-from simulations.workloads.same_way.workload import SameWay, Sooner
 from simulations.workloads.sub_agents import SubAgents
 from simulations.workloads.undo import Undoing
 from simulations.workloads.waiters import Waiters

@@ -4,7 +4,7 @@ If two participants have channels in both directions, their talkers speak altern
 speaks next. If there is only one direction, one lectures and the other listens. A talker without any channel talks to itself. A
 talk belongs to one pair of lives. A new life introduces itself, and the talk begins again.
 
-A turn is long, because the model thinks and tools work outside (`simulations.workloads.outside.tools`). So cuts come in the middle of turns. Some
+A turn is long, because the model thinks and tools work outside (`simulations.workloads.external.tools`). So cuts come in the middle of turns. Some
 answers need a human's approval, which arrives as outside input seconds later. Until then the talker keeps the floor.
 """
 
@@ -20,7 +20,7 @@ from participant import Agent, Context, handler, keyed, value
 from simulations.oracles.cuts.transcripts import OnItsWay, Side, check_talk
 from simulations.oracles.delivery.effects import check_effects
 from simulations.workloads.awaited import AwaitedWorkload
-from simulations.workloads.outside.tools import Effects, Tools
+from simulations.workloads.external.tools import Effects, Tools
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform, stream
 

@@ -17,8 +17,8 @@ from participant.effects.ledger import EffectLedger
 from protocol.errors import SnapshotError
 from simulations.oracles.recovery.shards import ShardJudge
 from simulations.workloads.awaited import WorkloadWithoutTotal
-from simulations.workloads.outside.bank import ArchiveSink, Outside, Ways
-from simulations.workloads.outside.shared_ledger import SharedEffects
+from simulations.workloads.external.bank import ArchiveSink, Outside, Ways
+from simulations.workloads.external.shared_ledger import SharedEffects
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
 

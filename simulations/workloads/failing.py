@@ -23,7 +23,7 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from participant.agents.failures.policies import DeadLettered
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from participant.sinks.base import Sink
     from protocol.offline.reader import EpochReader
     from simulations.cluster.cluster import SimulatedCluster

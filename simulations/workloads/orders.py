@@ -15,13 +15,13 @@ import msgspec
 
 from participant import Agent, Backoff, Context, QuestionExpired, Retry, handler, keyed, value
 from participant.effects.ledger import EffectLedger
-from participant.runtime.outside.input_log import Taken
+from participant.runtime.api.ingress.input_log import Taken
 from protocol.errors import DryRun, Refused, SnapshotError
 from protocol.ids import MessageId
 from simulations.oracles.delivery.orders import check_orders, demand_orders
 from simulations.workloads.awaited import AwaitedWorkload
-from simulations.workloads.outside.bank import ArchiveSink, Outside, Ways
-from simulations.workloads.outside.shared_ledger import SharedEffects
+from simulations.workloads.external.bank import ArchiveSink, Outside, Ways
+from simulations.workloads.external.shared_ledger import SharedEffects
 from simulations.workloads.settling import Settler, answered_by_consulting
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.names import Names, first_of

@@ -11,7 +11,7 @@ from simulations.world.prng import log_uniform, stream
 from simulations.world.violations import LivenessViolation
 
 if TYPE_CHECKING:
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife
     from simulations.options import Options

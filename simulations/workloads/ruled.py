@@ -8,8 +8,8 @@ from participant.rules.rule import rule
 from protocol.control.rules import savepoint_of
 from protocol.offline.reader import EpochReader
 from protocol.outputs.output import output_token
+from simulations.workloads.external.bank import Archive
 from simulations.workloads.orders import Orders
-from simulations.workloads.outside.bank import Archive
 from simulations.world.prng import stream
 from simulations.world.violations import Violation
 

@@ -15,7 +15,7 @@ import msgspec
 
 from participant import DidNotHappen
 from participant.effects.entries import State
-from participant.runtime.steps.settlement import Happened
+from participant.runtime.execution.steps.settlement import Happened
 from protocol.control.operator_requests import DID_NOT_HAPPEN, HAPPENED, AnswerQuestion, SettleEffect
 from protocol.errors import Refused, SnapshotError
 from simulations.world.event_queue import MS, SECOND

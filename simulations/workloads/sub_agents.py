@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from participant import Context
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from participant.effects.parked import Parked
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife

@@ -35,7 +35,7 @@ from simulations.world.prng import log_uniform
 
 if TYPE_CHECKING:
     from participant import Question
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from participant.sinks.base import Sink
     from protocol.offline.reader import EpochReader
     from simulations.cluster.cluster import SimulatedCluster

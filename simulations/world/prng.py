@@ -1,6 +1,6 @@
 """Named random streams. Each component of a world has its own, so removing one fault does not change the draws of others.
 
-The generator is `simulations.small.raft.prng.Prng` (SplitMix64). It uses integers only and gives the same draws in every version of
+The generator is `simulations.components.raft.prng.Prng` (SplitMix64). It uses integers only and gives the same draws in every version of
 Python. Probabilities are integer ratios.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import TYPE_CHECKING, TypeVar
 
-from simulations.small.raft.prng import Prng
+from simulations.components.raft.prng import Prng
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

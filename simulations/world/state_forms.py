@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from participant.agents.agent import handler_never_awaits
-from participant.agents.migrations import plain_field
-from participant.runtime.turns.scheduler import TurnScheduler
+from participant.agents.persistence.migrations import plain_field
+from participant.runtime.execution.turns.scheduler import TurnScheduler
 from participant.state.keyed_state import KeyedState
 from participant.state.workspace import WorkspaceField
 from protocol.calls import UNDO_FIELD
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from participant.agents.agent import Agent
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
 
 _encode = msgspec.msgpack.encode
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from simulations.real.bench.catalog import GROUPS, NAMES, RETIRED, module_of, run_benchmark, title_of
-from simulations.real.bench.command import bench
-from simulations.real.bench.measure import Row, Settings, in_turns, row_of
-from simulations.real.bench.slow_bucket import in_a_row
+from simulations.processes.bench.catalog import GROUPS, NAMES, RETIRED, module_of, run_benchmark, title_of
+from simulations.processes.bench.command import bench
+from simulations.processes.bench.measure import Row, Settings, in_turns, row_of
+from simulations.processes.bench.slow_bucket import in_a_row
 from tests.prerequisites import program
 
 

@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from simulations.real.bench import table
-from simulations.real.bench.catalog import NAMES, PEERS_OF
-from simulations.real.bench.command import bench
-from simulations.real.bench.installed import PEERS, find
-from simulations.real.bench.measure import Peer, row_alone, row_of, rows_beside_peers
-from simulations.real.bench.measurements.load import Load, p99_of
-from simulations.real.bench.running import environment
-from simulations.real.bench.systems import systems
+from simulations.processes.bench import table
+from simulations.processes.bench.catalog import NAMES, PEERS_OF
+from simulations.processes.bench.command import bench
+from simulations.processes.bench.installed import PEERS, find
+from simulations.processes.bench.measure import Peer, row_alone, row_of, rows_beside_peers
+from simulations.processes.bench.measurements.load import Load, p99_of
+from simulations.processes.bench.running import environment
+from simulations.processes.bench.systems import systems
 from tests.prerequisites import ROOT, program
 
 MACHINE = {"cores": 2, "processor": "x", "python": "3", "fsync_ms": 1.0, "load": [0.0]}

@@ -3,9 +3,9 @@
 import asyncio
 
 from protocol.storage.memory import MemoryStore
-from simulations.real.bench.local import CLUSTER
-from simulations.real.bench.pages import Notebook, make_pages
-from simulations.real.bench.solo import SoloParticipant
+from simulations.processes.bench.local import CLUSTER
+from simulations.processes.bench.pages import Notebook, make_pages
+from simulations.processes.bench.solo import SoloParticipant
 
 
 async def test_epochs_that_overlap_each_get_their_own_report():

@@ -10,9 +10,9 @@ from participant.agents.steps.courses import at_end
 from participant.effects.backend import EffectBackend, MemoryEffects
 from participant.effects.entries import Entry, Kind, Place, State, effect_token, intent_digest
 from participant.effects.ledger import Claimed, Known
-from participant.runtime.disk.folder import LocalFolder
-from participant.runtime.ledgers.backend_extras import BackendExtras
-from participant.runtime.ledgers.local_ledger import LocalEffects
+from participant.runtime.persistence.disk.folder import LocalFolder
+from participant.runtime.persistence.ledgers.backend_extras import BackendExtras
+from participant.runtime.persistence.ledgers.local_ledger import LocalEffects
 from participant.sinks.dry_run import DryRunEffects
 from protocol.epochs.course import SETTLED, Course
 from protocol.errors import FencedError, Refused

@@ -19,16 +19,16 @@ import participant
 from participant.effects.entries import Kind, Place, State
 from participant.effects.ledger import EffectLedger
 from participant.logs.parts import Life, PartName, Stretch
-from participant.runtime.disk.belonging import Belonging
-from participant.runtime.disk.log import Log
-from participant.runtime.ledgers import postgres_ledger
-from participant.runtime.postgres import database, log_rows, step_rows
-from participant.runtime.postgres.folder import DatabaseFolder
+from participant.runtime.persistence.disk.belonging import Belonging
+from participant.runtime.persistence.disk.log import Log
+from participant.runtime.persistence.ledgers import postgres_ledger
+from participant.runtime.persistence.postgres import database, log_rows, step_rows
+from participant.runtime.persistence.postgres.folder import DatabaseFolder
 from protocol.errors import FencedError, Refused, StoreError
 from protocol.outputs.output import FencingToken
 from protocol.restore.ancestry import Ancestry
 from simulations.cluster import connections
-from simulations.storage import step_tables, tables
+from simulations.world.storage import step_tables, tables
 from tests.conformance.test_effect_backends import entry
 
 NOW = 77

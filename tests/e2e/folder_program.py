@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from participant import Agent, Context, Participant, Retry, handler, keyed, migration, value
-from participant.runtime.steps.runner import StepRunner
+from participant.runtime.execution.steps.runner import StepRunner
 from participant.sinks import FileSink
 
 FOLDER = Path(sys.argv[1])

@@ -23,8 +23,8 @@ import msgspec
 from participant import Participant
 from protocol.errors import SnapshotError
 from protocol.system.failpoints import VARIABLE
-from simulations.real.demo import agents as bank
-from simulations.real.demo.process import Spec
+from simulations.processes.demo import agents as bank
+from simulations.processes.demo.process import Spec
 from tests.e2e import odd_agents
 
 if TYPE_CHECKING:

@@ -22,8 +22,8 @@ from protocol.errors import SnapshotError
 from protocol.ids import cluster_name
 from protocol.storage import open_store
 from protocol.system.failpoints import EXIT_CODE, PERMISSION, VARIABLE
-from simulations.real.demo import agents, children, summary
-from simulations.real.demo.cluster import Coordinator, LocalCluster
+from simulations.processes.demo import agents, children, summary
+from simulations.processes.demo.cluster import Coordinator, LocalCluster
 from tests.e2e.process import ME, OddSpec
 from tests.waiting import until
 

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 
 from protocol.offline.reader import EpochReader
 from protocol.storage import open_store
-from simulations.real.demo import children
+from simulations.processes.demo import children
 from tests.integration.coordinators import CLUSTER, cluster
 from tests.waiting import until
 

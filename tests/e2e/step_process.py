@@ -14,9 +14,9 @@ from typing import Any
 
 from coordinator.runtime.embedded.in_memory import InMemoryCoordinator
 from participant import Agent, Context, DidNotHappen, value
-from participant.runtime.disk.folder import LocalFolder
-from participant.runtime.ledgers.local_ledger import LocalEffects
-from participant.runtime.ledgers.redis_ledger import RedisEffects
+from participant.runtime.persistence.disk.folder import LocalFolder
+from participant.runtime.persistence.ledgers.local_ledger import LocalEffects
+from participant.runtime.persistence.ledgers.redis_ledger import RedisEffects
 from participant.testing import Cluster
 from participant.testing.cluster import SECRET
 from protocol.errors import SnapshotError

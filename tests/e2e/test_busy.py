@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from participant.runtime.connection.watchdog import GIL_HELD, is_stopped
+from participant.runtime.network.connection.watchdog import GIL_HELD, is_stopped
 from tests.cli_cluster import CliCluster
 from tests.waiting import block_until
 

@@ -8,9 +8,9 @@ from typing import get_args
 
 import pytest
 
-from simulations.real.chaos import SECONDS
-from simulations.real.chaos.faults import NetworkKind, OneUrlKind, fleet_faults
-from simulations.real.chaos.routine.run import operations
+from simulations.processes.chaos import SECONDS
+from simulations.processes.chaos.faults import NetworkKind, OneUrlKind, fleet_faults
+from simulations.processes.chaos.routine.run import operations
 from tests.e2e.real_cluster import ROOT
 from tests.prerequisites import need_namespaces, program
 

@@ -18,7 +18,7 @@ from tests.s3_server import BUCKET, seaweedfs, variables
 SHOP = Path(__file__).with_name("changing_shop.py")
 EACH_IN_A_FORK = """
 import json, os, sys
-import cleancut.sinks, coordinator.cli.commands.check, coordinator.runtime.embedded.folder, participant.testing.check.run
+import cleancut.sinks, coordinator.cli.commands.development.check, coordinator.runtime.embedded.folder, participant.testing.check.run
 from coordinator.cli.root import main
 for code in json.loads(sys.argv[1]):
     if not os.fork():

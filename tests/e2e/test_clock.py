@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from protocol.errors import SnapshotError
-from simulations.real.demo import summary
+from simulations.processes.demo import summary
 from tests.e2e.odd_agents import ALARM_SECONDS
 from tests.e2e.real_cluster import real_cluster
 from tests.prerequisites import program

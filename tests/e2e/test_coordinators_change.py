@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import pytest
 
 from cleancut import Agent, Client, Context, Participant, handler, value
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.cli_cluster import CliCluster
 from tests.waiting import until
 

@@ -11,7 +11,7 @@ import click
 import pytest
 
 from cleancut import CallTimeout, Participant, Refused
-from coordinator.cli import settings
+from coordinator.cli.arguments import settings
 from coordinator.cli.root import run
 from tests.e2e.first_hour import KINDS, Claim, Desk, not_overdrawn
 from tests.waiting import until

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from simulations.real.demo import summary
+from simulations.processes.demo import summary
 from tests.e2e.real_cluster import ROOT, OddSpec, RealCluster, cleancut, real_cluster
 from tests.waiting import until
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from participant.runtime.user_code.cause_of_death import _memory_kills
+from participant.runtime.shared.user_code.cause_of_death import _memory_kills
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from protocol.offline.reader import EpochReader
-from simulations.real.demo import summary
+from simulations.processes.demo import summary
 from tests.e2e.real_cluster import cleancut, real_cluster
 from tests.e2e.test_recovery import kill, recovered
 from tests.waiting import until

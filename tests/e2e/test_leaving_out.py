@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.cli.root import run
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.databases import postgresql_server
 from tests.e2e.test_one_folder import cleancut, lines, start  # noqa: F401 - fixtures
 from tests.waiting import block_until

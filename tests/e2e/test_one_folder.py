@@ -9,7 +9,7 @@ import pytest
 
 from coordinator.cli.root import run
 from protocol.limits import LEASE_NS
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.waiting import block_until
 
 pytestmark = pytest.mark.timeout(180)

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from coordinator.cli.settings import Given, Session
+from coordinator.cli.arguments.settings import Given, Session
 from protocol.keys import ClusterKeys, read_secret
 from tests.cli_cluster import COMMAND, ENVIRONMENT, ROOT, CliCluster
 from tests.e2e.test_chat_example import PATIENCE_MS, browser  # noqa: F401 - a fixture

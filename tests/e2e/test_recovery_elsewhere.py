@@ -6,10 +6,10 @@ import signal
 import msgspec
 import pytest
 
-from simulations.real.demo import bank, charges, summary
-from simulations.real.demo.cluster import LocalCluster
-from simulations.real.demo.process import EXIT_ENDED
-from simulations.real.demo.recovery import recovery_of
+from simulations.processes.demo import bank, charges, summary
+from simulations.processes.demo.cluster import LocalCluster
+from simulations.processes.demo.process import EXIT_ENDED
+from simulations.processes.demo.recovery import recovery_of
 from tests.e2e.process import OddSpec
 from tests.e2e.real_cluster import cleancut, real_cluster
 from tests.e2e.test_recovery import kill, recovered

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from simulations.real.demo import summary
+from simulations.processes.demo import summary
 from tests.e2e.real_cluster import cleancut, real_cluster
 from tests.e2e.test_recovery import kill
 from tests.waiting import until

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.timeout(180)
 
 HURRIED = f"""
 import runpy
-from participant.runtime.hosting import scrubber
+from participant.runtime.cluster.hosting import scrubber
 scrubber.SCRUB_NS = 1
 runpy.run_path({PROGRAM!r}, run_name="__main__")
 """

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.cli.root import run
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.e2e.test_one_folder import cleancut, lines, start
 from tests.live_files import contents
 from tests.waiting import block_until

@@ -16,16 +16,16 @@ import pytest
 
 from coordinator.cli.root import run
 from participant import Agent, BlockingClient, Context, Participant, handler, value
-from participant.agents.messages import MessageRegistry
-from participant.runtime.epochs import loader, writer
-from participant.runtime.operators.state_check import check_states
+from participant.agents.messaging.messages import MessageRegistry
+from participant.runtime.cluster.operators.state_check import check_states
+from participant.runtime.persistence.epochs import loader, writer
 from protocol.control.messages import LocalReport, Register, Registered, decode_from_coordinator, encode_control
 from protocol.epochs.documents import decode_manifest
 from protocol.epochs.outlines import sign_outline
 from protocol.errors import ConfigError
 from protocol.keys import ClusterKeys, read_secret, trust
 from protocol.storage import connect
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.e2e.keyed_program import Diary, Tell
 from tests.e2e.test_one_folder import cleancut, start
 from tests.e2e.test_secrets import holding

@@ -8,8 +8,8 @@ from collections import Counter, defaultdict
 import pytest
 
 from participant import Participant
-from simulations.real.demo import children
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo import children
+from simulations.processes.demo.ports import free_ports
 from tests.e2e.real_cluster import cleancut, cleancut_command
 from tests.e2e.services import PATIENCE, ended, said, services
 from tests.integration.in_process.test_on_demand import NAMES, Customer, Note

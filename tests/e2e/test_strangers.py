@@ -12,14 +12,14 @@ import msgspec
 import pytest
 import pytest_asyncio
 
-from participant.runtime.transports import handshake
-from participant.runtime.transports.websocket.transport import PATH
+from participant.runtime.network.transports import handshake
+from participant.runtime.network.transports.websocket.transport import PATH
 from protocol.channels.frames import FrameCodec
 from protocol.channels.items import encode_marker_item, encode_message_item
 from protocol.ids import ChannelId, ParticipantId, cluster_name
 from protocol.keys import ClusterKeys
 from protocol.limits import FRAME_BYTES_MAX
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.e2e.real_cluster import real_cluster
 from tests.waiting import until
 

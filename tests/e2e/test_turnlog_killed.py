@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from participant.runtime.disk.folder import LocalFolder
-from participant.runtime.disk.log import Log
-from participant.runtime.disk.log_files import LogFiles
-from participant.runtime.turn_log.file import TurnLogFile
+from participant.runtime.execution.turn_log.file import TurnLogFile
+from participant.runtime.persistence.disk.folder import LocalFolder
+from participant.runtime.persistence.disk.log import Log
+from participant.runtime.persistence.disk.log_files import LogFiles
 from tests.turnlog_world import World
 
 SCRIPT = Path(__file__).with_name("turnlog_process.py")

@@ -7,7 +7,7 @@ import pytest
 import pytest_asyncio
 
 from protocol.offline.reader import EpochReader
-from simulations.real.demo import summary
+from simulations.processes.demo import summary
 from tests.e2e.real_cluster import real_cluster
 from tests.waiting import until
 

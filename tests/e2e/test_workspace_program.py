@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from cleancut import Participant
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.e2e import coder_program
 from tests.folders import read, write
 from tests.waiting import until

@@ -9,10 +9,10 @@ import sys
 from pathlib import Path
 
 from participant.logs.recovery import LogIdentity
-from participant.runtime.disk.folder import Life, LocalFolder
-from participant.runtime.disk.log import Log
-from participant.runtime.disk.log_files import LogFiles
-from participant.runtime.turn_log.file import TurnLogFile
+from participant.runtime.execution.turn_log.file import TurnLogFile
+from participant.runtime.persistence.disk.folder import Life, LocalFolder
+from participant.runtime.persistence.disk.log import Log
+from participant.runtime.persistence.disk.log_files import LogFiles
 from protocol.errors import FencedError, StoreError
 from protocol.system.failpoints import arm_failpoints
 from tests.turnlog_world import World

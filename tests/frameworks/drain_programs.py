@@ -10,7 +10,7 @@ from langchain_openai import ChatOpenAI
 
 from cleancut import Participant, Say, langgraph, openai_agents
 from cleancut import pydantic_ai as pydantic_adapter
-from participant.runtime.steps import thread_slots
+from participant.runtime.execution.steps import thread_slots
 from tests.frameworks.rig import act_blocking
 from tests.waiting import until
 

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from cleancut import Agent, Context, Participant, Say, handler
 from cleancut.adapters import record_model_calls
 from cleancut.testing import StandInModel
-from coordinator.cli.commands.task import task
+from coordinator.cli.commands.agents.task import task
 
 CARD = "4111 1111 1111 1111"
 FOUND = "lamp, paid with #"

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from cleancut import History, Participant, as_tool, once
-from coordinator.cli.commands.check import check
+from coordinator.cli.commands.development.check import check
 
 
 def refund(order: int) -> str:

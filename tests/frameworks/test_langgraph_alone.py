@@ -447,7 +447,7 @@ async def test_work_side_by_side_finds_its_own_records_in_any_order(lg, llm, rig
     from langchain_core.runnables import RunnableLambda
     from langgraph.func import entrypoint
 
-    from participant.runtime.replay.run import Run
+    from participant.runtime.execution.replay.run import Run
 
     if stored := "3126c19" in where:  # its records go by order, so that stays the same
         inside = Run.inside_any_step

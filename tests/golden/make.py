@@ -6,7 +6,7 @@ from decimal import Decimal
 from functools import partial
 from pathlib import Path
 
-from participant.runtime.epochs import writer
+from participant.runtime.persistence.epochs import writer
 from participant.sinks import MemorySink
 from participant.testing import Cluster
 from protocol.storage import open_store

@@ -16,7 +16,7 @@ from blake3 import blake3
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from coordinator.cli.root import run
-from participant.agents.loading import load_fields, stand_in
+from participant.agents.persistence.loading import load_fields, stand_in
 from participant.snapshots.loading import read_fields
 from protocol.epochs import manifest
 from protocol.epochs.packs import zstd

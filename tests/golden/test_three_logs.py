@@ -13,11 +13,11 @@ from cleancut import Happened, Participant
 from participant.logs.parts import PartName
 from participant.logs.recovery import LogIdentity
 from participant.logs.segment import CorruptLog
-from participant.runtime.disk.folder import LocalFolder
-from participant.runtime.disk.old_logs import take_over_old_logs
 from participant.runtime.offline import folder_reader
+from participant.runtime.persistence.disk.folder import LocalFolder
+from participant.runtime.persistence.disk.old_logs import take_over_old_logs
 from protocol.errors import FencedError, StoreError
-from simulations.storage.log_disk import ProcessDied
+from simulations.world.storage.log_disk import ProcessDied
 from tests.golden.till import CHARGED, Sale, Till
 
 GOLDEN = Path(__file__).with_name("three-logs")

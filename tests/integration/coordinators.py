@@ -49,7 +49,7 @@ from protocol.ids import ClusterName, coordinator_id
 from protocol.keys import ClusterKeys, read_secret
 from protocol.snapshot.topology import Topology
 from protocol.storage import open_store
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.waiting import until
 
 if TYPE_CHECKING:

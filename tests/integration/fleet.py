@@ -11,8 +11,8 @@ import pytest
 
 from coordinator.runtime.embedded.in_memory import InMemoryCoordinator
 from participant import Agent, Context, Participant, handler, value
-from participant.runtime.connection.local import LocalControl
-from participant.runtime.transports.memory import MemoryHub, MemoryTransport
+from participant.runtime.network.connection.local import LocalControl
+from participant.runtime.network.transports.memory import MemoryHub, MemoryTransport
 from protocol.errors import FencedError
 from protocol.ids import cluster_name
 from protocol.keys import ClusterKeys

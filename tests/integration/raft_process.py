@@ -20,7 +20,7 @@ from coordinator.certificates import make_certificates
 from coordinator.runtime.raft import RaftConfig, RaftGroup, TlsFiles, timing_preset
 from protocol.errors import Refused, SnapshotError, Unreachable
 from protocol.ids import ClusterName, CoordinatorId
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 
 ROOT = Path(__file__).parents[2]
 

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from coordinator.cli.commands.events import parsed as parsed_events
-from coordinator.cli.commands.keys import parse_coordinators
+from coordinator.cli.commands.operations.events import parsed as parsed_events
+from coordinator.cli.commands.security.keys import parse_coordinators
 from coordinator.cli.exits import Failure
 from coordinator.ledger import LeadCommand, Ledger, PinCommand, encode_command
 from coordinator.ledger.commands import GrantCommand, RevokeCommand
@@ -25,10 +25,10 @@ from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.http.signed_requests import proved_token
 from coordinator.runtime.raft import messages as raft
 from coordinator.runtime.raft.seats import decode_members
-from participant.agents import schedules
+from participant.agents.scheduling import schedules
 from participant.logs import segment
-from participant.runtime.transports import handshake, large_frames, sealed
-from participant.runtime.transports.websocket import framing, opening
+from participant.runtime.network.transports import handshake, large_frames, sealed
+from participant.runtime.network.transports.websocket import framing, opening
 from protocol import settings, tokens
 from protocol.channels.addresses import process_of, with_key
 from protocol.channels.frames import HEADER_BYTES

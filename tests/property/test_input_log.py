@@ -15,14 +15,14 @@ from hypothesis import strategies as st
 
 from participant.logs.inputs import process_message_ids
 from participant.logs.recovery import LogIdentity
-from participant.runtime.disk.folder import Life
-from participant.runtime.disk.log import Log
-from participant.runtime.disk.log_files import LogFiles
-from participant.runtime.outside.input_log import InputLog
+from participant.runtime.api.ingress.input_log import InputLog
+from participant.runtime.persistence.disk.folder import Life
+from participant.runtime.persistence.disk.log import Log
+from participant.runtime.persistence.disk.log_files import LogFiles
 from protocol.errors import FencedError, RecoveryError, Refused, StoreError
 from protocol.ids import AgentId, MessageId
-from simulations.small.raft.prng import Prng
-from simulations.storage.log_disk import ProcessDied, SimulatedFiles
+from simulations.components.raft.prng import Prng
+from simulations.world.storage.log_disk import ProcessDied, SimulatedFiles
 
 AGENT = AgentId("shop/main")
 

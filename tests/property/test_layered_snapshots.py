@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from participant import Agent, handler, keyed
-from participant.agents.host import AgentHost
+from participant.agents.hosting.host import AgentHost
 from participant.snapshots.capture import at_once
 from participant.snapshots.loading import load_agent
 from participant.snapshots.packing import EncodingLimits

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from simulations.small.strategies.machines.base import (
+from simulations.components.strategies.machines.base import (
     OUTSIDE,
     Checkpoint,
     Delivering,
@@ -20,10 +20,10 @@ from simulations.small.strategies.machines.base import (
     State,
     Store,
 )
-from simulations.small.strategies.machines.induced import Bcs, Hmnr
-from simulations.small.strategies.machines.uncoordinated import Uncoordinated
-from simulations.small.strategies.oracle import Oracle
-from simulations.small.strategies.traffic import workload
+from simulations.components.strategies.machines.induced import Bcs, Hmnr
+from simulations.components.strategies.machines.uncoordinated import Uncoordinated
+from simulations.components.strategies.oracle import Oracle
+from simulations.components.strategies.traffic import workload
 from simulations.world.violations import Violation
 
 ALL = range(3)

@@ -12,8 +12,8 @@ import msgspec
 import pytest
 
 from participant import Agent, Context, handler, value
-from participant.agents.host import AgentHost
-from participant.agents.messages import MessageRegistry, encode_envelope
+from participant.agents.hosting.host import AgentHost
+from participant.agents.messaging.messages import MessageRegistry, encode_envelope
 from participant.logs.turns.replay import Replay
 from participant.logs.turns.writer import TurnLogWriter
 from participant.machine.events import (
@@ -34,7 +34,7 @@ from participant.machine.events import (
     TurnCommitted,
 )
 from participant.machine.machine import ParticipantMachine
-from participant.runtime.turn_log.log import _streams
+from participant.runtime.execution.turn_log.log import _streams
 from participant.state.fields import CutClock
 from protocol.channels.frames import FrameHeader
 from protocol.control.messages import Registered, StreamBroken, TopologyChanged

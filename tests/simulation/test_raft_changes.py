@@ -12,9 +12,9 @@ from coordinator.runtime.raft import pinned
 from coordinator.runtime.raft.membership import Membership
 from coordinator.runtime.raft.seats import Seat
 from protocol.errors import Refused, StoreError
-from simulations.small.raft.changes import ChangingWorld
-from simulations.small.raft.kinds import KINDS
-from simulations.small.raft.world import run_schedule, simulated_library
+from simulations.components.raft.changes import ChangingWorld
+from simulations.components.raft.kinds import KINDS
+from simulations.components.raft.world import run_schedule, simulated_library
 
 pytestmark = pytest.mark.simulation
 

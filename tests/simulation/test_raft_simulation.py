@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from protocol.errors import StoreError
-from simulations.small.raft.kinds import KINDS
-from simulations.small.raft.world import Outcome, run_schedule
+from simulations.components.raft.kinds import KINDS
+from simulations.components.raft.world import Outcome, run_schedule
 
 ROOT = Path(__file__).parents[2]
 SEEDS = range(10)
@@ -83,7 +83,7 @@ def test_without_the_truncation_rule_the_same_schedules_fail(monkeypatch):
 
 def test_without_syncs_the_same_schedules_fail(monkeypatch):
     """Power loss is real in this world: a journal that only writes is found out."""
-    monkeypatch.setattr("simulations.storage.log_disk.SimulatedFiles.sync", lambda _self, _name: None)
+    monkeypatch.setattr("simulations.world.storage.log_disk.SimulatedFiles.sync", lambda _self, _name: None)
     assert first_violation("storage-leader-crash", range(30))
 
 
@@ -106,7 +106,7 @@ def test_a_pre_vote_that_overlooks_a_living_leader_lets_it_be_unseated(monkeypat
 
 def test_a_schedule_is_the_same_in_every_process():
     program = (
-        "from simulations.small.raft.kinds import KINDS; from simulations.small.raft.world import run_schedule;"
+        "from simulations.components.raft.kinds import KINDS; from simulations.components.raft.world import run_schedule;"
         "print(run_schedule(5, KINDS['storage']))"
     )
     shown = {

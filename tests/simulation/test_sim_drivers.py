@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from participant import Agent, Participant
-from participant.runtime import build as parts_module
+from participant.runtime.shared import resources as parts_module
 from protocol.errors import StoreError
 from protocol.storage import MemoryStore
 from simulations.cluster.limits import Limits

@@ -2,7 +2,7 @@
 
 import pytest
 
-from simulations.edges.transports import carry_frames
+from simulations.components.edges.transports import carry_frames
 from simulations.run import run
 from simulations.sweeps.seeds import drawn
 from simulations.world.probes import Probes

@@ -9,18 +9,18 @@ import pytest
 
 from coordinator.leader import rollbacks
 from participant.machine.events import LogSynced
-from participant.runtime import history as recording
-from participant.runtime.disk.folder import Life
+from participant.runtime.execution import history as recording
+from participant.runtime.persistence.disk.folder import Life
 from protocol.system.folder import LOG_NAME
 from simulations.options import PATIENT_NS, decode_run
 from simulations.oracles.delivery.same_way import SameWayJudge
 from simulations.oracles.liveness import _comes, demand_all_members, demand_commits
 from simulations.oracles.recovery.turns import Turns
 from simulations.run import run
-from simulations.storage.local_disk import LocalDisk, SimulatedFolder
 from simulations.world.event_queue import MS, SECOND, World
 from simulations.world.prng import stream
 from simulations.world.probes import Probes
+from simulations.world.storage.local_disk import LocalDisk, SimulatedFolder
 from simulations.world.trace import Trace
 from simulations.world.violations import Violation
 from tests.simulation.regress.test_false_alarms import running

@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 import pytest
 from click.testing import CliRunner
 
-from coordinator.cli.flag_values import reading_as_settings
+from coordinator.cli.arguments.flag_values import reading_as_settings
 from protocol.epochs.digests import manifest_key
 from protocol.epochs.documents import decode_manifest
 from protocol.ids import Epoch

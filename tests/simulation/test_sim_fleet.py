@@ -5,15 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from participant.runtime.ledgers import postgres_ledger
-from participant.runtime.postgres import gone_logs
-from participant.runtime.postgres.folder import DatabaseFolder
+from participant.runtime.persistence.ledgers import postgres_ledger
+from participant.runtime.persistence.postgres import gone_logs
+from participant.runtime.persistence.postgres.folder import DatabaseFolder
 from simulations.faults.hosts import FLEET_KINDS
 from simulations.faults.routine import OPERATIONS
 from simulations.options import decode_run
 from simulations.run import run
-from simulations.storage import tables
 from simulations.sweeps.seeds import drawn
+from simulations.world.storage import tables
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 

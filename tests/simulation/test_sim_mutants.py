@@ -10,10 +10,10 @@ import pytest
 
 from coordinator.cli.root import run as cleancut
 from simulations.mutants import search as searching
-from simulations.mutants.patcher import Patcher
-from simulations.mutants.planted import MUTANTS, on, planted
+from simulations.mutants.catalog import MUTANTS, on, planted
 from simulations.mutants.search import MEANT_FOR, Caught, read_table, search
 from simulations.run import Outcome
+from simulations.world.patcher import Patcher
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(600)]
 

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from participant.runtime.disk.folder import Life
+from participant.runtime.persistence.disk.folder import Life
 from protocol.errors import FencedError
 from simulations.cluster.cluster import SimulatedCluster
 from simulations.faults.points import OUTSIDE_POINTS
 from simulations.faults.swarm import draw_run
 from simulations.options import Fault, Options, Run
 from simulations.run import run
-from simulations.storage.local_disk import LocalDisk, SimulatedFolder
-from simulations.workloads.outside.bank import Bank, BankFailed
+from simulations.workloads.external.bank import Bank, BankFailed
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
+from simulations.world.storage.local_disk import LocalDisk, SimulatedFolder
 from simulations.world.trace import Trace
 from simulations.world.violations import Violation
 

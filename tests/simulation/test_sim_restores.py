@@ -2,7 +2,7 @@
 
 import pytest
 
-from simulations.small.restores import BUGS, Violation, sweep
+from simulations.components.restores import BUGS, Violation, sweep
 
 
 def test_no_loss_passes_in_silence_and_nothing_else_raises_an_alarm():

@@ -4,8 +4,8 @@ from collections import Counter
 
 import pytest
 
-from simulations.small.retention.bugs import BUGS
-from simulations.small.retention.runs import month, run_seed
+from simulations.components.retention.bugs import BUGS
+from simulations.components.retention.runs import month, run_seed
 
 CAUGHT = {
     "pack-without-epoch": (79, "I12"),

@@ -11,7 +11,7 @@ from simulations.faults.same_way import draw_same_way
 from simulations.faults.swarm import draw_run
 from simulations.oracles.delivery.same_way import SameWayJudge
 from simulations.run import run
-from simulations.workloads.same_way.trees import FORMS, LEAVES, TWINS
+from simulations.workloads.replay.trees import FORMS, LEAVES, TWINS
 from simulations.world.event_queue import World
 from simulations.world.probes import Probes
 from simulations.world.trace import Trace

@@ -12,10 +12,10 @@ from simulations.faults.points import OUTSIDE_POINTS, TURN_POINTS
 from simulations.faults.swarm import draw_run
 from simulations.options import PATIENT_NS, Fault, Options, Run
 from simulations.run import run
-from simulations.storage.local_disk import FolderOfLife, LocalDisk
-from simulations.storage.log_disk import ProcessDied
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
+from simulations.world.storage.local_disk import FolderOfLife, LocalDisk
+from simulations.world.storage.log_disk import ProcessDied
 from simulations.world.trace import Trace
 from simulations.world.violations import Violation
 

@@ -15,7 +15,7 @@ from participant import Agent, Context, handler, value
 from protocol.errors import ConfigError
 from simulations import simulate
 from simulations.options import decode_run, encode_run
-from simulations.users.location import Calls
+from simulations.user_agents.location import Calls
 from tests.simulation.frozen_tree import copy_of_packages
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
@@ -366,7 +366,7 @@ def test_a_file_of_another_world_is_refused(monkeypatch, tmp_path):
     message_of(invariant=lambda cut: False, seeds=[1], faults=[])
     (file,) = tmp_path.glob("*.json")
     stored = decode_run(file.read_bytes())
-    monkeypatch.setattr("simulations.users.simulate.CALLS", Calls())
+    monkeypatch.setattr("simulations.user_agents.simulate.CALLS", Calls())
     monkeypatch.setenv("SIM_REPLAY", str(file))
     stored.options.nodes = 9
     file.write_bytes(encode_run(stored))

@@ -5,17 +5,17 @@ from dataclasses import dataclass
 import pytest
 
 from participant import Agent, Context, Participant, handler, value
-from participant.agents.host import AgentHost
-from participant.runtime.turns.scheduler import TurnScheduler
+from participant.agents.hosting.host import AgentHost
+from participant.runtime.execution.turns.scheduler import TurnScheduler
 from participant.snapshots.capture import Capturer
 from participant.snapshots.packing import ChunkWriter
 from protocol.errors import ConfigError
 from simulations import simulate
 from simulations.faults.swarm import draw_faults, draw_options
-from simulations.mutants.patcher import Patcher
 from simulations.options import Options, Run
 from simulations.run import run
 from simulations.world.event_queue import MS, SECOND
+from simulations.world.patcher import Patcher
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 

@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 
 from protocol.snapshot.chandy_lamport import SnapshotMachine
-from simulations.small.strategies import literature
-from simulations.small.strategies.bugs import BUGS
-from simulations.small.strategies.machines.catalog import STRATEGIES
-from simulations.small.strategies.pictures import pictures
-from simulations.small.strategies.report import summary
-from simulations.small.strategies.runs import Comparison, Finding, run_seed
-from simulations.small.strategies.script import Costs, Hop, Job, Script, Setup, draw_script
-from simulations.small.strategies.traffic import WORKLOADS, Flow, Member, Traffic, workload
-from simulations.small.strategies.world import World
+from simulations.components.strategies import literature
+from simulations.components.strategies.bugs import BUGS
+from simulations.components.strategies.machines.catalog import STRATEGIES
+from simulations.components.strategies.pictures import pictures
+from simulations.components.strategies.report import summary
+from simulations.components.strategies.runs import Comparison, Finding, run_seed
+from simulations.components.strategies.script import Costs, Hop, Job, Script, Setup, draw_script
+from simulations.components.strategies.traffic import WORKLOADS, Flow, Member, Traffic, workload
+from simulations.components.strategies.world import World
 from simulations.world.prng import stream
 
 pytestmark = pytest.mark.simulation
@@ -115,7 +115,7 @@ def test_the_order_of_seeds_makes_no_difference():
 
 
 def test_the_advice_follows_the_time_between_failures(monkeypatch):
-    monkeypatch.setattr("simulations.small.strategies.script._STEPS_PER_RUN", 300)
+    monkeypatch.setattr("simulations.components.strategies.script._STEPS_PER_RUN", 300)
     often, rarely = (compared(Setup(workload("bank", 2), mtbf=mtbf)) for mtbf in (20, 1e7))
     assert 'durability="turn"' in summary.advice(often)[1]
     assert 'durability="epoch"' in summary.advice(rarely)[1]
@@ -123,7 +123,7 @@ def test_the_advice_follows_the_time_between_failures(monkeypatch):
 
 
 def test_nothing_is_advised_where_no_strategy_keeps_up(monkeypatch):
-    monkeypatch.setattr("simulations.small.strategies.script._STEPS_PER_RUN", 300)
+    monkeypatch.setattr("simulations.components.strategies.script._STEPS_PER_RUN", 300)
     comparison = compared(Setup(workload("bank", 2).changed(state=10**11), mtbf=60))
     assert summary.advice(comparison)[0].startswith("No strategy keeps up")
     assert "recoveries overlapped" in "".join(summary.caveats(comparison))

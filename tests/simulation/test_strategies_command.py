@@ -12,10 +12,10 @@ from participant import Agent, Context, handler, keyed
 from participant.testing import Cluster
 from protocol.epochs.stored import read_outline
 from protocol.storage import open_store
-from simulations.small.strategies import literature
-from simulations.small.strategies.from_store import observe
-from simulations.small.strategies.machines.catalog import STRATEGIES
-from simulations.small.strategies.runs import Comparison, run_seed
+from simulations.components.strategies import literature
+from simulations.components.strategies.from_store import observe
+from simulations.components.strategies.machines.catalog import STRATEGIES
+from simulations.components.strategies.runs import Comparison, run_seed
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 

@@ -12,7 +12,7 @@ import pytest
 
 from protocol.errors import ObjectConflict, StoreError
 from protocol.storage import clusters_in, open_store
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.prerequisites import leave_out
 from tests.s3_server import FAULTS, ask, faulty_proxy
 

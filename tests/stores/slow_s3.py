@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 import pytest
 
-from coordinator.cli.store_doctor import probed
+from coordinator.cli.commands.operations.store_doctor import probed
 from protocol.limits import PACK_TARGET_BYTES
 from protocol.storage import connect
 from tests.e2e.real_cluster import cleancut, real_cluster
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.timeout(600)
 
 
 @pytest.mark.parametrize(
-    "command", ["coordinator.cli demo --seconds 10", "simulations.real.chaos --seconds 40 --seed 1"]
+    "command", ["coordinator.cli demo --seconds 10", "simulations.processes.chaos --seconds 40 --seed 1"]
 )
 def test_demo_and_chaos_lose_nothing(url, proxy, tmp_path, command):
     proxy.at_random(0.05)

@@ -2,7 +2,7 @@
 
 from participant import Participant
 from protocol.storage import connect
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.stores.shelves import Book, Shelf
 
 

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 import pytest
 
 from protocol.epochs.digests import manifest_key
-from simulations.real.demo import children
+from simulations.processes.demo import children
 from tests.e2e.real_cluster import cleancut, real_cluster
 from tests.e2e.test_store_trouble import fill, turns
 from tests.prerequisites import program, small_disk

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.cli.store_doctor import probed
+from coordinator.cli.commands.operations.store_doctor import probed
 from participant import Participant
 from protocol.errors import ConfigError
 from protocol.storage import open_store

@@ -2,7 +2,7 @@
 
 import os
 
-from participant.runtime.disk.folder import LocalFolder
+from participant.runtime.persistence.disk.folder import LocalFolder
 from protocol.storage import open_store
 
 

@@ -3,8 +3,8 @@
 import pytest
 
 from participant.agents.failures.deaths import Mark, State
-from participant.runtime.disk import marks
-from participant.runtime.disk.marks import Marks
+from participant.runtime.persistence.disk import marks
+from participant.runtime.persistence.disk.marks import Marks
 from tests.e2e.test_store_trouble import fill
 from tests.prerequisites import small_disk
 

@@ -10,7 +10,7 @@ from protocol.errors import ConfigError
 from protocol.storage import open_store
 from protocol.storage.credentials import find_credentials
 from protocol.storage.urls import check_shared
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.prerequisites import ROOT
 from tests.s3_server import variables
 from tests.stores.shelves import CLUSTER, contents

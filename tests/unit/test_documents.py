@@ -14,7 +14,7 @@ import pytest
 
 from simulations.faults.injection import KINDS
 from simulations.faults.scenarios.catalog import SCENARIOS
-from simulations.mutants.planted import MUTANTS
+from simulations.mutants.catalog import MUTANTS
 from simulations.options import RECOVERING_WORKLOADS, TOPOLOGIES
 
 ROOT = Path(__file__).parents[2]

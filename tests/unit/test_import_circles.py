@@ -11,7 +11,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 CIRCLES = {
     # The parts of an object name their owner's type.
-    "participant.agents.host": 12,
+    "participant.agents.hosting.host": 12,
     "participant.agents.context": 5,
     "participant.state.fields": 7,
     # Types hold each other, and so do their encoders.
@@ -22,13 +22,13 @@ CIRCLES = {
 """A module of each circle that is allowed, and the number of modules in that circle."""
 LOADED_BY_NAME = {
     "participant/clients/client.py": {"coordinator.runtime.embedded.api_socket"},
-    "participant/runtime/one_folder/open_folder.py": {"coordinator.runtime.embedded.folder"},
-    "participant/runtime/one_url/open_database.py": {"coordinator.runtime.database.worker"},
-    "participant/runtime/outside/host_api.py": {"coordinator.runtime.api.at_host"},
+    "participant/runtime/lifecycle/folder_mode/open_folder.py": {"coordinator.runtime.embedded.folder"},
+    "participant/runtime/lifecycle/database_mode/open_database.py": {"coordinator.runtime.database.worker"},
+    "participant/runtime/api/ingress/host_api.py": {"coordinator.runtime.api.at_host"},
     "participant/testing/coordinator.py": {"coordinator.runtime.embedded.in_memory"},
-    "coordinator/cli/commands/check.py": {"participant.testing.check.run"},
-    "coordinator/cli/commands/rules.py": {"participant.rules.rule"},
-    "coordinator/cli/local.py": {"participant.runtime.offline"},
+    "coordinator/cli/commands/development/check.py": {"participant.testing.check.run"},
+    "coordinator/cli/commands/epochs/rules.py": {"participant.rules.rule"},
+    "coordinator/cli/sources/local.py": {"participant.runtime.offline"},
     "coordinator/runtime/api/history.py": {
         "participant.runtime.offline.folder_reader",
         "participant.runtime.offline.stored_turns",
@@ -78,12 +78,12 @@ def test_participant_and_coordinator_load_each_other_only_in_these_places(graph)
 
 
 def test_only_those_who_start_a_participants_driver_import_it(graph):
-    assert graph.find_modules_that_directly_import("participant.runtime.driver") == {
-        "participant.runtime.life",
-        "participant.runtime.stand_in",
-        "participant.runtime.earlier_program",
-        "participant.runtime.one_folder.open_folder",
-        "participant.runtime.one_url.rejoin",
+    assert graph.find_modules_that_directly_import("participant.runtime.lifecycle.driver") == {
+        "participant.runtime.lifecycle.lifecycle",
+        "participant.runtime.lifecycle.recovery_worker",
+        "participant.runtime.lifecycle.previous_program",
+        "participant.runtime.lifecycle.folder_mode.open_folder",
+        "participant.runtime.lifecycle.database_mode.rejoin",
         "participant.testing.cluster",
     }
 

@@ -25,8 +25,8 @@ from cleancut.adapters.models import shown_request
 from cleancut.adapters.recording import answers, shown
 from cleancut.adapters.recording.requests import Request, only_today_differs
 from participant import Context, report_usage
-from participant.agents.history import show_results
-from participant.agents.lanes import LANE
+from participant.agents.persistence.history import show_results
+from participant.agents.replay.lanes import LANE
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 

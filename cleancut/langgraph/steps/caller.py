@@ -18,7 +18,7 @@ from cleancut.langgraph.running import RUNNING, Running
 from cleancut.langgraph.saver import at_once
 from cleancut.langgraph.values import Values
 from participant import current
-from participant.agents.inner import top_of
+from participant.agents.steps.nested import top_of
 
 _HAS_LANES: Final = "the graph begins"
 """An empty step in each node before a run's first commit. Records of 3126c19 lack it. Its name is stored."""

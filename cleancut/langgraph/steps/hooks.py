@@ -28,7 +28,7 @@ from cleancut.langgraph.steps.inner_graphs import prepare_inner_graph
 from cleancut.langgraph.steps.models import decide, generate, stream_chunks
 from cleancut.langgraph.steps.nodes import run_node
 from cleancut.langgraph.steps.tools import OUTCOME, run_tool
-from participant.agents.lanes import OF_A_TASK
+from participant.agents.replay.lanes import OF_A_TASK
 from participant.agents.steps.rules import INNER
 from participant.state.warn_once import warn_once
 

@@ -26,8 +26,8 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 from aiohttp import web
 
+from coordinator.cli.display.output import note
 from coordinator.cli.exits import Exit, Failure, as_failure
-from coordinator.cli.output import note
 from coordinator.cli.ui.source import Source
 from coordinator.runtime.api.operator_requests import WORD_BYTES_MAX
 from coordinator.runtime.api.page import add_page
@@ -41,7 +41,7 @@ from protocol.values import exact_json
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from coordinator.cli.settings import Session
+    from coordinator.cli.arguments.settings import Session
 
 _STATUS_OF: Final = {Exit.USAGE: 400, Exit.NOT_FOUND: 404, Exit.INCONSISTENT: 422, Exit.UNREACHABLE: 503}
 _AT_ONCE: Final = 32

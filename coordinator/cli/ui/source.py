@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from coordinator.cli.client import ApiAddress, Client
-from coordinator.cli.commands.restore_check import folder_plan
+from coordinator.cli.arguments.settings import Session
+from coordinator.cli.commands.epochs.restore_check import folder_plan
 from coordinator.cli.exits import Exit, Failure
-from coordinator.cli.one_folder import OneFolder, serve_here
-from coordinator.cli.own_data import first_listening, stopped_ledger
-from coordinator.cli.settings import Session
-from coordinator.cli.stopped import Stopped
+from coordinator.cli.sources.client import ApiAddress, Client
+from coordinator.cli.sources.coordinator_data import first_listening, stopped_ledger
+from coordinator.cli.sources.folder_mode import OneFolder, serve_here
+from coordinator.cli.sources.stopped import Stopped
 from coordinator.runtime.embedded import api_socket
 from protocol.control.operator_requests import ListAgents
 from protocol.ids import cluster_name

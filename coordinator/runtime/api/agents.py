@@ -198,7 +198,7 @@ class AgentRequests:
             offset: Leave out so many entries first.
 
         Returns:
-            `participant.runtime.operators.agent_now.agent_now`, and ``participant`` (values beyond a megabyte in all are given as ``left_out_bytes``).
+            `participant.runtime.cluster.operators.agent_now.agent_now`, and ``participant`` (values beyond a megabyte in all are given as ``left_out_bytes``).
 
         Refusals:
             not-in-memory: The agent sleeps, or has not begun. The newest epoch has a sleeping agent as it is.

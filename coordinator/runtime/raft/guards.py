@@ -1,6 +1,6 @@
 """Rules around the library's messages that make it keep what it acknowledged.
 
-pysyncobj 0.3.17 as it comes loses committed commands; `simulations/small/raft` shows it within a few dozen seeds. These rules stand between the
+pysyncobj 0.3.17 as it comes loses committed commands; `simulations/components/raft` shows it within a few dozen seeds. These rules stand between the
 library and the network, and each says what it mends. The library still does elections, commits and replication.
 
 1. *Truncation.* The library's follower deletes everything behind the start of an append, also entries that agree with it. So it

@@ -1,6 +1,6 @@
 """The only module that uses pysyncobj's private names.
 
-It fits pysyncobj 0.3.17 and no other version. Before an upgrade, read this folder again, and run the simulations (`simulations/small/raft`)
+It fits pysyncobj 0.3.17 and no other version. Before an upgrade, read this folder again, and run the simulations (`simulations/components/raft`)
 with the new library. Importing this module
 
 * refuses any other version, and ``python -O`` (the library validates with ``assert``; so do we);

@@ -1,6 +1,6 @@
 """One coordinator's replica: the library's object, with journal, snapshot store and guards around it. It does no I/O itself.
 
-The real driver (`group.py`) and the simulated one (`simulations/small/raft`) build the same `Replica`. Only files, transport and clock differ.
+The real driver (`group.py`) and the simulated one (`simulations/components/raft`) build the same `Replica`. Only files, transport and clock differ.
 """
 
 from __future__ import annotations

@@ -19,9 +19,9 @@ import uuid  # noqa: TID251 - only the type
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, get_args, get_origin
 
-from participant.agents.defined_again import newest
-from participant.agents.message_types import class_of, is_message_type, named
-from participant.agents.type_arguments import with_arguments
+from participant.agents.messaging.message_types import class_of, is_message_type, named
+from participant.agents.messaging.redefinition import newest
+from participant.agents.messaging.type_arguments import with_arguments
 from participant.state.encoding.message_id import PrintedId
 from participant.state.encoding.records import holds_choice
 from participant.state.encoding.schema import PLAIN_TYPES, Schema

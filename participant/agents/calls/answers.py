@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from blake3 import blake3
 
-from participant.agents import defined_again
 from participant.agents.agent import Agent, Handler
 from participant.agents.calls.answer_types import as_defined_now, encode_answer, returned_by, schema_of, type_named
 from participant.agents.calls.errors import Rejected
-from participant.agents.message_types import class_of, named, subclasses_of
-from participant.agents.messages import too_long
+from participant.agents.messaging import redefinition
+from participant.agents.messaging.message_types import class_of, named, subclasses_of
+from participant.agents.messaging.messages import too_long
 from participant.agents.steps.errors import decode_error, encode_error
 from protocol.calls import ANSWER_TYPE, CANCELLED, SIGNAL, Answer, encode
 from protocol.envelope import OUTSIDE, Envelope
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable
 
     from participant.agents.context import Context
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
 
 FORGOTTEN: Final = "it was forgotten, with all its messages"
 """Why an agent gives a call up that is no dead letter."""
@@ -122,7 +122,7 @@ def value_of(answer: Answer, target: str, *, wanted: Any, request: type, module:
     declared, kind = wanted, target.partition("/")[0]
     try:
         if wanted is None:
-            declared = as_defined_now(_type_of(answer.type, kind, request, module, defined_again.definitions))
+            declared = as_defined_now(_type_of(answer.type, kind, request, module, redefinition.definitions))
     except KeyError as error:
         raise UndecodableMessage(
             f"{target} has answered with the type {error}, which is not known here: name it with answer=..."
@@ -137,7 +137,7 @@ def value_of(answer: Answer, target: str, *, wanted: Any, request: type, module:
 def _type_of(name: str, kind: str, request: type, module: str, _definitions: int) -> Any:  # noqa: ANN401 - a type form
     # A class whose definition has failed has only the attributes of `Agent`.
     classes = cast("list[type[Agent]]", list(subclasses_of(Agent)))
-    classes.sort(key=lambda cls: (cls.kind != kind, defined_again.was_replaced(cls)))
+    classes.sort(key=lambda cls: (cls.kind != kind, redefinition.was_replaced(cls)))
     handlers = [
         entry.function
         for cls in classes

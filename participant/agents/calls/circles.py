@@ -19,7 +19,7 @@ from protocol.limits import CIRCLE_AGENTS_MAX
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
 
 _NAMED_MAX: Final = 8
 

@@ -14,13 +14,13 @@ import msgspec
 from blake3 import blake3
 
 from participant.agents.calls.replies import KeptReplies
-from participant.agents.cancelling import take_order
+from participant.agents.hosting.cancelling import take_order
 from protocol.calls import ANSWER_TYPE, CALL, CANCEL_TYPE, SIGNAL, decode_answer, decode_note
 from protocol.epochs.journal import noted
 from protocol.ids import MESSAGE_ID_BYTES
 
 if TYPE_CHECKING:
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from protocol.calls import Answer
     from protocol.envelope import Envelope
     from protocol.epochs.journal import FinishedStep

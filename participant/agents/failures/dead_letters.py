@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from blake3 import blake3
 
-from participant.agents.messages import encode_envelope
-from participant.agents.timers import note_fired
+from participant.agents.messaging.messages import encode_envelope
+from participant.agents.scheduling.timers import note_fired
 from protocol.calls import CALL
 from protocol.epochs.manifest import StopCause
 from protocol.ids import MESSAGE_ID_BYTES
@@ -22,7 +22,7 @@ from protocol.limits import DEAD_LETTERS_BYTES_MAX, DEAD_LETTERS_MAX
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from protocol.envelope import Envelope
     from protocol.epochs.dead_letters import Letter
     from protocol.epochs.journal import FinishedStep

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from participant.agents.replay.history import mishaps_in
 from participant.agents.steps.rules import finished_of
-from participant.agents.trail import mishaps_in
 from participant.effects.entries import Kind, State
 from protocol.epochs.course import ANSWERED, EXPIRED, IN_DOUBT, RAN, RECORDED, SETTLED, Course, course_in
 

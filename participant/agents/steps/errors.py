@@ -29,9 +29,13 @@ _Room: TypeAlias = "Iterator[int]"
 _RELEASED_IN: Final = {
     "participant.clients.blocking_client": "participant.runtime.blocking_client",
     "participant.clients.client": "participant.runtime.client",
-    "participant.runtime.calling.stream": "participant.runtime.outside.listener",
+    "participant.runtime.api.calling.stream": "participant.runtime.outside.listener",
+    "participant.runtime.execution.steps.settlement": "participant.runtime.steps.settlement",
+    "participant.runtime.shared.user_code.exits": "participant.runtime.user_code.exits",
     "participant.state.keyed_state": "participant.state.cells",
     "participant.testing.clock": "participant.testing.cluster",
+    "simulations.user_agents.simulate": "simulations.users.simulate",
+    "simulations.user_agents.workload": "simulations.users.workload",
 }
 
 _TEXT_CHARS_MAX: Final = 16_384

@@ -25,8 +25,8 @@ from msgspec.structs import replace
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from participant.agents.replay.history import Made
     from participant.agents.steps.rules import Call
-    from participant.agents.trail import Made
     from protocol.epochs.journal import Position
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from participant.agents.trail import decode_traits
+from participant.agents.replay.history import decode_traits
 from participant.effects.entries import Kind, State, plain_name, step_around
 
 if TYPE_CHECKING:

@@ -29,9 +29,9 @@ from participant.effects.entries import intent_digest
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 
+    from participant.agents.replay.history import Made, Traits
     from participant.agents.steps.inputs import Inputs
     from participant.agents.steps.rules import Call
-    from participant.agents.trail import Made, Traits
     from protocol.epochs.journal import Position
 
 

@@ -20,7 +20,7 @@ from types import MappingProxyType, MethodType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.agents.failures.policies import Retry
-from participant.agents.schedules import NS_PER_SECOND, duration_ns
+from participant.agents.scheduling.schedules import NS_PER_SECOND, duration_ns
 from participant.agents.steps.arguments import compared, encoded_intent, encoded_key, tells
 from participant.agents.steps.codec import Codec
 from participant.agents.steps.owners import owner_of

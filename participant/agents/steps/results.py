@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Union
 import msgspec
 
 from participant.agents.calls.answer_types import returned_by, schema_of
-from participant.agents.message_types import is_message_type
+from participant.agents.messaging.message_types import is_message_type
 from participant.state.encoding.exact import LEAVES, is_plain
 from participant.state.encoding.lenient import encode_equal
 from participant.state.encoding.model_fields import codecs_of

@@ -39,11 +39,11 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Protocol, Self,
 import msgspec
 
 from participant.agents.failures.policies import Retry
-from participant.agents.messages import is_message_type
+from participant.agents.messaging.messages import is_message_type
+from participant.agents.replay.history import Traits
 from participant.agents.steps.codec import Codec
 from participant.agents.steps.errors import decode_error
 from participant.agents.steps.results import encode_unannotated, read_result
-from participant.agents.trail import Traits
 from participant.effects.entries import Kind, State, shown_call
 from participant.state.encoding.lenient import encode_equal, encode_plain
 from participant.state.encoding.schema import Schema, type_name
@@ -70,7 +70,7 @@ STEP_NAME_CHARS_MAX: Final = 128
 IN_STEP: Final[ContextVar[str]] = ContextVar("cleancut step", default="")
 """Name of the step in which the running code was started; "": in none."""
 INNER: Final[ContextVar[Context | None]] = ContextVar("cleancut inner steps", default=None)
-"""The context of that step's function, if it may take steps itself (`participant.agents.inner`)."""
+"""The context of that step's function, if it may take steps itself (`participant.agents.steps.nested`)."""
 
 
 def refuse_in_step(agent: str, what: str) -> None:
@@ -409,7 +409,7 @@ class StepCall(Call, kw_only=True):
     default_seconds: float | None
     """The time limit if the author has set none for the step."""
     inside: str = ""
-    """The token with which the names of its own steps end (`participant.agents.inner`)."""
+    """The token with which the names of its own steps end (`participant.agents.steps.nested`)."""
     claim: bytes = b""
     """Under which its function was last called."""
     has_steps: bool = False
@@ -446,7 +446,7 @@ class Steps(Protocol):
 
     @property
     def trails(self) -> object:
-        """Keeps trails in the effect ledger (`participant.runtime.replay.run.TrailLedger`)."""
+        """Keeps trails in the effect ledger (`participant.runtime.execution.replay.run.TrailLedger`)."""
         ...
 
     async def in_doubt(self, agents: Collection[str]) -> tuple[DoubtfulStep, ...]:

@@ -37,6 +37,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 from participant.agents.failures.failed_steps import in_the_way, round_of
+from participant.agents.replay.history import owner_in
 from participant.agents.steps.owners import is_another, with_class
 from participant.agents.steps.rules import (
     PLAIN,
@@ -48,7 +49,6 @@ from participant.agents.steps.rules import (
     StepUndecided,
     finished_of,
 )
-from participant.agents.trail import owner_in
 from participant.effects.entries import LEFT_OVER, Entry, State, intent_digest, shown_call
 from participant.effects.ledger import Known
 from participant.effects.reach import shown

@@ -23,7 +23,7 @@ from protocol.undo.records import Effect, UndoneTask
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping
 
-    from participant.agents.trail import Made
+    from participant.agents.replay.history import Made
     from protocol.epochs.journal import FinishedStep, Position
     from protocol.undo.records import Record
 

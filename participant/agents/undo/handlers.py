@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from participant.agents.agent import Handler
 from participant.agents.calls.errors import CallFailed
-from participant.agents.cancelling import MARK
-from participant.agents.files import FileResult
-from participant.agents.schedules import CANCEL_TIMER_TYPE
+from participant.agents.hosting.cancelling import MARK
+from participant.agents.hosting.files import FileResult
+from participant.agents.scheduling.schedules import CANCEL_TIMER_TYPE
 from participant.agents.undo.looks import add_conflicts, summary, timer_rows, without_declared
 from participant.agents.undo.past import messages_in
 from participant.agents.undo.values import OtherState
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
     from participant.agents.context import Context
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from participant.agents.undo.keeper import Keeper
     from protocol.undo.records import Timers
 

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from participant.agents import timers as timing
-from participant.agents.history import redactor_of
-from participant.agents.logged_state import committed_state
-from participant.agents.message_types import RESERVED_PREFIX
-from participant.agents.trail import Made, calls_in, mishaps_in
+from participant.agents.messaging.message_types import RESERVED_PREFIX
+from participant.agents.persistence.history import redactor_of
+from participant.agents.persistence.logged_state import committed_state
+from participant.agents.replay.history import Made, calls_in, mishaps_in
+from participant.agents.scheduling import timers as timing
 from participant.agents.undo.effects import best_match, effect_of, effects_of, is_effect, is_same
 from participant.agents.undo.past import Past
 from participant.agents.undo.values import way_back
@@ -29,9 +29,9 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
     from participant.agents.context import Context
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.hosting.turn import Turn, TurnResult
     from participant.agents.steps.rules import Call
-    from participant.agents.turn import Turn, TurnResult
     from protocol.epochs.journal import FinishedStep, Position
     from protocol.history.records import Step
 

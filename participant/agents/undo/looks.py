@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from participant.agents.cancelling import work_of
+from participant.agents.hosting.cancelling import work_of
 from participant.agents.steps.interrupted import HARMLESS, MAY_ACT
 from participant.agents.undo.past import Goal, Past, messages_in
 from participant.agents.undo.values import OtherState, Slot
@@ -25,7 +25,7 @@ from protocol.undo.report import AgentChange, FileConflict, InTheWorld, TakenBac
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from protocol.undo.records import Timers
 
 _VALUE_BYTES_MAX: Final = 4096

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias, Union, get_a
 import msgspec
 import msgspec.inspect as types
 
-from participant.agents.message_types import MessageType, is_message_type, nearest, subclasses_of
+from participant.agents.messaging.message_types import MessageType, is_message_type, nearest, subclasses_of
 from participant.agents.versions.shapes import Field, Node, Shape
 from participant.state.encoding.describing import described
 from participant.state.encoding.fingerprints import default_key, fingerprint

@@ -25,8 +25,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from participant.agents.message_types import RESERVED_PREFIX, nearest
-from participant.agents.messages import json_body, json_in
+from participant.agents.messaging.message_types import RESERVED_PREFIX, nearest
+from participant.agents.messaging.messages import json_body, json_in
 from participant.agents.versions.catalog import decode_catalog, encode_catalog, shape_of
 from participant.agents.versions.shapes import fields_read, is_default, unknown_protobuf_fields
 from participant.agents.versions.state_types import StateTypes
@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from participant.agents.agent import Agent
-    from participant.agents.message_types import MessageType
-    from participant.agents.messages import MessageRegistry
+    from participant.agents.messaging.message_types import MessageType
+    from participant.agents.messaging.messages import MessageRegistry
     from participant.agents.versions.catalog import MessageKey, Shapes
     from participant.agents.versions.shapes import Shape
     from protocol.control.catalogs import Catalog, CatalogStatus

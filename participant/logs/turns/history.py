@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from participant.agents.schedules import CANCEL_TIMER_TYPE
-from participant.agents.timers import key_of
+from participant.agents.scheduling.schedules import CANCEL_TIMER_TYPE
+from participant.agents.scheduling.timers import key_of
 from participant.logs.turns.records import EndedRecord, TurnRecord, decode_records
 from protocol.calls import MOVE_TYPE
 from protocol.epochs.contents import decode_envelope, decode_value

@@ -69,11 +69,11 @@ class TurnRecord(msgspec.Struct, array_like=True, tag=1, gc=False):
     uptime: int = 0
     """Uptime of the computer in nanoseconds, if the turn set timers. They run from here (`protocol.system.uptime`)."""
     past: int = 0
-    """The agent's past after the turn (`participant.agents.trail.past_after`)."""
+    """The agent's past after the turn (`participant.agents.replay.history.past_after`)."""
     version: int = 0
     """The state version that the turn was made on; 0: a release that logged none has written this."""
     state: bytes = b""
-    """That state, if neither an epoch nor an earlier turn has it (`participant.agents.logged_state`)."""
+    """That state, if neither an epoch nor an earlier turn has it (`participant.agents.persistence.logged_state`)."""
 
 
 class CommitRecord(TurnRecord, tag=30):

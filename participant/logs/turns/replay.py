@@ -19,16 +19,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import msgspec
 
-from participant.agents import timers as timing
 from participant.agents.calls import journal as call_journal
-from participant.agents.cancelling import MARK, mark_of, put_mark
 from participant.agents.failures import dead_letters
-from participant.agents.forgetting import forgotten_host, left_to_next, pass_journals
-from participant.agents.host import decode_envelope
-from participant.agents.messages import RESERVED_PREFIX, encode_envelope
-from participant.agents.shard_notes import RENEWED
-from participant.agents.turn import count_commit
-from participant.agents.unmade import NO_STATE
+from participant.agents.hosting.cancelling import MARK, mark_of, put_mark
+from participant.agents.hosting.host import decode_envelope
+from participant.agents.hosting.placeholder import NO_STATE
+from participant.agents.hosting.turn import count_commit
+from participant.agents.messaging.messages import RESERVED_PREFIX, encode_envelope
+from participant.agents.persistence.forgetting import forgotten_host, left_to_next, pass_journals
+from participant.agents.persistence.shard_notes import RENEWED
+from participant.agents.scheduling import timers as timing
 from participant.logs.inputs import NO_DIGEST, came_with_token, digests_with, message_digest
 from participant.logs.turns.records import (
     AcknowledgedRecord,
@@ -67,7 +67,7 @@ from protocol.system.uptime import Clocks
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from participant.logs.inputs import TokenPair
     from participant.logs.turns.records import EmittedOutput, Send
     from participant.logs.turns.shards import ReplayedShards

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import msgspec
 
-from participant.agents.host import AgentHost
-from participant.agents.shard_notes import ShardNotes
+from participant.agents.hosting.host import AgentHost
+from participant.agents.persistence.shard_notes import ShardNotes
 from participant.logs.inputs import TokenPair
 from participant.snapshots.filed import Filed
 from protocol.epochs.manifest import AgentSnapshot

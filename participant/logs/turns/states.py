@@ -13,7 +13,7 @@ has the version of the saved state                             the saved bytes; 
 has another one, or is of a release that logged no version     nothing: the code does not fit
 =============================================================  ================================================
 
-State that ends up newer than the class is carried as bytes, if the host allows it (`participant.agents.carried`).
+State that ends up newer than the class is carried as bytes, if the host allows it (`participant.agents.persistence.carried`).
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final
 
-from participant.agents.carried import CarriedState, MissingKind, version_needed
-from participant.agents.fitness import Tried, unfit_kinds
-from participant.agents.loading import check_fields, load_fields, preserved_fields, preserving_records
-from participant.agents.logged_state import OldFields
-from participant.agents.migration_turn import OldState, decode_old_state
-from participant.agents.unmade import Unmade
+from participant.agents.hosting.placeholder import Unmade
+from participant.agents.persistence.carried import CarriedState, MissingKind, version_needed
+from participant.agents.persistence.compatibility import Tried, unfit_kinds
+from participant.agents.persistence.loading import check_fields, load_fields, preserved_fields, preserving_records
+from participant.agents.persistence.logged_state import OldFields
+from participant.agents.persistence.migration_turn import OldState, decode_old_state
 from participant.logs.turns.records import CommitRecord
 from participant.state.cells import WholeCell
 from participant.state.changes import NOTHING, UNSET
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
     import msgspec
 
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from participant.logs.turns.records import TurnRecord
     from participant.state.encoding.serializers import PickleAllowed
 

@@ -39,7 +39,7 @@ from participant.logs.turns.records import (
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from participant.agents.turn import TurnResult
+    from participant.agents.hosting.turn import TurnResult
     from participant.logs.turns.records import Record
     from participant.state.changes import Change
     from protocol.envelope import Envelope

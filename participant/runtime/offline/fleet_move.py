@@ -9,11 +9,11 @@ from contextlib import aclosing, closing
 from typing import TYPE_CHECKING, Final
 
 from participant.effects.reach import IN_DATABASE, SHARED
-from participant.runtime.disk.folder import LocalFolder, elsewhere_of
-from participant.runtime.epochs.beginning import BEGINNING_NAME, Beginning
-from participant.runtime.owners import owners_of
-from participant.runtime.postgres.database import OF_CLUSTER, Database
-from participant.runtime.postgres.folder import MOVING_NAME
+from participant.runtime.persistence.disk.folder import LocalFolder, elsewhere_of
+from participant.runtime.persistence.epochs.beginning import BEGINNING_NAME, Beginning
+from participant.runtime.persistence.folder_owner import owners_of
+from participant.runtime.persistence.postgres.database import OF_CLUSTER, Database
+from participant.runtime.persistence.postgres.folder import MOVING_NAME
 from protocol.errors import ConfigError, Refused
 from protocol.ids import ClusterIdentity
 from protocol.limits import MIB
@@ -69,7 +69,7 @@ def at_hand(paths: Collection[Path], cluster: str, identity: str, *urls: str) ->
 
 def held_in_redis(url: str, cluster: str, identity: str) -> set[str]:
     """As `held_in`."""
-    from participant.runtime.ledgers.redis_ledger import RedisEffects
+    from participant.runtime.persistence.ledgers.redis_ledger import RedisEffects
 
     async def look() -> set[str]:
         async with aclosing(RedisEffects(url, cluster=cluster, identity=lambda: ClusterIdentity(cluster))) as ledger:

@@ -12,10 +12,10 @@ from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, cast
 
-from participant.agents.host import decode_envelope
+from participant.agents.hosting.host import decode_envelope
+from participant.agents.replay.history import rests
 from participant.agents.steps.courses import errors_of_doubts
 from participant.agents.steps.interrupted import resumable_tools, retries_by_itself
-from participant.agents.trail import rests
 from participant.effects.entries import Kind, State, plain_name
 from participant.effects.ledger import EffectLedger, decode_changes
 from participant.effects.shown import cursor, shown_effect, shown_question, standing
@@ -25,14 +25,14 @@ from participant.logs.parts import PartName
 from participant.logs.segment import CorruptLog
 from participant.logs.turns.history import agent_history
 from participant.logs.turns.records import EndedRecord, HistoryRecord, TurnRecord, decode_records, history_in
-from participant.runtime.disk.folder import OWNER_NAME, elsewhere_of, refuse_later, store_error
-from participant.runtime.disk.log_files import LogFiles
-from participant.runtime.disk.old_logs import old_batches
-from participant.runtime.disk.turn_base import BASE_NAME
-from participant.runtime.ledgers.archiver import ARCHIVE_FILE
-from participant.runtime.ledgers.local_ledger import NAME_FILE
-from participant.runtime.ledgers.view import LedgerView
 from participant.runtime.offline.stored_rows import RowRecords, StoredRows
+from participant.runtime.persistence.disk.folder import OWNER_NAME, elsewhere_of, refuse_later, store_error
+from participant.runtime.persistence.disk.log_files import LogFiles
+from participant.runtime.persistence.disk.old_logs import old_batches
+from participant.runtime.persistence.disk.turn_base import BASE_NAME
+from participant.runtime.persistence.ledgers.archiver import ARCHIVE_FILE
+from participant.runtime.persistence.ledgers.local_ledger import NAME_FILE
+from participant.runtime.persistence.ledgers.view import LedgerView
 from protocol.control.operator_requests import IN_DOUBT, RETRYING, Page, cursor_of, page_of
 from protocol.errors import ObjectCorrupt, StoreError
 from protocol.history.records import FORGOTTEN, Turn, decode_turn
@@ -167,7 +167,7 @@ def questions_page(folder: Logs, *, agent: str = "", before: str = "", limit: in
 @contextmanager
 def whole_effects(participant: Logs, ledger: EffectLedger | None = None) -> Iterator[LedgerView]:
     """`read_effects`, or its earlier result, with the archive."""
-    from participant.runtime.ledgers.archive import Archive
+    from participant.runtime.persistence.ledgers.archive import Archive
 
     ledger = ledger or read_effects(participant)
     if isinstance(participant, StoredRows):

@@ -22,18 +22,18 @@ from participant.logs.input_summary import SUMMARY_NAME
 from participant.logs.parts import Life, PartName, Stretch
 from participant.logs.recovery import LogIdentity
 from participant.logs.segment import CorruptLog
-from participant.runtime.disk import processes
-from participant.runtime.disk.belonging import Belonging
-from participant.runtime.disk.folder import OWNER_NAME, Elsewhere, LocalFolder, elsewhere_of, store_error
-from participant.runtime.disk.log_files import LogFiles
-from participant.runtime.disk.old_logs import joined, take_over_old_logs
-from participant.runtime.disk.turn_base import BASE_NAME
-from participant.runtime.ledgers.local_ledger import CLUSTER_FILE, COPY_FILE, NAME_FILE
 from participant.runtime.offline.folder_reader import read_effects, whole_effects
-from participant.runtime.owners import earlier_owners, owners_of
-from participant.runtime.postgres.database import Database
-from participant.runtime.postgres.folder import MOVED_NAME, MOVING_NAME, DatabaseFolder
-from participant.runtime.postgres.step_rows import StepRows
+from participant.runtime.persistence.disk import processes
+from participant.runtime.persistence.disk.belonging import Belonging
+from participant.runtime.persistence.disk.folder import OWNER_NAME, Elsewhere, LocalFolder, elsewhere_of, store_error
+from participant.runtime.persistence.disk.log_files import LogFiles
+from participant.runtime.persistence.disk.old_logs import joined, take_over_old_logs
+from participant.runtime.persistence.disk.turn_base import BASE_NAME
+from participant.runtime.persistence.folder_owner import earlier_owners, owners_of
+from participant.runtime.persistence.ledgers.local_ledger import CLUSTER_FILE, COPY_FILE, NAME_FILE
+from participant.runtime.persistence.postgres.database import Database
+from participant.runtime.persistence.postgres.folder import MOVED_NAME, MOVING_NAME, DatabaseFolder
+from participant.runtime.persistence.postgres.step_rows import StepRows
 from protocol.errors import ConfigError, Refused
 from protocol.ids import ClusterIdentity
 from protocol.limits import INPUT_LOG_BYTES_MAX, MIB
@@ -148,7 +148,7 @@ def move_redis(redis_url: str, url: str, cluster: str) -> dict[str, Any]:
 
 
 async def _move_redis(redis_url: str, database: Database, cluster: str) -> dict[str, Any]:
-    from participant.runtime.ledgers.redis_ledger import RedisEffects
+    from participant.runtime.persistence.ledgers.redis_ledger import RedisEffects
 
     async with AsyncExitStack() as stack:
 

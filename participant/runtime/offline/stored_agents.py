@@ -7,8 +7,8 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from participant.logs.turns.records import BegunRecord, ForgottenRecord
+from participant.runtime.cluster.operators.agent_list import put_away_row, quiet_row
 from participant.runtime.offline.stored_dead_letters import logged_since_base
-from participant.runtime.operators.agent_list import put_away_row, quiet_row
 from participant.snapshots.sleepers import is_forgotten
 from protocol.control.operator_requests import Page
 from protocol.epochs.stored import StoredEpoch, read_outline

@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from participant.logs.turns.records import DecidedRecord, EndedRecord, ForgottenRecord, Record, UndeliveredRecord
-from participant.runtime.disk.turn_base import BASE_NAME, TurnBase, decode_base
+from participant.runtime.cluster.operators.failure_answers import letters_page
 from participant.runtime.offline.folder_reader import participants_in, records_after
-from participant.runtime.operators.failure_answers import letters_page
+from participant.runtime.persistence.disk.turn_base import BASE_NAME, TurnBase, decode_base
 from protocol.epochs.contents import decode_letters
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.stored import StoredEpoch, read_outline

@@ -18,8 +18,8 @@ from protocol.system.uptime import read_clocks
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from participant.runtime.ledgers.view import LedgerView
     from participant.runtime.offline.folder_reader import Logs
+    from participant.runtime.persistence.ledgers.view import LedgerView
     from protocol.ports import ObjectStore
 
 

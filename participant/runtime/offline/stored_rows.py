@@ -9,9 +9,9 @@ import msgspec
 
 from participant.effects.ledger import EffectLedger
 from participant.logs.parts import PartName
-from participant.runtime.postgres.database import OF_CLUSTER, Database
-from participant.runtime.postgres.log_rows import LogRows
-from participant.runtime.postgres.step_rows import StepRows
+from participant.runtime.persistence.postgres.database import OF_CLUSTER, Database
+from participant.runtime.persistence.postgres.log_rows import LogRows
+from participant.runtime.persistence.postgres.step_rows import StepRows
 from protocol.restore.last_program import PROGRAM_NAME, LastProgram
 
 if TYPE_CHECKING:

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
-from participant.agents.cancelling import why_left_out
-from participant.agents.history import RECORD_BYTES_MAX, shortened, without_values
+from participant.agents.hosting.cancelling import why_left_out
+from participant.agents.persistence.history import RECORD_BYTES_MAX, shortened, without_values
+from participant.agents.replay.history import decode_traits, mishaps_in
 from participant.agents.steps.interrupted import resumable_tools, retries_by_itself
 from participant.agents.steps.rules import finished_of
-from participant.agents.trail import decode_traits, mishaps_in
 from participant.effects.entries import Kind, State
 from participant.effects.reach import is_shared
 from participant.logs.turns import records as logged

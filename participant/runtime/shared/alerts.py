@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final
 
-from participant.agents.message_types import RESERVED_PREFIX
+from participant.agents.messaging.message_types import RESERVED_PREFIX
 from protocol.control.alerts import (
     DATABASE_AWAY,
     DISK_FULL,
@@ -25,7 +25,7 @@ from protocol.limits import ALERTS_LISTED_MAX, MISSING_AGENT_NS
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from participant.machine.machine import ParticipantMachine
     from participant.runtime.base.clock import Clock
     from protocol.system.disk_space import DiskSpace

@@ -21,7 +21,7 @@ from protocol.errors import SnapshotError
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from participant.runtime.connection.client import Control
+    from participant.runtime.network.connection.client import Control
     from participant.runtime.shared.core import Core
     from protocol.control.messages import Revoked
 

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from participant.machine.events import EnterTopology
-    from participant.runtime.connection.client import Control
-    from participant.runtime.disk.folder import LocalFolder
+    from participant.runtime.network.connection.client import Control
+    from participant.runtime.persistence.disk.folder import LocalFolder
     from participant.runtime.shared.core import Core
     from protocol.control.messages import Registered
     from protocol.ports import ObjectStore

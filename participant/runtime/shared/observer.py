@@ -10,10 +10,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from participant.agents.failures.policies import DeadLettered, Stopped
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from participant.effects.parked import Parked
     from participant.machine.events import Delivery, Effect, Event
-    from participant.runtime.disk.turn_base import Recovered
+    from participant.runtime.persistence.disk.turn_base import Recovered
 
 
 class TurnLogObserver(Protocol):

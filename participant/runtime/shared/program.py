@@ -10,15 +10,15 @@ from inspect import signature
 from typing import TYPE_CHECKING
 
 from participant.agents.agent import Agent
-from participant.agents.carried import MissingKind
-from participant.agents.host import AgentHost
-from participant.agents.messages import MessageRegistry
-from participant.agents.unmade import Unmade
+from participant.agents.hosting.host import AgentHost
+from participant.agents.hosting.placeholder import Unmade
+from participant.agents.messaging.messages import MessageRegistry
+from participant.agents.persistence.carried import MissingKind
 from participant.agents.versions.policy import MessageVersions
 from participant.rules.rule import Rule, listed_rules
 from participant.runtime.shared.roster import Roster
-from participant.runtime.user_code.exits import contained
-from participant.runtime.user_code.hooks import Hooks
+from participant.runtime.shared.user_code.exits import contained
+from participant.runtime.shared.user_code.hooks import Hooks
 from participant.state.fields import CutClock
 from protocol.errors import ConfigError, RecoveryError, SnapshotError
 from protocol.ids import check_name
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from participant.hooks import Hook
-    from participant.runtime.disk.turn_base import Outline
+    from participant.runtime.persistence.disk.turn_base import Outline
     from participant.sinks.base import Sink
 
 
@@ -103,7 +103,7 @@ class Program:
         self._carries_named = False
 
     def allow_carrying(self, *, named: bool) -> None:
-        """Carry agents on demand whose state is newer than their class (`participant.agents.carried`).
+        """Carry agents on demand whose state is newer than their class (`participant.agents.persistence.carried`).
 
         Args:
             named: Also carry agents that are placed by name.
@@ -119,7 +119,7 @@ class Program:
 
     def outline(self, targets: Iterable[str] | None) -> Outline:
         """What a log of turns notes of this program, with its setting `targets`."""
-        from participant.runtime.disk.turn_base import Outline
+        from participant.runtime.persistence.disk.turn_base import Outline
 
         return Outline(self.declared, self.hosted, None if targets is None else tuple(sorted(targets)))
 
@@ -191,7 +191,7 @@ class Program:
             if kind in self.factories:
                 made = make_agent(self.factories[kind], agent)
             elif self._carries_on_demand:
-                made = MissingKind(agent)  # see `participant.runtime.earlier_program`
+                made = MissingKind(agent)  # see `participant.runtime.lifecycle.previous_program`
             else:
                 raise RecoveryError(unnamed)
             check_agents((made,), allow_cloudpickle=self._allow_cloudpickle)

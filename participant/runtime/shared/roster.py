@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from participant.agents.shard_notes import ShardNotes
+from participant.agents.persistence.shard_notes import ShardNotes
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from participant.runtime.base.part import Part
 
 

@@ -1,1 +1,1 @@
-"""Carries out steps and questions, and records them in an effect ledger."""
+"""A module path that pickled state may contain. Steps run in `participant.runtime.execution.steps`."""

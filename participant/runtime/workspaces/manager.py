@@ -9,10 +9,10 @@ from itertools import islice
 from typing import TYPE_CHECKING, TypeAlias, cast
 
 from participant.agents.agent import Agent, Handler
-from participant.agents.cancelling import why_left_out
-from participant.agents.reading import ReadContext
+from participant.agents.hosting.cancelling import why_left_out
+from participant.agents.hosting.reading import ReadContext
 from participant.agents.steps.rules import Parking
-from participant.runtime.replay.run import run_of
+from participant.runtime.execution.replay.run import run_of
 from participant.runtime.workspaces.agent_folders import AgentFolders
 from participant.runtime.workspaces.claims import folder_of
 from participant.runtime.workspaces.note import read_note
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from participant.agents.context import Context
-    from participant.agents.files import AgentFiles
+    from participant.agents.hosting.files import AgentFiles
     from participant.runtime.workspaces.site import Site
 
 log = logging.getLogger("cleancut.participant.files")

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, cast
 import msgspec
 from blake3 import blake3
 
-from participant.runtime.disk.folder import store_error
+from participant.runtime.persistence.disk.folder import store_error
 from protocol.epochs.manifest import EditedPath, FileChange, Replaced
 from protocol.epochs.shelves import listed
 from protocol.errors import ObjectCorrupt

@@ -40,16 +40,16 @@ from protocol.system.folder import FORKS_FOLDER, LOCK_NAME, WORKSPACES_NAME
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator, Sequence
 
-    from participant.agents.files import FilesAtCut
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.files import FilesAtCut
+    from participant.agents.hosting.host import AgentHost
     from participant.config import ParticipantConfig
     from participant.machine.events import EnterTopology
-    from participant.runtime.build import Resources
-    from participant.runtime.control.retention import Retention
-    from participant.runtime.epochs.writer import EpochWriter
+    from participant.runtime.cluster.control.retention import Retention
+    from participant.runtime.execution.sleep.sleepers import Sleepers
+    from participant.runtime.persistence.epochs.writer import EpochWriter
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.program import Program
-    from participant.runtime.sleep.sleepers import Sleepers
+    from participant.runtime.shared.resources import Resources
     from participant.runtime.workspaces.pages import Page
     from participant.snapshots.packing import Pack
     from protocol.system.files import Files as FolderOfFiles

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 import msgspec
 from blake3 import blake3
 
-from participant.agents.inner import InnerContext, top_of
 from participant.agents.steps.arguments import respelled
+from participant.agents.steps.nested import InnerContext, top_of
 from participant.agents.steps.rules import NotDone, StepCall, finished_of
 from participant.effects.entries import intent_digest, plain_name
 from participant.runtime.base.threads import in_thread
-from participant.runtime.replay.run import run_of
+from participant.runtime.execution.replay.run import run_of
 from participant.runtime.workspaces.tracker import ChangeTracker, Step
 from participant.runtime.workspaces.tree_store import LOST, TreeStore
 from protocol.epochs.journal import WROTE, note_in

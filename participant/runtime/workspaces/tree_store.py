@@ -31,7 +31,7 @@ from protocol.trees.nodes import blobs, is_node, nodes
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from participant.agents.files import Wanted
+    from participant.agents.hosting.files import Wanted
     from participant.runtime.workspaces.pages import Page, Pages
     from participant.runtime.workspaces.site import Site
     from participant.snapshots.shelving import ShelfPool

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from participant.agents.files import FileResult
+from participant.agents.hosting.files import FileResult
 from protocol.epochs.manifest import Files
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.shelves import Shelves

@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from participant.agents.agent import Agent
-from participant.agents.class_schedules import is_replaced
 from participant.agents.failures.policies import DeadLettered
-from participant.agents.host import START_TYPE, AgentHost, decode_envelope
-from participant.agents.messages import RESERVED_PREFIX
+from participant.agents.hosting.host import START_TYPE, AgentHost, decode_envelope
+from participant.agents.hosting.placeholder import NO_STATE
+from participant.agents.messaging.messages import RESERVED_PREFIX
 from participant.agents.restoration import Restoration
-from participant.agents.timers import is_tick
-from participant.agents.unmade import NO_STATE
+from participant.agents.scheduling.class_schedules import is_replaced
+from participant.agents.scheduling.timers import is_tick
 from participant.effects.entries import Kind, plain_name
 from participant.effects.reach import NONE, is_shared
-from participant.runtime.hosting.trial import try_state
+from participant.runtime.cluster.hosting.trial import try_state
 from participant.runtime.workspaces.manager import WorkspaceManager
 from participant.runtime.workspaces.site import Site
 from participant.snapshots.loading import read_agent

@@ -11,15 +11,15 @@ import contextvars
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from participant.agents.messages import RESERVED_PREFIX
+from participant.agents.messaging.messages import RESERVED_PREFIX
 from participant.effects.backend import MemoryEffects
 from participant.effects.entries import plain_name
 from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.tasks import TaskSet
-from participant.runtime.steps.runner import StepRunner
-from participant.runtime.turns.calls import Surroundings
-from participant.runtime.turns.scheduler import TurnScheduler
-from participant.runtime.user_code.hooks import Hooks
+from participant.runtime.execution.steps.runner import StepRunner
+from participant.runtime.execution.turns.calls import Surroundings
+from participant.runtime.execution.turns.scheduler import TurnScheduler
+from participant.runtime.shared.user_code.hooks import Hooks
 from protocol.envelope import MIGRATION_TYPE
 from protocol.outputs.output import FencingToken
 from protocol.restore.ancestry import identity_of
@@ -29,11 +29,11 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from participant.agents.steps.rules import StepCall
     from participant.effects.entries import Entry
     from participant.effects.parked import Parked
-    from participant.runtime.replay.run import Run
+    from participant.runtime.execution.replay.run import Run
     from participant.testing.check.report import Report
     from protocol.envelope import Envelope
     from protocol.epochs.manifest import Manifest

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.agents.agent import Agent
-from participant.runtime.disk.folder import elsewhere_of
 from participant.runtime.offline.folder_reader import has_turn_log, logged_sinks, participants_in
 from participant.runtime.participant import Participant
+from participant.runtime.persistence.disk.folder import elsewhere_of
 from participant.runtime.shared.program import Program
 from participant.sinks.memory import MemorySink
 from participant.state.encoding.serializers import allow_own_pickle
@@ -34,7 +34,7 @@ from protocol.system.folder import LOCAL_NAME, local_root, read_description
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from participant.agents.interruptions import Interruptions
+    from participant.agents.steps.interruptions import Interruptions
     from protocol.ports import ObjectStore
     from protocol.restore.last_program import LastProgram
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
 
-from participant.runtime.calling.connectors import GradualConnector
+from participant.runtime.api.calling.connectors import GradualConnector
 from simulations.cluster.participant import ParticipantLife
 from simulations.oracles.delivery.requests import RequestJudge
 from simulations.world.event_queue import MS, SECOND

@@ -35,17 +35,17 @@ _USERS_OF: Final = {
         "coordinator.runtime.http.audit",
         "coordinator.runtime.http.named_tokens",
         "participant.clients.client",
-        "participant.runtime.calling.api_link",
-        "participant.runtime.calling.host_finder",
+        "participant.runtime.api.calling.api_link",
+        "participant.runtime.api.calling.host_finder",
     ),
     "monotonic": (
         "aiohttp.connector",
         "coordinator.runtime.api.restore_check",
-        "participant.runtime.operators.state_check",
+        "participant.runtime.cluster.operators.state_check",
     ),
     "time_ns": (
         "participant.effects.backend",
-        "participant.runtime.steps.ledger_client",
+        "participant.runtime.execution.steps.ledger_client",
     ),
     "secrets": ("coordinator.runtime.http.audit", "participant.clients.client"),
     "asyncio": (
@@ -57,10 +57,10 @@ _USERS_OF: Final = {
     "shutil": ("coordinator.runtime.api.app",),
     "is_loopback": ("protocol.control.hosts",),
     "TCPConnector": ("aiohttp",),
-    "NetworkConnector": ("participant.runtime.calling.connectors",),
+    "NetworkConnector": ("participant.runtime.api.calling.connectors",),
     "aiohttp": ("coordinator.runtime.http.leader_client",),
     "PlainPosts": ("coordinator.runtime.api.at_host",),
-    "_OPEN": ("participant.runtime.calling.api_link",),
+    "_OPEN": ("participant.runtime.api.calling.api_link",),
 }
 """Name -> the modules in which a run replaces it."""
 _END_NS: Final = 30 * SECOND

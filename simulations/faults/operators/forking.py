@@ -27,9 +27,9 @@ from simulations.oracles.liveness import (
     demand_ends,
     demand_quiet,
 )
-from simulations.storage.object_store import minted
-from simulations.storage.store_view import OpenMemory
 from simulations.world.event_queue import SECOND
+from simulations.world.storage.object_store import minted
+from simulations.world.storage.store_view import OpenMemory
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:

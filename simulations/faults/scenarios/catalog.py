@@ -25,7 +25,7 @@ from simulations.world.trace import Trace
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from simulations.users.workload import UserPlan
+    from simulations.user_agents.workload import UserPlan
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from participant import Agent, Context, handler, value
-from simulations.users.workload import UserPlan
+from simulations.user_agents.workload import UserPlan
 from simulations.world.event_queue import SECOND
 
 if TYPE_CHECKING:

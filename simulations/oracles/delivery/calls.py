@@ -14,7 +14,7 @@ from simulations.world.violations import LivenessViolation, Violation
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from participant.runtime.outside.replies import Outcome
+    from participant.runtime.api.ingress.replies import Outcome
     from protocol.envelope import Envelope
     from protocol.offline.reader import EpochReader
     from simulations.cluster.cluster import SimulatedCluster

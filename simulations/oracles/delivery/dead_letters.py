@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from participant import Backoff, Context
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from protocol.control.operator_requests import ResumeAgent
     from protocol.envelope import Envelope
     from protocol.epochs.dead_letters import Letter

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from protocol.offline.reader import EpochReader
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.workloads.outside.tools import Effect, Effects
+    from simulations.workloads.external.tools import Effect, Effects
 
 
 def check_effects(

@@ -21,15 +21,15 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from participant.agents.steps.rules import Parking
 from protocol.system.folder import LOG_NAME
-from simulations.storage.log_disk import Unsynced
 from simulations.world.prng import stream
+from simulations.world.storage.log_disk import Unsynced
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from participant import Context
-    from participant.runtime.disk.log import LogPart
+    from participant.runtime.persistence.disk.log import LogPart
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife
 

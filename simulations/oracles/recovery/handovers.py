@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
     from coordinator.ledger import Ledger
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from participant.machine.events import ResumeAgents
     from protocol.epochs.manifest import Manifest
     from protocol.epochs.suspension import SuspendedPart

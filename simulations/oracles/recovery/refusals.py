@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from simulations.storage.step_tables import REFUSED
+from simulations.world.storage.step_tables import REFUSED
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:

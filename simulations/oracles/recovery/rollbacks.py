@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from participant.machine.events import Effect
-    from participant.runtime.epochs.loader import Loaded
+    from participant.runtime.persistence.epochs.loader import Loaded
     from protocol.control.messages import Restore
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife

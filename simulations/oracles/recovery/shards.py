@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from participant.agents.timers import is_tick
+from participant.agents.scheduling.timers import is_tick
 from protocol.offline.reader import EpochReader
 from protocol.shards import SHARDS
 from simulations.oracles.delivery.calls import messages_in

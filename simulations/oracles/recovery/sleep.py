@@ -12,8 +12,8 @@ from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING
 
-from participant.agents.host import AgentHost
-from participant.agents.messages import MessageRegistry
+from participant.agents.hosting.host import AgentHost
+from participant.agents.messaging.messages import MessageRegistry
 from participant.snapshots.loading import load_agent
 from participant.snapshots.sleepers import first_timer
 from participant.state.fields import CutClock
@@ -25,7 +25,7 @@ from simulations.world.violations import Violation
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from participant.runtime.driver import Driver
+    from participant.runtime.lifecycle.driver import Driver
     from protocol.epochs.manifest import AgentSnapshot
     from protocol.shards import Shards
     from simulations.cluster.participant import ParticipantLife

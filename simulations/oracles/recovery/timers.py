@@ -14,7 +14,7 @@ from simulations.world.violations import Violation
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
 
 OFF_NS_MAX: Final = 60 * SECOND
 """An epoch is as old as its start, and a cut comes up to a deadline later. A coordinator may hear of the start late, too. Clocks that

@@ -40,10 +40,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from coordinator.ledger import Ledger
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from participant.machine.events import Delivery
     from participant.machine.peers import ResumedStreams
-    from participant.runtime.disk.turn_base import TurnBase
+    from participant.runtime.persistence.disk.turn_base import TurnBase
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.coordinator import CoordinatorLife
     from simulations.oracles.ghost import GhostLife, GhostLog

@@ -14,7 +14,7 @@ from simulations.world.violations import LivenessViolation
 
 if TYPE_CHECKING:
     from participant import Question
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife
 

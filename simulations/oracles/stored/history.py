@@ -24,14 +24,14 @@ from protocol.limits import UPLOAD_RETRY_NS
 from protocol.storage.listing import list_sizes
 from simulations.oracles.stored.history_ends import StepEnds
 from simulations.oracles.stored.task_list import check_task_list
-from simulations.storage.store_view import StoreView
 from simulations.world.event_queue import SECOND
+from simulations.world.storage.store_view import StoreView
 from simulations.world.violations import LivenessViolation, Violation
 
 if TYPE_CHECKING:
-    from participant.agents.turn import Turn
-    from participant.runtime.disk.turn_base import Recovered
-    from participant.runtime.driver import Driver
+    from participant.agents.hosting.turn import Turn
+    from participant.runtime.lifecycle.driver import Driver
+    from participant.runtime.persistence.disk.turn_base import Recovered
     from protocol.ports import ObjectStore
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.steps.rules import StepCall
-    from participant.runtime.steps.runner import StepRunner
+    from participant.runtime.execution.steps.runner import StepRunner
     from protocol.epochs.journal import FinishedStep
     from protocol.history.records import Line, Turn
     from protocol.offline.history import Step

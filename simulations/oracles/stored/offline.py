@@ -16,7 +16,7 @@ from coordinator.ledger.lineage import Lineage
 from coordinator.ledger.recovery import numbers_of
 from coordinator.runtime.disasters.recovery import make_anew
 from coordinator.runtime.disasters.traces import read_traces
-from participant.agents.host import decode_envelope
+from participant.agents.hosting.host import decode_envelope
 from protocol.epochs.digests import EPOCHS_PREFIX, SNAPSHOTS_PREFIX, digest, manifest_key, pack_key
 from protocol.epochs.stored import read_outline
 from protocol.epochs.walk import walk_epoch
@@ -35,10 +35,10 @@ from protocol.storage import ensure_format
 from protocol.storage.encrypted import PREFIXES, EncryptedStore
 from protocol.storage.rotation import Rewritten, encrypt_store
 from simulations.oracles.stored.rot import was_spoiled
-from simulations.storage.desk import Keyring, MemoryFile, without_files_and_threads
-from simulations.storage.store_view import OpenMemory
 from simulations.world.event_queue import US
 from simulations.world.prng import sample, shuffled, stream
+from simulations.world.storage.desk import Keyring, MemoryFile, without_files_and_threads
+from simulations.world.storage.store_view import OpenMemory
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:

@@ -12,14 +12,14 @@ from simulations.oracles.delivery.cancels import DONE, TIDIED
 from simulations.oracles.delivery.mixed import PRICES
 from simulations.workloads.mixed.plans import draw_plan
 from simulations.workloads.mixed.walk import Bill, MixedWalk
-from simulations.workloads.same_way.workload import Clerk, Note
+from simulations.workloads.replay.workload import Clerk, Note
 
 if TYPE_CHECKING:
     from simulations.cluster.participant import ParticipantLife
     from simulations.oracles.delivery.cancels import JobRun
     from simulations.workloads.mixed.plans import Plan
     from simulations.workloads.mixed.workload import Mixed
-    from simulations.workloads.same_way.trees import Node
+    from simulations.workloads.replay.trees import Node
 
 
 class Work(msgspec.Struct, frozen=True):

@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from simulations.workloads.same_way.tools import Down, Tools
+from simulations.workloads.replay.tools import Down, Tools
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

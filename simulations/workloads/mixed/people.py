@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from participant import DidNotHappen
-from participant.runtime.steps.settlement import Happened, Settlement, TakeRecorded
+from participant.runtime.execution.steps.settlement import Happened, Settlement, TakeRecorded
 from protocol.control.messages import Ingest
 from protocol.errors import SnapshotError
 from simulations.oracles.delivery.cancels import Job
@@ -18,7 +18,7 @@ from simulations.world.prng import log_uniform, stream
 
 if TYPE_CHECKING:
     from participant.effects.parked import Parked
-    from participant.runtime.driver import Driver
+    from participant.runtime.lifecycle.driver import Driver
     from simulations.cluster.participant import ParticipantLife
     from simulations.workloads.mixed.workload import Mixed
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from itertools import count
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from simulations.workloads.same_way.trees import SHAPES, Node, draw_tree
+from simulations.workloads.replay.trees import SHAPES, Node, draw_tree
 from simulations.world.prng import log_uniform, stream
 
 if TYPE_CHECKING:

@@ -9,9 +9,9 @@ import msgspec
 
 from simulations.oracles.delivery.mixed import Asked
 from simulations.workloads.mixed.bank import ASKED, Account, Caller, Card, debit_card, debit_of, function_named, pay_fee
-from simulations.workloads.same_way.long_turns import InnerWalk
-from simulations.workloads.same_way.tools import CALLER, Down
-from simulations.workloads.same_way.walk import _tasks
+from simulations.workloads.replay.long_turns import InnerWalk
+from simulations.workloads.replay.tools import CALLER, Down
+from simulations.workloads.replay.walk import _tasks
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from simulations.oracles.delivery.cancels import JobRun
     from simulations.oracles.delivery.same_way import TurnRun
     from simulations.workloads.mixed.workload import Mixed
-    from simulations.workloads.same_way.trees import Node
+    from simulations.workloads.replay.trees import Node
 
 
 class Bill(msgspec.Struct, frozen=True):

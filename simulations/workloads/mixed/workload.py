@@ -10,15 +10,15 @@ import msgspec
 from protocol.envelope import MIGRATION_TYPE
 from simulations.oracles.delivery.mixed import MixedJudge
 from simulations.workloads.awaited import PlainForms
+from simulations.workloads.external.bank import Ways
+from simulations.workloads.external.shared_ledger import SharedEffects
 from simulations.workloads.mixed.agents import Auditor, Cashier, CentsDesk, Desk, Later, Look, Ping, Work
 from simulations.workloads.mixed.bank import WITHOUT_RESOLVER, Bank
 from simulations.workloads.mixed.code import RAISE_THE_VERSION, Code
 from simulations.workloads.mixed.people import Users
 from simulations.workloads.mixed.walk import Bill
-from simulations.workloads.outside.bank import Ways
-from simulations.workloads.outside.shared_ledger import SharedEffects
-from simulations.workloads.same_way.tools import People
-from simulations.workloads.same_way.workload import Note, Request, SameWay
+from simulations.workloads.replay.tools import People
+from simulations.workloads.replay.workload import Note, Request, SameWay
 from simulations.world.event_queue import SECOND
 from simulations.world.state_forms import agent_fields
 from simulations.world.topologies import names_of
@@ -26,7 +26,7 @@ from simulations.world.violations import LivenessViolation, Violation
 
 if TYPE_CHECKING:
     from participant import Agent
-    from participant.agents.host import AgentHost
+    from participant.agents.hosting.host import AgentHost
     from participant.effects.parked import Parked
     from participant.sinks.base import Sink
     from protocol.offline.reader import EpochReader

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from participant.effects.entries import State
 from participant.effects.ledger import Claimed, Known
 from participant.effects.shown import cursor
-from participant.runtime.build import FolderEffects
-from participant.runtime.ledgers import archiver, view
 from participant.runtime.offline.folder_reader import effects_page
+from participant.runtime.persistence.ledgers import archiver, view
+from participant.runtime.shared.resources import FolderEffects
 from participant.testing import Cluster
 from protocol.errors import FencedError, ObjectCorrupt
 from protocol.outputs.output import FencingToken

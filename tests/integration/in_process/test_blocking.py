@@ -178,7 +178,7 @@ async def test_a_step_ends_by_its_timeout():
 
 
 async def test_more_agents_than_threads_wait_their_turn_and_questions_take_no_room(monkeypatch):
-    monkeypatch.setattr("participant.runtime.turns.blocking.BLOCKING_TURNS_MAX", 4)
+    monkeypatch.setattr("participant.runtime.execution.turns.blocking.BLOCKING_TURNS_MAX", 4)
     together, inside, counts = threading.Barrier(4), [], []
 
     def work(agent, ctx, job):

@@ -12,9 +12,9 @@ from participant.agents.steps import drain
 from participant.agents.steps.rules import WithSteps
 from participant.effects.backend import MemoryEffects
 from participant.machine.events import ControlArrived
-from participant.runtime.hosting import departure, release
+from participant.runtime.cluster.hosting import departure, release
+from participant.runtime.execution.steps import thread_slots
 from participant.runtime.offline.folder_reader import effects_page
-from participant.runtime.steps import thread_slots
 from protocol.control.messages import Fenced, Left
 from protocol.limits import LEAVE_SECONDS
 from protocol.shards import SHARDS, Shards
@@ -185,7 +185,7 @@ async def test_a_running_step_finishes_with_the_steps_and_calls_in_it(job, tmp_p
 
 async def test_a_quick_turn_completes_when_a_script_ends_right_after_its_input(tmp_path, monkeypatch):
     monkeypatch.setattr(drain, "_LEAD_IN_SECONDS_MAX", 40)
-    monkeypatch.setattr("participant.runtime.life.LEAVE_SECONDS", 400)
+    monkeypatch.setattr("participant.runtime.lifecycle.lifecycle.LEAVE_SECONDS", 400)
     BANK.finish(1, 2)
     async with team_in(tmp_path) as team:
         await team.ingest(ANN, Job("handler"))

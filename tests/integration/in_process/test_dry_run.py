@@ -13,7 +13,7 @@ from participant import Agent, Backoff, Context, Retry, handler, value
 from participant.effects.backend import MemoryEffects
 from participant.effects.entries import Entry, Kind, State, effect_token
 from participant.logs.inputs import process_message_ids
-from participant.runtime.control.coordinator_link import CoordinatorLink
+from participant.runtime.cluster.control.coordinator_link import CoordinatorLink
 from participant.sinks import MemorySink
 from protocol import DryRun
 from protocol.epochs.documents import canonical_json

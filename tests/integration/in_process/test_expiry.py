@@ -11,7 +11,7 @@ from coordinator.cli.root import run
 from participant import Agent, Participant, Retry, handler
 from participant.logs.inputs import InputsMissing
 from participant.runtime.base.tasks import TaskSet
-from participant.runtime.outputs import TokenExpiry
+from participant.runtime.execution.outputs import TokenExpiry
 from participant.sinks import FileSink
 from participant.sinks.base import SinkOutput
 from protocol.limits import KIB
@@ -102,7 +102,7 @@ class Order:
 
 
 async def test_a_program_forgets_old_steps_and_tokens_but_no_key_and_no_step_of_a_dead_letter(tmp_path, monkeypatch):
-    monkeypatch.setattr("participant.runtime.control.retention.EXPIRY_PAUSE_NS", 0)
+    monkeypatch.setattr("participant.runtime.cluster.control.retention.EXPIRY_PAUSE_NS", 0)
     charged = []
 
     async def charge(name: str) -> None:
@@ -144,7 +144,7 @@ async def test_a_program_forgets_old_steps_and_tokens_but_no_key_and_no_step_of_
 
 
 async def test_keys_expire_if_the_program_asks_for_that(tmp_path, monkeypatch):
-    monkeypatch.setattr("participant.runtime.control.retention.EXPIRY_PAUSE_NS", 0)
+    monkeypatch.setattr("participant.runtime.cluster.control.retention.EXPIRY_PAUSE_NS", 0)
 
     async def charge() -> None: ...
 

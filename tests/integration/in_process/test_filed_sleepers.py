@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from participant import Participant
 from participant.runtime.base import clock
-from participant.runtime.epochs import writer
-from participant.runtime.operators.agent_list import list_agents
+from participant.runtime.cluster.operators.agent_list import list_agents
+from participant.runtime.persistence.epochs import writer
 from participant.snapshots.filed import Filed
 from protocol.control.operator_requests import ListAgents
 from protocol.epochs import layers

@@ -11,7 +11,7 @@ import pytest
 from coordinator.cli.root import run
 from participant import Agent, Context, Participant, handler, value
 from participant.events import Member
-from participant.runtime.outside.input_log import InputLog
+from participant.runtime.api.ingress.input_log import InputLog
 from protocol.errors import ConfigError, FencedError, ObjectCorrupt, RecoveryError, StoreError
 
 

@@ -31,8 +31,8 @@ from participant import (
     report_usage,
     value,
 )
-from participant.runtime import history as recording
-from participant.runtime.epochs import writer
+from participant.runtime.execution import history as recording
+from participant.runtime.persistence.epochs import writer
 from participant.testing import Cluster
 from protocol.errors import ObjectConflict, StoreError
 from protocol.history.names import segments_in

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from participant import Agent, handler, value
-from participant.agents.messages import encode_envelope
+from participant.agents.messaging.messages import encode_envelope
 from participant.logs.inputs import CAME_OTHERWISE, OUTSIDE, HadInputs, token_hash, token_message_id
 from participant.testing import Cluster
 from protocol.envelope import Envelope

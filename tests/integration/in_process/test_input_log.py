@@ -13,10 +13,10 @@ import pytest
 
 from participant.logs.inputs import InputsMissing, digests_as_sent, process_message_ids
 from participant.logs.recovery import LogIdentity
-from participant.runtime.disk.folder import Life, LocalFolder
-from participant.runtime.disk.log import Log
-from participant.runtime.disk.log_files import home_in
-from participant.runtime.outside.input_log import InputLog
+from participant.runtime.api.ingress.input_log import InputLog
+from participant.runtime.persistence.disk.folder import Life, LocalFolder
+from participant.runtime.persistence.disk.log import Log
+from participant.runtime.persistence.disk.log_files import home_in
 from protocol.errors import FencedError, Overloaded, RecoveryError, Refused, StoreError
 from protocol.ids import AgentId, MessageId
 from protocol.limits import INPUT_LOG_BYTES_MAX, KIB

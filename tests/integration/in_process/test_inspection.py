@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from participant import Agent, Context, handler, value
-from participant.runtime.operators.restore_check import inspect
+from participant.runtime.cluster.operators.restore_check import inspect
 from participant.sinks import MemorySink
 from participant.testing import Cluster
 from protocol.control.messages import Inspect, Inspected

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from participant import Agent, Context, DidNotHappen, handler, keyed, value
-from participant.runtime.connection.loop_watch import LATE_SECONDS, PULSE_SECONDS
+from participant.runtime.network.connection.loop_watch import LATE_SECONDS, PULSE_SECONDS
 from participant.sinks import MemorySink
 from participant.testing import Cluster
 

@@ -23,7 +23,7 @@ from participant import (
     migration,
     value,
 )
-from participant.runtime.steps import dispatch
+from participant.runtime.execution.steps import dispatch
 from participant.sinks import MemorySink
 from participant.testing import Cluster
 from protocol.errors import LocalProtocolError

@@ -15,7 +15,7 @@ import anyio
 import pytest
 
 from participant import Agent, BlockingContext, Codec, Context, DeadLetter, Participant, Retry, handler, value
-from participant.runtime.steps import thread_slots
+from participant.runtime.execution.steps import thread_slots
 from participant.testing import Cluster
 from protocol.errors import Overloaded
 from tests.waiting import until
@@ -402,7 +402,7 @@ async def fill(team, agent, wait, size):
 
 @pytest.mark.parametrize("wait", ["question", "call", "step", "event"])
 async def test_a_backlog_refuses_input_only_for_its_agent(wait, tmp_path, monkeypatch):
-    monkeypatch.setattr("participant.runtime.life.LEAVE_SECONDS", 1)
+    monkeypatch.setattr("participant.runtime.lifecycle.lifecycle.LEAVE_SECONDS", 1)
     async with Participant(hosts=[Uploads], folder=tmp_path / "team", in_flight_bytes_max=50_000) as team:
         await fill(team, "uploads/ann", wait, 10_000)
         assert await team.call("uploads/bob", Upload("hi")) == 2
@@ -410,7 +410,7 @@ async def test_a_backlog_refuses_input_only_for_its_agent(wait, tmp_path, monkey
 
 async def test_a_dozen_full_backlogs_leave_room_for_others(tmp_path, monkeypatch):
     """The limits have the same ratio as by default."""
-    monkeypatch.setattr("participant.runtime.outside.backpressure.UNROUTED_BYTES_MAX", 50_000)
+    monkeypatch.setattr("participant.runtime.api.ingress.backpressure.UNROUTED_BYTES_MAX", 50_000)
     async with Participant(hosts=[Uploads], folder=tmp_path / "team", in_flight_bytes_max=50_000) as team:
         for number in range(12):
             await fill(team, f"uploads/{number}", "question", 1_000)

@@ -216,7 +216,7 @@ def bank_with(field, paid, *, timer):
 
 @pytest.mark.parametrize("timer", [True, False], ids=["timer", "recorded result"])
 async def test_a_renamed_field_is_named(timer, tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr("participant.runtime.life.LEAVE_SECONDS", 3)
+    monkeypatch.setattr("participant.runtime.lifecycle.lifecycle.LEAVE_SECONDS", 3)
     paid = []
     async with Participant(bank_with("amount", paid, timer=timer), folder=tmp_path) as team:
         await team.ingest("bank/a", Go())

@@ -241,7 +241,7 @@ async def test_work_that_is_done_again_after_going_back_further_repeats_no_outpu
         participant = cluster.participant_of("buyer/main")
         first = await cluster.epoch()
         name, version, body = participant._program.registry.encode(Order(1))
-        from participant.agents.messages import encode_envelope
+        from participant.agents.messaging.messages import encode_envelope
         from participant.machine.events import MessageIngested
         from protocol.envelope import Envelope
 

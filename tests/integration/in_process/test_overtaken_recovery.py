@@ -7,8 +7,8 @@ import pytest
 from cleancut import Agent
 from cleancut.testing import Cluster
 from participant.logs.segment import CorruptLog
-from participant.runtime.disk.folder import Life, LocalFolder
-from participant.runtime.turn_log.log import TurnLog
+from participant.runtime.execution.turn_log.log import TurnLog
+from participant.runtime.persistence.disk.folder import Life, LocalFolder
 from protocol.errors import FencedError
 
 

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 import pytest
 
 from participant import Agent, CallFailed, CallTimeout, Context, Participant, Rejected, Retry, handler, keyed, value
-from participant.runtime.hosting.restorer import Restorer
-from participant.runtime.outside import reads
+from participant.runtime.api.ingress import reads
+from participant.runtime.cluster.hosting.restorer import Restorer
 from participant.testing import Cluster
 from protocol.control.messages import Ingest
 from protocol.errors import UnknownAgent

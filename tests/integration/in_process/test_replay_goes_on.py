@@ -7,7 +7,7 @@ import pytest
 
 from cleancut import Agent, Context, handler
 from cleancut.testing import Cluster
-from participant.runtime.replay import order
+from participant.runtime.execution.replay import order
 from tests.waiting import until
 
 

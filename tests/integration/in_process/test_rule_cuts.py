@@ -9,7 +9,7 @@ import pytest
 from cleancut import Agent, ConfigError, Context, handler, rule, simulate, value
 from cleancut.testing import Cluster
 from participant.rules.cut import Series
-from participant.runtime.epochs import writer
+from participant.runtime.persistence.epochs import writer
 from protocol.epochs.stored import read_outline
 from protocol.offline import follower
 from protocol.offline.reader import EpochReader

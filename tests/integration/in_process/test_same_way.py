@@ -455,7 +455,7 @@ async def test_a_pause_that_has_lost_its_race_loses_again_while_another_lane_pau
 
 
 async def test_a_limit_that_is_held_back_for_a_step_that_new_code_leaves_out_runs_out_after_all(tmp_path, monkeypatch):
-    monkeypatch.setattr("participant.runtime.replay.order.REPLAY_PATIENCE_SECONDS", 0.2)
+    monkeypatch.setattr("participant.runtime.execution.replay.order.REPLAY_PATIENCE_SECONDS", 0.2)
 
     async def before(_agent, ctx, _go):
         await ctx.step(pay, "first")
@@ -477,7 +477,7 @@ async def test_a_limit_that_is_held_back_for_a_step_that_new_code_leaves_out_run
 
 
 async def test_a_process_that_stands_still_keeps_the_order_of_a_turn_that_runs_again(tmp_path, monkeypatch):
-    monkeypatch.setattr("participant.runtime.replay.order.REPLAY_PATIENCE_SECONDS", 1.0)
+    monkeypatch.setattr("participant.runtime.execution.replay.order.REPLAY_PATIENCE_SECONDS", 1.0)
 
     async def body(_agent, ctx, _go):
         ended, paid = [], asyncio.Event()
@@ -868,7 +868,7 @@ async def test_no_time_limit_runs_out_while_a_slow_ledger_is_asked_for_a_recorde
 
 
 async def test_no_epoch_commits_while_the_effect_ledger_knows_nothing_of_the_last_rollback(tmp_path, monkeypatch):
-    monkeypatch.setattr("participant.runtime.steps.runner.ROLLBACK_TOLD_SECONDS", 0.2)
+    monkeypatch.setattr("participant.runtime.execution.steps.runner.ROLLBACK_TOLD_SECONDS", 0.2)
     reachable = asyncio.Event()
     async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
         before, reopen = await cluster.epoch(), cluster.effects.reopen
@@ -893,7 +893,7 @@ async def test_after_other_messages_a_turn_may_take_another_way_unless_its_code_
             await cluster.send("clerk/main", Go(text))
             await cluster.idle()
         other_pasts = itertools.count(1)
-        monkeypatch.setattr("participant.agents.turn.past_after", lambda *_: next(other_pasts))
+        monkeypatch.setattr("participant.agents.hosting.turn.past_after", lambda *_: next(other_pasts))
         World.body = lambda _agent, ctx, go: ctx.step(pay_by_card, go.text) if go.text else asyncio.sleep(0)
         await cluster.restore(before)
         await cluster.idle()

@@ -14,7 +14,7 @@ import pytest
 from cleancut import Agent, Context, Participant, every, handler, value
 from cleancut.testing import Cluster
 from coordinator.cli.root import run
-from participant.runtime.epochs import writer
+from participant.runtime.persistence.epochs import writer
 from tests.doc_pages import ROOT
 from tests.waiting import until
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from participant import Agent, Context, DeadLetter, handler, keyed, value
-from participant.agents.loading import load_fields, stand_in
+from participant.agents.persistence.loading import load_fields, stand_in
 from participant.snapshots.loading import read_fields
 from participant.state.encoding import serializers
 from participant.testing import Cluster

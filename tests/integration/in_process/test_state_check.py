@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 
 from participant import Agent, Context, handler, keyed, value
-from participant.agents.messages import MessageRegistry
-from participant.runtime.operators.state_check import check_states
+from participant.agents.messaging.messages import MessageRegistry
+from participant.runtime.cluster.operators.state_check import check_states
 from participant.testing import Cluster
 from protocol.epochs.digests import manifest_key
 from protocol.epochs.documents import decode_manifest

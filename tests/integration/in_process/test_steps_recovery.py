@@ -31,10 +31,10 @@ from participant.agents.steps.rules import WithSteps
 from participant.effects.backend import MemoryEffects
 from participant.effects.entries import Entry, State
 from participant.effects.ledger import Claimed, Known
-from participant.runtime.disk.folder import LocalFolder
-from participant.runtime.disk.turn_base import BASE_NAME, read_base
-from participant.runtime.ledgers.local_ledger import NAME_FILE
-from participant.runtime.turn_log.log import TurnLog
+from participant.runtime.execution.turn_log.log import TurnLog
+from participant.runtime.persistence.disk.folder import LocalFolder
+from participant.runtime.persistence.disk.turn_base import BASE_NAME, read_base
+from participant.runtime.persistence.ledgers.local_ledger import NAME_FILE
 from participant.testing import Cluster, EpochView
 from protocol.epochs.documents import encode_local_snapshot
 from protocol.epochs.manifest import LocalSnapshot
@@ -850,7 +850,7 @@ async def test_log_of_turns_whose_effect_ledger_is_lost_is_in_doubt_about_what_i
     older = begun == "by an older build"
     Bank.gate, Bank.hang = asyncio.Event(), "after"
     if older:
-        monkeypatch.setattr("participant.runtime.turn_log.log.TurnLog", unnamed_keeper)
+        monkeypatch.setattr("participant.runtime.execution.turn_log.log.TurnLog", unnamed_keeper)
     async with ledgers_of_their_own(tmp_path, durability="turn") as cluster:
         if older:
             monkeypatch.undo()

@@ -13,8 +13,8 @@ from participant import Agent, Context, DidNotHappen, Happened, Retry, handler, 
 from participant.agents.failures.policies import Backoff
 from participant.effects.backend import MemoryEffects
 from participant.effects.entries import State
-from participant.runtime.steps.attempts import StepCaller
-from participant.runtime.turns.scheduler import TurnScheduler
+from participant.runtime.execution.steps.attempts import StepCaller
+from participant.runtime.execution.turns.scheduler import TurnScheduler
 from participant.testing import Cluster
 from protocol.errors import Unreachable
 from protocol.outputs.output import FencingToken

@@ -45,7 +45,7 @@ class World:
 @pytest.fixture(autouse=True)
 def _fresh_world(monkeypatch):
     World.done, World.ended, World.thinks, World.answers = [], [], threading.Event(), threading.Event()
-    monkeypatch.setattr("participant.runtime.replay.supervision.STRANDS_PATIENCE_SECONDS", 0.05)
+    monkeypatch.setattr("participant.runtime.execution.replay.supervision.STRANDS_PATIENCE_SECONDS", 0.05)
     yield
     World.answers.set()
 
@@ -359,7 +359,7 @@ async def test_the_advised_pattern_refunds_once_through_crashes(how, tmp_path, m
     if how == "epoch of an earlier release":
         how = "epoch"
         for name in ("_ORDERED", "_TIDIED_UP"):
-            monkeypatch.setattr(f"participant.agents.cancelling.{name}", "")
+            monkeypatch.setattr(f"participant.agents.hosting.cancelling.{name}", "")
 
     async def crash():
         epoch = await cluster.epoch() if how == "epoch" else oldest

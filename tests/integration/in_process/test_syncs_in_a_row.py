@@ -7,7 +7,7 @@ import pytest
 
 from cleancut import Agent, Context, handler, value
 from participant.effects.backend import MemoryEffects
-from participant.runtime.disk import log as disk_log
+from participant.runtime.persistence.disk import log as disk_log
 from tests.integration.fleet import Fleet
 from tests.waiting import until
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import pytest
 
 from participant import Agent, Backoff, Context, DeadLetter, Participant, Rejected, Retry, handler
-from participant.runtime import history as recording
+from participant.runtime.execution import history as recording
 from protocol.errors import LimitExceeded
 from tests.cli_cluster import ENVIRONMENT, ROOT
 from tests.integration.in_process.test_history import cleancut, folder  # noqa: F401 - fixtures

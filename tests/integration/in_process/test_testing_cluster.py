@@ -12,8 +12,8 @@ import pytest
 
 from participant import Agent, Context, DeadLetter, Participant, Retry, Stop, handler, keyed, value
 from participant.agents.failures.policies import Backoff
-from participant.runtime.disk.log_files import LogFiles
-from participant.runtime.turn_log.log import TurnLog
+from participant.runtime.execution.turn_log.log import TurnLog
+from participant.runtime.persistence.disk.log_files import LogFiles
 from participant.sinks import FileSink
 from participant.testing import SECRET, Cluster, ManualClock
 from protocol.errors import ConfigError, IllegalName, Overloaded, Refused, StoreError, UnknownAgent, Unsavable

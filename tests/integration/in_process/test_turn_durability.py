@@ -12,8 +12,8 @@ import msgspec
 import pytest
 
 from participant import Agent, Context, Participant, ReleasedBeyond, Restoration, Resumed, handler, value
-from participant.runtime.disk.folder import Life, LocalFolder
-from participant.runtime.turn_log.log import TurnLog
+from participant.runtime.execution.turn_log.log import TurnLog
+from participant.runtime.persistence.disk.folder import Life, LocalFolder
 from participant.sinks.memory import MemorySink
 from protocol.errors import ConfigError, FencedError
 from tests.integration.fleet import CLUSTER, SECRET, Fleet, end_abruptly
@@ -190,9 +190,11 @@ async def pay(world: Turned, name: str, count: int, *, hops: int, first: int = 1
 
 
 async def test_a_long_log_asks_for_an_epoch_and_not_again_for_what_that_covers(turned, monkeypatch):
-    monkeypatch.setattr("participant.runtime.turn_log.log.WANTS_EPOCH_BYTES", 4000)
+    monkeypatch.setattr("participant.runtime.execution.turn_log.log.WANTS_EPOCH_BYTES", 4000)
     asked = []
-    monkeypatch.setattr("participant.runtime.listeners.TurnLogOutcomes.epoch_wanted", lambda _, why: asked.append(why))
+    monkeypatch.setattr(
+        "participant.runtime.lifecycle.listeners.TurnLogOutcomes.epoch_wanted", lambda _, why: asked.append(why)
+    )
     async with turned("a", "b") as world:
         await pay(world, "a", 40, hops=0)
         await world.quiet()

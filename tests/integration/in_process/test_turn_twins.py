@@ -14,13 +14,13 @@ import pytest
 from coordinator.ledger.lineage import Lineage
 from coordinator.runtime.embedded.in_memory import InMemoryCoordinator
 from participant import Agent, Context, Participant, handler, value
-from participant.runtime.connection.local import LocalControl
-from participant.runtime.disk.folder import Life, LocalFolder
-from participant.runtime.disk.turn_base import BASE_NAME, TurnBase, read_base
-from participant.runtime.hosting.restorer import Restorer
-from participant.runtime.outside.input_log import InputLog
-from participant.runtime.transports.memory import MemoryHub, MemoryTransport
-from participant.runtime.turn_log.log import TurnLog
+from participant.runtime.api.ingress.input_log import InputLog
+from participant.runtime.cluster.hosting.restorer import Restorer
+from participant.runtime.execution.turn_log.log import TurnLog
+from participant.runtime.network.connection.local import LocalControl
+from participant.runtime.network.transports.memory import MemoryHub, MemoryTransport
+from participant.runtime.persistence.disk.folder import Life, LocalFolder
+from participant.runtime.persistence.disk.turn_base import BASE_NAME, TurnBase, read_base
 from protocol.errors import RecoveryError, SnapshotError
 from protocol.restore.ancestry import Ancestry, Named
 from tests.integration.fleet import CLUSTER, KEYS, Fleet, end_abruptly

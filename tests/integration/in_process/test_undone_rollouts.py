@@ -4,7 +4,7 @@ import pytest
 
 from cleancut import CallFailed
 from cleancut.testing import Cluster
-from participant.agents.messages import MessageRegistry
+from participant.agents.messaging.messages import MessageRegistry
 from protocol.limits import ROLLOUT_GRACE_NS
 from tests.mixed_versions_program import Forward, NewTill, NewTotals, OldTill, Refund, Voucher
 

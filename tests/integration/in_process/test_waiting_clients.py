@@ -9,9 +9,9 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from cleancut import CallTimeout, Client, Say
+from participant.runtime.api.calling import api_link, connectors
+from participant.runtime.api.calling.api_link import ApiLink, Entrance
 from participant.runtime.base.backoff import Backoff
-from participant.runtime.calling import api_link, connectors
-from participant.runtime.calling.api_link import ApiLink, Entrance
 from protocol.errors import Refused
 from tests.waiting import until
 

@@ -12,11 +12,11 @@ import pytest
 from aiohttp import web
 
 from coordinator.certificates import make_certificates
-from participant.runtime.connection import client as control
-from participant.runtime.transports.websocket import connection, opening
-from participant.runtime.transports.websocket.connection import WebSocket
-from participant.runtime.transports.websocket.framing import BINARY, PING, Closed, Parser, encode
-from participant.runtime.transports.websocket.opening import NotUpgraded, accept, connect
+from participant.runtime.network.connection import client as control
+from participant.runtime.network.transports.websocket import connection, opening
+from participant.runtime.network.transports.websocket.connection import WebSocket
+from participant.runtime.network.transports.websocket.framing import BINARY, PING, Closed, Parser, encode
+from participant.runtime.network.transports.websocket.opening import NotUpgraded, accept, connect
 from protocol.ids import coordinator_id
 from protocol.limits import MIB
 

@@ -16,10 +16,10 @@ import pytest
 
 from participant import Agent, DidNotHappen, Participant, handler, keyed
 from participant.effects.entries import Entry, Kind
-from participant.runtime.connection.local import LocalControl
-from participant.runtime.disk.folder import LocalFolder
-from participant.runtime.ledgers.local_ledger import LocalEffects
-from participant.runtime.transports.memory import MemoryTransport
+from participant.runtime.network.connection.local import LocalControl
+from participant.runtime.network.transports.memory import MemoryTransport
+from participant.runtime.persistence.disk.folder import LocalFolder
+from participant.runtime.persistence.ledgers.local_ledger import LocalEffects
 from participant.sinks import FileSink, MemorySink, SqlSink
 from participant.testing import Cluster
 from protocol.outputs.output import FencingToken

@@ -56,7 +56,7 @@ def workers(log_url, tmp_path):
 @pytest.fixture
 def in_database(log_url):
     """Makes the folder of one more process."""
-    from participant.runtime.postgres.folder import DatabaseFolder
+    from participant.runtime.persistence.postgres.folder import DatabaseFolder
 
     with ExitStack() as stack:
         yield lambda name="p1", at=log_url: stack.enter_context(

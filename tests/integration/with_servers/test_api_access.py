@@ -7,7 +7,7 @@ import json
 from contextlib import suppress
 
 from coordinator.runtime.http.access import allowed_roles
-from participant.runtime.connection.watchdog import tell
+from participant.runtime.network.connection.watchdog import tell
 from protocol.keys import ROLES, ClusterKeys
 from tests.integration.coordinators import Scripted, cluster
 

@@ -10,8 +10,8 @@ import pytest
 
 from cleancut import Agent, Context, Participant, Say, handler, value
 from participant.logs.parts import Life
-from participant.runtime.disk.belonging import Belonging
-from participant.runtime.postgres.folder import DatabaseFolder
+from participant.runtime.persistence.disk.belonging import Belonging
+from participant.runtime.persistence.postgres.folder import DatabaseFolder
 from participant.testing.recorded import at_server
 from protocol.data_format import DATA_FORMAT
 from protocol.errors import ConfigError, StoreError

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from participant.runtime.transports import mqtt
+from participant.runtime.network.transports import mqtt
 from protocol.errors import ConfigError
 from tests.integration.broker import Broker
 from tests.integration.with_servers.test_transports import Network

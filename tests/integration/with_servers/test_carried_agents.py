@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from participant import Agent, Context, Stop, handler, keyed, migration, value, workspace
-from participant.runtime.sleep import waker
+from participant.runtime.execution.sleep import waker
 from participant.sinks.memory import MemorySink
 from tests.drawn_files import append
 from tests.folders import read

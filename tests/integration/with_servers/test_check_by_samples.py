@@ -5,8 +5,8 @@ from functools import partial
 import pytest
 
 from participant import Agent, value
-from participant.runtime.epochs import writer
-from participant.runtime.operators import state_check
+from participant.runtime.cluster.operators import state_check
+from participant.runtime.persistence.epochs import writer
 from protocol.errors import ObjectCorrupt
 from protocol.limits import SLEEPERS_FILED_AT
 from protocol.offline.reader import EpochReader

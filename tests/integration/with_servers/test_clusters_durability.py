@@ -21,7 +21,7 @@ from tests.waiting import until
 @pytest.fixture(autouse=True)
 def patient(monkeypatch):
     """On a busy machine, a coordinator may take long to answer."""
-    monkeypatch.setattr("participant.runtime.control.durability.CONNECT_SECONDS", 60)
+    monkeypatch.setattr("participant.runtime.cluster.control.durability.CONNECT_SECONDS", 60)
 
 
 async def test_it_goes_on_from_its_log_also_if_it_starts_again_before_the_coordinator(tmp_path, caplog):

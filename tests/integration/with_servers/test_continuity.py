@@ -6,13 +6,13 @@ from contextlib import ExitStack, closing
 import pytest
 from click.testing import CliRunner
 
-from coordinator.cli.commands.recover import recover
-from coordinator.cli.database_doctor import describe_server
+from coordinator.cli.commands.operations.database_doctor import describe_server
+from coordinator.cli.commands.recovery.recover import recover
 from coordinator.election import Election
 from coordinator.runtime.database.recovery import recover_if_older
 from coordinator.runtime.database.rows import LedgerRows, read_ledger
 from participant.logs.parts import Life
-from participant.runtime.postgres.database import Database
+from participant.runtime.persistence.postgres.database import Database
 from protocol.errors import ConfigError, FencedError, StoreError
 from protocol.postgres import continuity
 from protocol.postgres.cluster import TABLES, demand_whole, found_cluster, read_cluster

@@ -36,7 +36,7 @@ async def test_a_process_that_finds_no_coordinator_ends_all_the_same(tmp_path: P
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         "-m",
-        "simulations.real.demo.process",
+        "simulations.processes.demo.process",
         str(tmp_path / "spec.json"),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from coordinator.cli.commands.cluster import _takeover_line
+from coordinator.cli.commands.operations.cluster import _takeover_line
 from participant import Agent, Context, DidNotHappen, handler
 from participant.hooks import Hook
 from participant.machine import lease

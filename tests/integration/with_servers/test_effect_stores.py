@@ -11,10 +11,10 @@ from participant.effects.backend import MemoryEffects
 from participant.effects.entries import State
 from participant.effects.ledger import Claimed, Known
 from participant.logs.segment import CorruptLog
-from participant.runtime.disk.folder import LocalFolder
-from participant.runtime.disk.log_files import LogPoisoned
-from participant.runtime.ledgers.local_ledger import LocalEffects
-from participant.runtime.ledgers.redis_ledger import RedisEffects
+from participant.runtime.persistence.disk.folder import LocalFolder
+from participant.runtime.persistence.disk.log_files import LogPoisoned
+from participant.runtime.persistence.ledgers.local_ledger import LocalEffects
+from participant.runtime.persistence.ledgers.redis_ledger import RedisEffects
 from participant.testing import Cluster
 from protocol.errors import ConfigError, Refused, StoreError, Unreachable
 from protocol.limits import REDIS_RESULT_BYTES_MAX

@@ -15,7 +15,7 @@ import pytest
 from cleancut import Client
 from coordinator.runtime.participants.probes import probe
 from protocol.limits import SILENCE_NS
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.integration.relay import Relay
 from tests.waiting import block_until
 from tests.worker_program import Add, Pass, Where

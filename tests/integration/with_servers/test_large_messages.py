@@ -14,9 +14,9 @@ from dataclasses import dataclass
 import pytest
 
 from participant import Agent, Context, handler, value
-from participant.runtime.transports import large_frames, mqtt
-from participant.runtime.transports.large_frames import Joiner, Repeats, pieces
-from participant.runtime.transports.websocket import transport as websocket
+from participant.runtime.network.transports import large_frames, mqtt
+from participant.runtime.network.transports.large_frames import Joiner, Repeats, pieces
+from participant.runtime.network.transports.websocket import transport as websocket
 from participant.sinks import MemorySink
 from participant.testing import Cluster
 from protocol.channels.frames import FrameCodec

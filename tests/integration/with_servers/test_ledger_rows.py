@@ -15,7 +15,7 @@ from protocol.errors import ConfigError, FencedError, RecoveryError
 from protocol.postgres.cluster import found_cluster
 from protocol.postgres.connection import Connection
 from protocol.postgres.pool import Pool
-from simulations.storage.ledger_tables import LedgerTables
+from simulations.world.storage.ledger_tables import LedgerTables
 
 HOUR_NS = 3600 * 10**9
 

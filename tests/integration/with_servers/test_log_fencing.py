@@ -6,9 +6,9 @@ import psycopg
 import pytest
 
 from participant.logs.parts import Life, PartName, Stretch
-from participant.runtime.disk.log import Log
-from participant.runtime.ledgers.postgres_ledger import PostgresEffects
-from participant.runtime.postgres.database import _TAKE_OVER
+from participant.runtime.persistence.disk.log import Log
+from participant.runtime.persistence.ledgers.postgres_ledger import PostgresEffects
+from participant.runtime.persistence.postgres.database import _TAKE_OVER
 from protocol.errors import FencedError, StoreError
 from protocol.outputs.output import FencingToken
 from tests.waiting import until

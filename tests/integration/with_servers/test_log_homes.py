@@ -16,14 +16,14 @@ from cleancut import Agent, Context, Participant, handler, value
 from participant.logs.parts import Extent, Life, PartName, Stretch
 from participant.logs.recovery import LogIdentity
 from participant.logs.segment import CorruptLog
-from participant.runtime.disk.folder import LocalFolder
-from participant.runtime.disk.log_files import LogFiles
-from participant.runtime.postgres import database as database_module
-from participant.runtime.postgres import log_rows
-from participant.runtime.postgres.database import Database
-from participant.runtime.postgres.folder import DatabaseFolder
+from participant.runtime.persistence.disk.folder import LocalFolder
+from participant.runtime.persistence.disk.log_files import LogFiles
+from participant.runtime.persistence.postgres import database as database_module
+from participant.runtime.persistence.postgres import log_rows
+from participant.runtime.persistence.postgres.database import Database
+from participant.runtime.persistence.postgres.folder import DatabaseFolder
 from protocol.errors import ConfigError, FencedError, SnapshotError, StoreError
-from simulations.real.demo.cluster import LocalCluster
+from simulations.processes.demo.cluster import LocalCluster
 from tests import databases
 from tests.integration.fleet import Fleet, end_abruptly
 from tests.waiting import until
@@ -447,7 +447,7 @@ async def test_a_failover_to_a_synchronous_standby_loses_nothing(
         await standby_is("async")
         in_database(at=both)
         assert "set synchronous_standby_names" in caplog.text
-        monkeypatch.setattr("participant.runtime.steps.gaps.LOOK_SECONDS", 0.1)
+        monkeypatch.setattr("participant.runtime.execution.steps.gaps.LOOK_SECONDS", 0.1)
         async with Fleet("memory", tmp_path) as fleet:
             first = await fleet.make("a", Till(charges), log=both, durability="turn").__aenter__()
             await fleet.coordinator.wait_members("a")

@@ -11,19 +11,19 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from cleancut import Context, handler
-from coordinator.cli.commands.log import log
+from coordinator.cli.commands.recovery.log import log
 from participant.effects.entries import State
 from participant.logs.parts import Extent, Life, PartName
 from participant.logs.recovery import LogIdentity
-from participant.runtime.disk.folder import LocalFolder
-from participant.runtime.disk.log_files import LogFiles
-from participant.runtime.ledgers import archiver
-from participant.runtime.ledgers.local_ledger import LocalEffects
-from participant.runtime.ledgers.redis_ledger import RedisEffects
 from participant.runtime.offline.log_move import move_folder
-from participant.runtime.postgres.database import Database
-from participant.runtime.postgres.folder import DatabaseFolder
-from participant.runtime.postgres.step_rows import StepRows
+from participant.runtime.persistence.disk.folder import LocalFolder
+from participant.runtime.persistence.disk.log_files import LogFiles
+from participant.runtime.persistence.ledgers import archiver
+from participant.runtime.persistence.ledgers.local_ledger import LocalEffects
+from participant.runtime.persistence.ledgers.redis_ledger import RedisEffects
+from participant.runtime.persistence.postgres.database import Database
+from participant.runtime.persistence.postgres.folder import DatabaseFolder
+from participant.runtime.persistence.postgres.step_rows import StepRows
 from protocol.errors import ConfigError, Refused, SnapshotError, StoreError
 from protocol.outputs.output import FencingToken
 from tests.conformance.test_effect_backends import entry

@@ -9,7 +9,7 @@ import pytest
 from cleancut import CallFailed, CallTimeout, Client, Context, Participant, handler
 from participant.sinks.file import FileSink
 from protocol.errors import ConfigError, FencedError, Overloaded
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.troubled_worker import Counter, Crash, Desk, Draw, Wait
 from tests.waiting import block_until, until
 from tests.worker_program import Add, Pass, Where

@@ -14,23 +14,23 @@ import pytest
 from click.testing import CliRunner
 
 from cleancut import Client, Participant
-from coordinator.cli.commands.move import move
-from coordinator.cli.commands.store_move import move as store_move
+from coordinator.cli.commands.recovery.move import move
+from coordinator.cli.commands.storage.store_move import move as store_move
 from coordinator.cli.exits import Failure
-from coordinator.cli.own_data import coordinators_in
+from coordinator.cli.sources.coordinator_data import coordinators_in
 from coordinator.config import load_config
 from coordinator.ledger import Ledger
 from coordinator.runtime.disasters import raft_folder
 from coordinator.runtime.service import _open_store
 from participant.logs.parts import PartName
 from participant.logs.segment import CorruptLog
-from participant.runtime.disk.log_files import LogFiles
 from participant.runtime.offline import fleet_move
+from participant.runtime.persistence.disk.log_files import LogFiles
 from protocol.errors import ConfigError, Refused
 from protocol.postgres.cluster import found_cluster
 from protocol.postgres.connection import Connection
 from protocol.storage import connect, open_store
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.moving_program import Add, Buy
 from tests.redis_server import RedisServer, _die_with_parent
 from tests.s3_server import BUCKET, seaweedfs, variables
@@ -187,7 +187,7 @@ def test_a_program_goes_on_after_a_move_that_was_given_up_and_moves_later(shop, 
     (first,) = workers.start(program=PROGRAM, database="", folder=str(shop.folder))
     first.stop()
     with monkeypatch.context() as patch, suppress(TypeError):
-        patch.setattr("coordinator.cli.moving.Move._close_old_place", None)
+        patch.setattr("coordinator.cli.commands.recovery.moving.Move._close_old_place", None)
         run(move, *shop.words)
     (early,) = workers.start(program=PROGRAM, wait=False)
     block_until(lambda: "cleancut move" in early.log.read_text())

@@ -13,8 +13,8 @@ import pytest
 import yaml
 
 from cleancut import BlockingClient, Client
+from coordinator.cli.arguments.settings import NOT_FOR_A_DATABASE
 from coordinator.cli.root import run
-from coordinator.cli.settings import NOT_FOR_A_DATABASE
 from protocol.advice import shell_words
 from protocol.errors import ConfigError, Refused
 from protocol.postgres.cluster import has_table

@@ -10,7 +10,7 @@ import pytest
 
 from cleancut import Client, ConfigError, Participant
 from cleancut.sinks import FileSink
-from participant.runtime.transports.websocket.transport import WebSocketTransport
+from participant.runtime.network.transports.websocket.transport import WebSocketTransport
 from protocol.postgres.cluster import found_cluster, read_cluster
 from protocol.postgres.pool import Pool
 from tests import databases

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from participant import Participant
 from participant.logs.parts import Life
-from participant.runtime.disk.log import Log
-from participant.runtime.ledgers.postgres_ledger import PostgresEffects
+from participant.runtime.persistence.disk.log import Log
+from participant.runtime.persistence.ledgers.postgres_ledger import PostgresEffects
 from protocol.errors import ConfigError, StoreError
 from protocol.outputs.output import FencingToken
 from tests.conformance.test_effect_backends import entry

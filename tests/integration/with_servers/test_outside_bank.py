@@ -7,7 +7,7 @@ import sys
 import aiohttp
 import pytest
 
-from simulations.real.demo.outside import Charge, OutsideBank, audit, read_ledger
+from simulations.processes.demo.outside import Charge, OutsideBank, audit, read_ledger
 
 
 def charge(number, *, order, token="t"):
@@ -45,7 +45,7 @@ async def test_a_charge_is_on_disk_before_it_is_answered(tmp_path):
     """The process is killed right after its answer."""
     ledger = tmp_path / "ledger.jsonl"
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "simulations.real.demo.outside", str(ledger),
+        sys.executable, "-m", "simulations.processes.demo.outside", str(ledger),
         stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
     )  # fmt: skip
     url = json.loads(await process.stdout.readline())["url"]

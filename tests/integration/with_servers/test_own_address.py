@@ -10,10 +10,10 @@ from tests.prerequisites import ROOT, need_namespaces
 
 PROGRAM = """
 import asyncio, json, sys
-from simulations.real.chaos.network import Network
+from simulations.processes.chaos.network import Network
 Network(["c1"])  # This process has 10.77.1.1 towards c1, which has 10.77.1.2.
 from participant.config import ParticipantConfig
-from participant.runtime.build import make_wire
+from participant.runtime.shared.resources import make_wire
 from protocol.keys import ClusterKeys
 
 async def tell(settings):

@@ -7,10 +7,10 @@ import psycopg
 import pytest
 from click.testing import CliRunner
 
-from coordinator.cli.commands.doctor import doctor
-from coordinator.cli.commands.recover import recover
-from coordinator.cli.database_doctor import describe_server
-from participant.runtime.postgres.database import Database
+from coordinator.cli.commands.operations.database_doctor import describe_server
+from coordinator.cli.commands.operations.doctor import doctor
+from coordinator.cli.commands.recovery.recover import recover
+from participant.runtime.persistence.postgres.database import Database
 from protocol.errors import ConfigError, StoreError
 from protocol.postgres.cluster import TABLES, found_cluster, read_cluster
 from protocol.postgres.pool import Pool

@@ -25,9 +25,9 @@ from participant import (
     handler,
     value,
 )
-from participant.runtime.connection.local import LocalControl
-from participant.runtime.transports.memory import MemoryHub, MemoryTransport
-from participant.runtime.transports.websocket.transport import WebSocketTransport
+from participant.runtime.network.connection.local import LocalControl
+from participant.runtime.network.transports.memory import MemoryHub, MemoryTransport
+from participant.runtime.network.transports.websocket.transport import WebSocketTransport
 from protocol.channels.frames import FrameCodec
 from protocol.channels.items import encode_message_item
 from protocol.errors import ConfigError, FencedError, Refused, StoreError

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from participant import EpochCommitted, Lost, Participant
-from participant.runtime.connection import client as control
+from participant.runtime.network.connection import client as control
 from protocol.control.messages import Fenced, Heartbeat, Register, Registered, RegisterRefused, encode_control
 from protocol.control.same_version import WAY_OUT, other_version
 from protocol.errors import ConfigError, FencedError, Refused

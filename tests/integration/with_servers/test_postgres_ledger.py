@@ -13,10 +13,10 @@ from participant.effects.ledger import Claimed, Known
 from participant.effects.shown import cursor
 from participant.logs.inputs import process_message_ids
 from participant.logs.parts import Extent, Life
-from participant.runtime.disk.log import Log
-from participant.runtime.ledgers import postgres_ledger
-from participant.runtime.ledgers.view import LedgerView
-from participant.runtime.postgres import database, step_rows
+from participant.runtime.persistence.disk.log import Log
+from participant.runtime.persistence.ledgers import postgres_ledger
+from participant.runtime.persistence.ledgers.view import LedgerView
+from participant.runtime.persistence.postgres import database, step_rows
 from protocol.errors import FencedError, ObjectCorrupt, Refused, StoreError, Unreachable
 from protocol.outputs.output import FencingToken
 from protocol.postgres.connection import Connection

@@ -5,7 +5,7 @@ import json
 from dataclasses import dataclass
 
 from cleancut import Agent, Context, Participant, handler
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.cli_cluster import CliCluster
 from tests.waiting import until
 

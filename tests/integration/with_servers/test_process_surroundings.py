@@ -9,7 +9,7 @@ from tests.prerequisites import ROOT
 
 FEW_FILES = """
 import asyncio, contextlib, logging, os, resource, socket
-from participant.runtime.transports.websocket import transport as websocket
+from participant.runtime.network.transports.websocket import transport as websocket
 from tests.integration.with_servers.test_transports import Network
 
 async def main():

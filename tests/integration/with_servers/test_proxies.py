@@ -18,11 +18,11 @@ from aiohttp import web
 from coordinator.certificates import make_certificates
 from coordinator.runtime.http.signed_requests import signer
 from participant import Agent, Context, handler
-from participant.runtime.connection.client import ControlClient, WebSocketDialer
-from participant.runtime.connection.watchdog import tell
+from participant.runtime.network.connection.client import ControlClient, WebSocketDialer
+from participant.runtime.network.connection.watchdog import tell
 from protocol.control.messages import RegisterRefused, encode_control
 from protocol.ids import coordinator_id
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.abrupt import AbruptParticipant
 from tests.cli_cluster import COMMAND
 from tests.doc_pages import ROOT, blocks

@@ -22,7 +22,7 @@ from coordinator.runtime.raft.seats import Seat
 from protocol.control.same_version import PROTOCOL_VERSION, WAY_OUT
 from protocol.errors import ConfigError, LimitExceeded, Refused, StoreError, Unreachable, UnsupportedVersion
 from protocol.limits import COMMAND_BYTES_MAX, RAFT_UNKNOWN_CONNECTIONS_MAX
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.integration.raft_process import Ledger, group_configs, tls_files
 from tests.waiting import until
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from participant import CallFailed, CallTimeout
-from participant.runtime.outside import reads
+from participant.runtime.api.ingress import reads
 from tests.integration.in_process.test_reads import EMPTY, History, Say, Talk, TooLong
 from tests.operator_world import shop
 from tests.waiting import until

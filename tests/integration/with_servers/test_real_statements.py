@@ -5,10 +5,10 @@ from contextlib import closing
 import psycopg
 import pytest
 
-from participant.runtime.postgres import database, folder, log_rows
+from participant.runtime.persistence.postgres import database, folder, log_rows
 from protocol.postgres.connection import Connection
-from simulations.storage.step_tables import Failed, Step
-from simulations.storage.tables import Head, Record
+from simulations.world.storage.step_tables import Failed, Step
+from simulations.world.storage.tables import Head, Record
 from tests.conformance.test_statements import (  # noqa: F401 - a fixture, and the test with the `beside` below
     rig,
     test_each_statement_of_the_product_does_what_the_product_relies_on,

@@ -11,13 +11,13 @@ from coordinator.certificates import make_certificates
 from participant import Agent, Context, DidNotHappen, handler, value
 from participant.effects.entries import State
 from participant.effects.ledger import Claimed, Known
-from participant.runtime.ledgers import redis_client
-from participant.runtime.ledgers.redis_ledger import RedisEffects
+from participant.runtime.persistence.ledgers import redis_client
+from participant.runtime.persistence.ledgers.redis_ledger import RedisEffects
 from participant.testing import Cluster
 from protocol.errors import ConfigError, Unreachable
 from protocol.ids import coordinator_id
 from protocol.outputs.output import FencingToken
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.conformance.test_effect_backends import FENCE, LATER, entry
 from tests.redis_server import RedisServer
 

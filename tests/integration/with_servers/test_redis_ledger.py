@@ -6,7 +6,7 @@ import pytest
 import redis
 
 from participant.effects.entries import State
-from participant.runtime.ledgers.redis_ledger import RedisEffects
+from participant.runtime.persistence.ledgers.redis_ledger import RedisEffects
 from tests.conformance.test_effect_backends import *  # noqa: F403 - all of its tests, with the `reopen` below
 from tests.conformance.test_effect_backends import FENCE, NEWER, entry
 from tests.integration.in_process.test_on_demand import CHARGED, NAMES, Hosts, Note

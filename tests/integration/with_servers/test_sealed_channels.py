@@ -11,10 +11,10 @@ import pytest
 from aiohttp import web
 
 from coordinator.cli.root import run
-from participant.runtime.calling.api_link import ApiLink, Entrance
-from participant.runtime.transports.mqtt import MqttSettings, MqttTransport
-from participant.runtime.transports.sealed import _NONCE_BYTES, PairKeys, SealedTransport
-from participant.runtime.transports.websocket.transport import WebSocketTransport
+from participant.runtime.api.calling.api_link import ApiLink, Entrance
+from participant.runtime.network.transports.mqtt import MqttSettings, MqttTransport
+from participant.runtime.network.transports.sealed import _NONCE_BYTES, PairKeys, SealedTransport
+from participant.runtime.network.transports.websocket.transport import WebSocketTransport
 from protocol.channels.addresses import with_key
 from protocol.channels.frames import HEADER_BYTES, FrameCodec
 from protocol.control.hosts import HOST_HEADER, Hosts, hosts_of

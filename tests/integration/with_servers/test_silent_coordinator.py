@@ -3,7 +3,7 @@
 import signal
 from contextlib import asynccontextmanager
 
-from participant.runtime.connection import silence
+from participant.runtime.network.connection import silence
 from tests.abrupt import AbruptParticipant
 from tests.integration.coordinators import CLUSTER, cluster
 from tests.integration.relay import Relay

@@ -12,10 +12,10 @@ import pytest
 
 from participant import Agent, Context, DidNotHappen, Participant, handler, value
 from participant.machine import lease
-from participant.runtime import stand_in
-from participant.runtime.control import retention
-from participant.runtime.disk.processes import FolderProcesses
-from participant.runtime.turn_log.log import TurnLog
+from participant.runtime.cluster.control import retention
+from participant.runtime.execution.turn_log.log import TurnLog
+from participant.runtime.lifecycle import recovery_worker
+from participant.runtime.persistence.disk.processes import FolderProcesses
 from participant.sinks.memory import MemorySink
 from protocol.control.messages import Register, decode_from_coordinator, encode_control
 from protocol.errors import FencedError, SnapshotError
@@ -286,14 +286,14 @@ async def test_no_key_stands_in_unasked_and_a_log_that_nobody_finds_costs_a_roll
 
 
 async def test_a_late_stand_in_leaves_the_log_to_a_participant_that_is_back(tmp_path, log_url, monkeypatch, caplog):
-    run, ordered, is_back = stand_in.StandIns.run, asyncio.Event(), asyncio.Event()
+    run, ordered, is_back = recovery_worker.StandIns.run, asyncio.Event(), asyncio.Event()
 
     async def late(self, order):
         ordered.set()
         await is_back.wait()
         await run(self, order)
 
-    monkeypatch.setattr(stand_in.StandIns, "run", late)
+    monkeypatch.setattr(recovery_worker.StandIns, "run", late)
     async with open_shop(tmp_path, log_url) as shop:
         a = await shop.start("a", "main")
         await shop.start("b")
@@ -323,7 +323,7 @@ async def test_no_key_stands_in_on_the_order_of_another_host(tmp_path, log_url, 
     async def note(*_):
         ordered.set()
 
-    monkeypatch.setattr(stand_in.StandIns, "_obey", note)
+    monkeypatch.setattr(recovery_worker.StandIns, "_obey", note)
     async with open_shop(tmp_path, log_url) as shop:
         a, made = await shop.start("a", "main"), shop.made
         await shop.start("b")

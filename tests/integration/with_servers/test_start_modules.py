@@ -8,7 +8,7 @@ from dataclasses import is_dataclass
 from importlib import import_module
 from pathlib import Path
 
-from simulations.real.demo.cluster import LocalCluster
+from simulations.processes.demo.cluster import LocalCluster
 
 NEVER = {
     *("aiohttp", "aiomqtt", "click", "cloudpickle", "networkx", "numpy", "obstore", "pydantic", "redis", "rich"),
@@ -41,7 +41,9 @@ async def test_a_member_of_a_cluster_loads_no_coordinator_and_no_log_that_it_doe
 def test_a_program_that_runs_alone_loads_no_server(tmp_path):
     for _ in ("a new folder", "one with an epoch"):
         modules = modules_of_a_member(tmp_path / "folder", "turn")
-        assert modules & {*NEVER, "aiohappyeyeballs", "participant.runtime.transports.websocket.opening"} == set()
+        assert (
+            modules & {*NEVER, "aiohappyeyeballs", "participant.runtime.network.transports.websocket.opening"} == set()
+        )
     own = [name for name in modules if name.partition(".")[0] in {"participant", "protocol", "coordinator"}]
     assert len(own) <= OWN_MODULES_MAX, "import what few programs need where it is used"
     classes = [each for name in own for each in vars(import_module(name)).values() if isinstance(each, type)]

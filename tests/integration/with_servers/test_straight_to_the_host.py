@@ -9,8 +9,8 @@ import pytest
 
 from cleancut import Client
 from coordinator.runtime.api import at_host
-from participant.runtime.calling import api_link
-from simulations.real.demo.ports import free_ports
+from participant.runtime.api.calling import api_link
+from simulations.processes.demo.ports import free_ports
 from tests.client_program import Line, Say, Speak, Talker
 from tests.integration.relay import Relay
 from tests.integration.with_servers.test_effect_leases import Ticket, hosts

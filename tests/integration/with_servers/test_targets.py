@@ -153,7 +153,7 @@ async def test_messages_that_are_held_up_block_input_only_for_their_agent(tmp_pa
         await one.ingest("clerk/a", Forward("archive/main", "passes"))
         await until(lambda: archive.texts == ["passes"], "other input goes on")
 
-        monkeypatch.setattr("participant.runtime.outside.backpressure.UNROUTED_BYTES_MAX", 0)
+        monkeypatch.setattr("participant.runtime.api.ingress.backpressure.UNROUTED_BYTES_MAX", 0)
         await one.ingest("archive/other", Note(text))
         await one.wait_idle()
         with pytest.raises(Overloaded, match="see `cleancut doctor`"):

@@ -16,10 +16,10 @@ import msgspec
 import pytest
 
 from participant.runtime.base.pings import Pings
-from participant.runtime.transports import handshake
-from participant.runtime.transports.memory import MemoryHub, MemoryTransport
-from participant.runtime.transports.mqtt import MqttSettings, MqttTransport
-from participant.runtime.transports.websocket.transport import PATH, WebSocketTransport
+from participant.runtime.network.transports import handshake
+from participant.runtime.network.transports.memory import MemoryHub, MemoryTransport
+from participant.runtime.network.transports.mqtt import MqttSettings, MqttTransport
+from participant.runtime.network.transports.websocket.transport import PATH, WebSocketTransport
 from protocol.control.same_version import PROTOCOL_VERSION, WAY_OUT
 from protocol.errors import ConfigError, ForgedFrame
 from protocol.ids import ChannelId, cluster_name, participant_id
@@ -222,7 +222,7 @@ async def test_closing_delivers_what_was_handed_over(network: Network) -> None:
 @pytest.mark.parametrize("network", ["mqtt"], indirect=True)
 @pytest.mark.parametrize("wakes", [True, False])
 async def test_closing_waits_for_a_slow_broker_but_not_for_ever(network: Network, monkeypatch, wakes: bool) -> None:
-    monkeypatch.setattr("participant.runtime.transports.mqtt.CLOSE_SECONDS", 15 if wakes else 0.1)
+    monkeypatch.setattr("participant.runtime.network.transports.mqtt.CLOSE_SECONDS", 15 if wakes else 0.1)
     a, _ = await network.join("a")
     b, b_sink = await network.join("b")
     network.broker._process.send_signal(signal.SIGSTOP)
@@ -385,7 +385,7 @@ async def test_a_peer_that_does_not_read_fills_a_bounded_buffer(sockets: Network
 
 
 async def test_an_attempt_that_the_broker_does_not_answer_leaves_no_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("participant.runtime.transports.mqtt.FIRST_CONNECT_SECONDS", 0.5)
+    monkeypatch.setattr("participant.runtime.network.transports.mqtt.FIRST_CONNECT_SECONDS", 0.5)
     ended = asyncio.Event()
 
     async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -401,7 +401,7 @@ async def test_an_attempt_that_the_broker_does_not_answer_leaves_no_connection(m
 
 
 async def test_a_broker_that_does_not_answer_is_a_configuration_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("participant.runtime.transports.mqtt.FIRST_CONNECT_SECONDS", 0.2)
+    monkeypatch.setattr("participant.runtime.network.transports.mqtt.FIRST_CONNECT_SECONDS", 0.2)
     settings = MqttSettings.from_url("mqtt://127.0.0.1:9")
     transport = MqttTransport(cluster=CLUSTER, participant=participant_id("a"), settings=settings)
     with pytest.raises(ConfigError, match=r"no MQTT broker answers at 127\.0\.0\.1:9"):
@@ -441,7 +441,7 @@ def test_broker_settings_do_not_print_the_password() -> None:
 
 @pytest.fixture
 def quick_pings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("participant.runtime.transports.websocket.transport.PING_SECONDS", 0.1)
+    monkeypatch.setattr("participant.runtime.network.transports.websocket.transport.PING_SECONDS", 0.1)
 
 
 async def test_time_in_which_the_loop_was_held_does_not_count_against_an_answer() -> None:
@@ -495,7 +495,7 @@ async def test_a_connection_that_carries_nothing_any_more_is_replaced(sockets: N
 async def test_a_broker_that_answers_pings_is_kept_and_a_frozen_one_is_left(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("participant.runtime.transports.mqtt.PING_SECONDS", 1.0)
+    monkeypatch.setattr("participant.runtime.network.transports.mqtt.PING_SECONDS", 1.0)
     network = Network("mqtt", tmp_path)
     await network.broker.start()
     async with network.stack:

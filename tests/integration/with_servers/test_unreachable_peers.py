@@ -3,7 +3,7 @@
 import asyncio
 
 from protocol.control.alerts import DISK_FULL, UNREACHABLE_PEER, Alert, Alerts
-from simulations.real.demo.ports import free_ports
+from simulations.processes.demo.ports import free_ports
 from tests.integration.broker import Broker
 from tests.integration.relay import Relay
 from tests.integration.with_servers.test_alerts import cleancut, metrics, told

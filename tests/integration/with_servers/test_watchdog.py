@@ -1,6 +1,6 @@
 """The watchdog process: one for all participants of a process, replaced when it dies, gone with the last of them."""
 
-from participant.runtime.connection.monitor import Monitor
+from participant.runtime.network.connection.monitor import Monitor
 
 
 def report():

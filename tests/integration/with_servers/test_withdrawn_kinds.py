@@ -3,7 +3,7 @@
 import pytest
 
 from cleancut import Agent, Client, Context, Participant, Say, handler
-from coordinator.cli.tokens import awaited_participants
+from coordinator.cli.arguments.id_prefixes import awaited_participants
 from coordinator.ledger import catalogs
 from protocol.errors import Refused
 from tests.waiting import until

@@ -17,7 +17,7 @@ from coordinator.cli.root import run
 from coordinator.leader import rollbacks
 from coordinator.ledger.commands import RollbackCommand
 from participant.agents.steps import drain
-from participant.runtime.steps.gate import Drain
+from participant.runtime.execution.steps.gate import Drain
 from participant.runtime.workspaces import service
 from participant.runtime.workspaces.folder import Folder
 from participant.runtime.workspaces.manager import WorkspaceManager

@@ -11,8 +11,8 @@ from protocol.epochs.packs import PackReader
 from protocol.epochs.tombstones import tombstone
 from protocol.errors import ConfigError
 from protocol.limits import KEPT_EPOCHS_MAX
-from simulations.small.retention.judge import HOUR
-from simulations.small.retention.world import StorageWorld
+from simulations.components.retention.judge import HOUR
+from simulations.components.retention.world import StorageWorld
 
 NONE = Retention(keep_last=0, keep_hourly=0, keep_daily=0)
 TIMES = [

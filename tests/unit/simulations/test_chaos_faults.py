@@ -3,7 +3,7 @@
 from itertools import islice
 from typing import get_args
 
-from simulations.real.chaos.faults import FREEZE_MS, PAUSE_MS, WEIGHTS, NetworkKind, faults, network_rounds
+from simulations.processes.chaos.faults import FREEZE_MS, PAUSE_MS, WEIGHTS, NetworkKind, faults, network_rounds
 
 
 def test_same_seed_draws_the_same_failures():

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from simulations.real.chaos.callers import Records
-from simulations.real.chaos.worker import Line
-from simulations.real.demo.outside import Charge
+from simulations.processes.chaos.callers import Records
+from simulations.processes.chaos.worker import Line
+from simulations.processes.demo.outside import Charge
 
 CALL, INPUT = Line("o1", "r1", "a"), Line("o2", "r2", "b")
 AGAIN = replace(CALL, stamp="c")

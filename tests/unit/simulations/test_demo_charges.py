@@ -1,8 +1,8 @@
 """What the demo makes of the bank's ledger and of a cut."""
 
-from simulations.real.demo.agents import price
-from simulations.real.demo.charges import audit_orders
-from simulations.real.demo.outside import Charge
+from simulations.processes.demo.agents import price
+from simulations.processes.demo.charges import audit_orders
+from simulations.processes.demo.outside import Charge
 
 
 def charged(number, *, receipt="", cents=0):

@@ -6,9 +6,9 @@ import pytest
 
 from coordinator.runtime.participants.alerts import alerts
 from protocol.control.alerts import ASYNC_STANDBY, DEAD_LETTERS, GAP, SUSPENDED, Alert, Alerts
-from simulations.real.chaos.routine.customers import Expected, differences
-from simulations.real.chaos.routine.pager import pages_in
-from simulations.real.chaos.routine.worker import Order
+from simulations.processes.chaos.routine.customers import Expected, differences
+from simulations.processes.chaos.routine.pager import pages_in
+from simulations.processes.chaos.routine.worker import Order
 
 PAID = ["o/deposit 1", "o/balance 1", "o/fee 1"]
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from simulations.real.demo.scripted import Command, Topology, uncovered_sends
+from simulations.processes.demo.scripted import Command, Topology, uncovered_sends
 
 PAIR = Topology(servers={"a": 1, "b": 5}, channels=(("a", "b"), ("b", "a")))
 

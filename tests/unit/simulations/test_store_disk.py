@@ -6,8 +6,8 @@ import pytest
 
 from protocol.errors import ObjectMissing, StoreError
 from protocol.storage.filesystem import FilesystemStore
-from simulations.storage.store_disk import SimulatedDisk
 from simulations.world.prng import stream
+from simulations.world.storage.store_disk import SimulatedDisk
 
 
 def store_on(disk: SimulatedDisk) -> FilesystemStore:

@@ -8,9 +8,9 @@ from protocol.storage.repair import put_content
 from simulations.cluster.cluster import SimulatedCluster
 from simulations.cluster.stores import ProcessStore
 from simulations.options import Options
-from simulations.storage.store_rot import HOWS, damaged
 from simulations.world.event_queue import SECOND
 from simulations.world.prng import stream
+from simulations.world.storage.store_rot import HOWS, damaged
 from simulations.world.trace import Trace
 
 DATA = b"what a participant has written, and means" * 20

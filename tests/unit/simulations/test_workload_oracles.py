@@ -9,7 +9,7 @@ from simulations.oracles.delivery.effects import check_recorded
 from simulations.oracles.delivery.memory import check_bound, check_sums
 from simulations.oracles.stored.chunks import ChunkLedger
 from simulations.oracles.stored.growth import OVERLAYS, Part, judge_growth
-from simulations.workloads.outside.tools import Effects, Position
+from simulations.workloads.external.tools import Effects, Position
 from simulations.workloads.pipeline import MAGIC, Parcel, Sink, padding_of
 from simulations.world.violations import Violation
 from tests.agents_world import AgentWorld

@@ -208,7 +208,7 @@ def test_a_bug_of_ours_is_a_sentence_and_with_debug_a_traceback(
     def broken(_method: str, _path: str) -> Answer:
         raise AssertionError("not asked")
 
-    monkeypatch.setattr("coordinator.cli.client.Client.read", broken)
+    monkeypatch.setattr("coordinator.cli.sources.client.Client.read", broken)
     ended = ask("status")
     assert ended.code == 1
     assert "CLEANCUT_DEBUG=1" in ended.err

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coordinator.cli.commands.effects_bulk import Filter
+from coordinator.cli.commands.agents.steps_bulk import Filter
 from participant.effects.entries import in_step
 
 ROW = {

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from coordinator.cli import client
+from coordinator.cli.sources import client
 from tests.operator_world import log_turns
 from tests.unit.coordinator.cli.fake_api import Answer, Cli, FakeApi, error
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from coordinator.cli.commands.events import parsed
+from coordinator.cli.commands.operations.events import parsed
 from coordinator.cli.exits import Failure
 from tests.unit.coordinator.cli.fake_api import Answer, Cli, FakeApi
 

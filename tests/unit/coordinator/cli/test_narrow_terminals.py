@@ -2,8 +2,8 @@
 
 import pytest
 
-from coordinator.cli.layout import table, width_of
-from coordinator.cli.output import safe
+from coordinator.cli.display.layout import table, width_of
+from coordinator.cli.display.output import safe
 
 ONE, TWO = "abcd" + "1" * 28, "abcd" + "2" * 28
 REASON = f"nobody knows whether the bank has charged it, so settle {TWO}"

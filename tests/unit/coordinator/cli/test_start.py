@@ -77,7 +77,17 @@ def refusing():
 @pytest.mark.parametrize(
     ("argument", "unwanted"),
     [
-        ("--help", {"dataclasses", "json", "pathlib", "shutil", "coordinator.cli.output", "coordinator.cli.settings"}),
+        (
+            "--help",
+            {
+                "dataclasses",
+                "json",
+                "pathlib",
+                "shutil",
+                "coordinator.cli.display.output",
+                "coordinator.cli.arguments.settings",
+            },
+        ),
         ("status", {*HEAVY} - {"http.client", "ssl"}),
     ],
 )

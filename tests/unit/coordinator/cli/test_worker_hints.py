@@ -2,7 +2,7 @@
 
 import pytest
 
-from coordinator.cli.client import Client, NoAnswer
+from coordinator.cli.sources.client import Client, NoAnswer
 
 
 @pytest.mark.parametrize(("asked", "advice"), [(True, "--timeout"), (False, "workers' network")])

@@ -2,7 +2,7 @@
 
 import json
 
-from coordinator.cli.kinds import RENAME
+from coordinator.cli.arguments.parameter_types import RENAME
 from coordinator.ledger import Ledger, RegisterCommand, encode_command, parse_result
 from tests.coordinator_world import RECOVERING, World
 from tests.unit.coordinator.leader.test_rollbacks import commit, recovered

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from simulations.real.demo.cluster import LocalCluster
+from simulations.processes.demo.cluster import LocalCluster
 
 PROGRAM = """
 import asyncio, gc, signal, sys

@@ -9,8 +9,8 @@ from participant.agents import context as context_module
 from participant.agents.agent import Agent, handler
 from participant.agents.context import Context
 from participant.agents.failures.policies import DeadLetter, DeadLettered
-from participant.agents.host import decode_envelope
-from participant.agents.messages import child_id
+from participant.agents.hosting.host import decode_envelope
+from participant.agents.messaging.messages import child_id
 from protocol.errors import IllegalName, LimitExceeded, LocalProtocolError, Unsavable
 from protocol.limits import MESSAGE_BYTES_MAX
 from tests.agents_world import AgentWorld

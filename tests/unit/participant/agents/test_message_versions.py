@@ -10,7 +10,7 @@ import pydantic
 import pytest
 
 from participant.agents.agent import Agent, handler
-from participant.agents.messages import MessageRegistry, message
+from participant.agents.messaging.messages import MessageRegistry, message
 from participant.agents.versions.catalog import decode_catalog
 from participant.agents.versions.policy import MessageVersions
 from participant.logs.inputs import check_same, digests_with

@@ -10,7 +10,7 @@ import pytest
 
 from participant.agents.agent import Agent, handler
 from participant.agents.failures.policies import DeadLetter, RetryAfter
-from participant.agents.migrations import SavedField, migration
+from participant.agents.persistence.migrations import SavedField, migration
 from participant.agents.versions.catalog import encode_catalog
 from participant.agents.versions.policy import MessageVersions
 from participant.snapshots.loading import load_agent

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
-from participant.agents.messages import MessageRegistry
+from participant.agents.messaging.messages import MessageRegistry
 from participant.agents.versions.policy import Mismatch
 from protocol.envelope import Envelope
 from protocol.epochs.dead_letters import Letter

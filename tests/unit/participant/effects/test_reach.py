@@ -13,9 +13,9 @@ from participant.effects.reach import (
     shown,
     unnamed,
 )
-from participant.runtime.disk.folder import Life, LocalFolder
-from participant.runtime.disk.turn_base import TurnBase, read_base, write_base
-from participant.runtime.ledgers.local_ledger import LATE_FILE, LOG_NAME, NAME_FILE, LocalEffects
+from participant.runtime.persistence.disk.folder import Life, LocalFolder
+from participant.runtime.persistence.disk.turn_base import TurnBase, read_base, write_base
+from participant.runtime.persistence.ledgers.local_ledger import LATE_FILE, LOG_NAME, NAME_FILE, LocalEffects
 from protocol.errors import StoreError
 from protocol.limits import LEDGERS_CARRIED_MAX
 from protocol.outputs.output import FencingToken

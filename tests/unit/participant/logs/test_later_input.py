@@ -2,8 +2,8 @@
 
 import pytest
 
-from participant.agents.cancelling import why_left_out
-from participant.agents.messages import encode_envelope
+from participant.agents.hosting.cancelling import why_left_out
+from participant.agents.messaging.messages import encode_envelope
 from participant.logs.inputs import InputRecord, JoinRecord, MarkRecord, TokensRecord
 from participant.logs.later_input import Sieve, cuts_in, later_inputs
 from protocol.calls import SIGNAL

@@ -19,10 +19,10 @@ from participant.logs.turns.records import (
     encode_record,
 )
 from participant.logs.turns.replay import Replay
-from participant.runtime.disk.folder import Life
-from participant.runtime.disk.log import Log
-from participant.runtime.disk.log_files import LogFiles
-from participant.runtime.turn_log.file import TurnLogFile
+from participant.runtime.execution.turn_log.file import TurnLogFile
+from participant.runtime.persistence.disk.folder import Life
+from participant.runtime.persistence.disk.log import Log
+from participant.runtime.persistence.disk.log_files import LogFiles
 from participant.state.changes import LIST_EDITS, NOTHING
 from protocol.errors import RecoveryError
 from protocol.system.files import FolderFiles

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from participant import migration
-from participant.agents import logged_state
+from participant.agents.persistence import logged_state
 from participant.logs.turns.records import TurnRecord, decode_records, encode_record
 from participant.logs.turns.replay import BrokenLog
 from protocol.errors import RecoveryError

@@ -5,8 +5,8 @@ import faulthandler
 import pytest
 
 from participant.agents.failures.deaths import CRASHED, KILLED, UNKNOWN
-from participant.runtime.user_code import cause_of_death
-from participant.runtime.user_code.cause_of_death import FILE, CauseOfDeath
+from participant.runtime.shared.user_code import cause_of_death
+from participant.runtime.shared.user_code.cause_of_death import FILE, CauseOfDeath
 
 
 @pytest.fixture

@@ -2,7 +2,7 @@
 
 import pytest
 
-from participant.runtime.postgres.gone_logs import Left
+from participant.runtime.persistence.postgres.gone_logs import Left
 from protocol.restore.ancestry import Ancestry
 
 

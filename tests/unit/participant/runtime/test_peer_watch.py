@@ -3,7 +3,7 @@
 import logging
 from types import SimpleNamespace
 
-from participant.runtime.transports.peer_watch import PeerWatch
+from participant.runtime.network.transports.peer_watch import PeerWatch
 from protocol.limits import ALERTS_LISTED_MAX, PEER_SILENT_LOOKS
 from protocol.members import Member
 

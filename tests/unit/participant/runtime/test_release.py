@@ -1,6 +1,6 @@
 """Pauses between a host's attempts to hand shards over."""
 
-from participant.runtime.hosting.release import next_pause
+from participant.runtime.cluster.hosting.release import next_pause
 
 
 def attempts_in_a_day(*, released: bool) -> int:

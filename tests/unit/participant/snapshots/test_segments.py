@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from participant.agents.agent import Agent
-from participant.agents.host import AgentHost
-from participant.agents.messages import MessageRegistry
+from participant.agents.hosting.host import AgentHost
+from participant.agents.messaging.messages import MessageRegistry
 from participant.snapshots.packing import ChunkWriter, EncodingLimits
 from participant.snapshots.segments import encode_cell
 from participant.state.fields import keyed

@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 
-from coordinator.cli import offline
 from coordinator.cli.exits import Failure
+from coordinator.cli.sources import offline
 from protocol.epochs.digests import digest, manifest_key
 from protocol.epochs.documents import decode_manifest, sign_manifest
 from protocol.epochs.tombstones import TOMBSTONE_BYTES_MAX, decode_tombstone, is_forsaken, tombstone

@@ -4,9 +4,9 @@ import pytest
 
 from coordinator.runtime.raft.pinned import Member, next_index_of
 from protocol.errors import RemoteProtocolError
-from simulations.small.raft.members import GuardedMember
-from simulations.small.raft.prng import Prng
-from simulations.storage.log_disk import SimulatedFiles
+from simulations.components.raft.members import GuardedMember
+from simulations.components.raft.prng import Prng
+from simulations.world.storage.log_disk import SimulatedFiles
 
 NAMES = ["c1", "c2", "c3"]
 LEADER = Member("c2")

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from coordinator.runtime.raft.journal import JOURNAL_NAME, CorruptJournal, DurableJournal, JournalPoisoned
 from protocol.errors import StoreError
 from protocol.system.files import FolderFiles
-from simulations.small.raft.prng import Prng
-from simulations.storage.log_disk import ProcessDied, SimulatedFiles
+from simulations.components.raft.prng import Prng
+from simulations.world.storage.log_disk import ProcessDied, SimulatedFiles
 
 IDENTITY = {"cluster": "demo", "coordinator": "c1", "format": 1, "members": ["c1", "c2", "c3"]}
 

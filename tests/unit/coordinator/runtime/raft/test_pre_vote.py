@@ -6,7 +6,7 @@ import pytest
 
 from coordinator.runtime.raft import pinned
 from coordinator.runtime.raft.messages import encode_frame
-from simulations.small.raft.world import ROUND_SECONDS, Options, World, simulated_library
+from simulations.components.raft.world import ROUND_SECONDS, Options, World, simulated_library
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from simulations.small.raft.world import Options, World, simulated_library
+from simulations.components.raft.world import Options, World, simulated_library
 
 
 @pytest.fixture

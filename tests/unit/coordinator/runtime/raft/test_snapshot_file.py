@@ -16,9 +16,9 @@ from coordinator.runtime.raft.snapshot_file import (
     read_snapshot,
 )
 from protocol.errors import StoreError
-from simulations.small.raft.members import GuardedMember
-from simulations.small.raft.prng import Prng
-from simulations.storage.log_disk import SimulatedFiles
+from simulations.components.raft.members import GuardedMember
+from simulations.components.raft.prng import Prng
+from simulations.world.storage.log_disk import SimulatedFiles
 
 IDENTITY = {"cluster": "simulated", "coordinator": "c1", "format": 1, "members": ["c1", "c2", "c3"]}
 NAMES = ["c1", "c2", "c3"]

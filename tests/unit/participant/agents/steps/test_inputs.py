@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 import pytest
 
 from cleancut.adapters.inputs import input_of
+from participant.agents.replay.history import Made, Traits
 from participant.agents.steps.matching import Matcher
-from participant.agents.trail import Made, Traits
 from tests.unit.participant.agents.steps.test_matching import call, pay
 
 

@@ -2,10 +2,10 @@
 
 import functools
 
+from participant.agents.replay.history import Made, Traits
 from participant.agents.steps.matching import Matcher, is_twin
 from participant.agents.steps.options import step_call
 from participant.agents.steps.rules import EVERYTHING, TurnSteps
-from participant.agents.trail import Made, Traits
 
 
 def pay(cents):

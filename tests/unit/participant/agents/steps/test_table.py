@@ -4,6 +4,7 @@ import msgspec
 import pytest
 
 from participant.agents.failures.failed_steps import next_round
+from participant.agents.replay.history import Traits, encode
 from participant.agents.steps import table
 from participant.agents.steps.options import ask_call, step_call
 from participant.agents.steps.rules import EVERYTHING, REFUSE, StepDiverged, StepUndecided, TurnSteps, finished_of
@@ -25,7 +26,6 @@ from participant.agents.steps.table import (
     before_commit,
     decide,
 )
-from participant.agents.trail import Traits, encode
 from participant.effects.entries import Entry, State
 from participant.effects.ledger import Known
 from protocol.control.gaps import Gap

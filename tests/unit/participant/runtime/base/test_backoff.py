@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from participant.runtime.base.backoff import LONG_SECONDS, Backoff
-from participant.runtime.connection import client as control
+from participant.runtime.network.connection import client as control
 from protocol.control.messages import RegisterRefused, encode_control
 from protocol.limits import LEASE_NS, RECONNECT_NS
 

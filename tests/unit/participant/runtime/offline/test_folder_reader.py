@@ -11,10 +11,10 @@ from participant.effects.entries import Entry, Kind, State
 from participant.logs.parts import PartName, Stretch
 from participant.logs.recovery import LogIdentity
 from participant.logs.segment import segment_name
-from participant.runtime.disk.folder import Life, LocalFolder
-from participant.runtime.disk.log_files import LogFiles
-from participant.runtime.ledgers.local_ledger import LocalEffects
 from participant.runtime.offline import folder_reader
+from participant.runtime.persistence.disk.folder import Life, LocalFolder
+from participant.runtime.persistence.disk.log_files import LogFiles
+from participant.runtime.persistence.ledgers.local_ledger import LocalEffects
 from protocol.errors import ObjectCorrupt, StoreError
 from protocol.outputs.output import FencingToken
 from protocol.system.files import FolderFiles

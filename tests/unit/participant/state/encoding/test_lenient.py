@@ -10,7 +10,7 @@ import pydantic
 import pytest
 
 from participant.agents.agent import Agent
-from participant.agents.messages import encode_payload
+from participant.agents.messaging.messages import encode_payload
 from participant.agents.steps.rules import encode_result
 from participant.state.encoding.schema import Schema
 from protocol.epochs.contents import decode_value

@@ -1,0 +1,74 @@
+"""The options that say where the cluster is. `coordinator.cli.arguments.settings` reads them; ``cleancut --help`` needs only this."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
+
+import click
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+PLACE_DEFAULT: Final = "127.0.0.1:7400"
+TIMEOUT_DEFAULT: Final = 10.0
+
+
+def _to_path(_context: click.Context, _option: click.Parameter, text: str | None) -> Path | None:
+    """In place of ``path_type=Path``: to import pathlib would be a tenth of ``--help``."""
+    from pathlib import Path
+
+    if text is not None and text.startswith(("postgres:/", "postgresql:/")):
+        raise click.BadParameter("this is the URL of a database: give it to --database")
+    return None if text is None else Path(text)
+
+
+def cluster_options(function: Callable[P, R]) -> Callable[P, R]:
+    """The options, for a function that takes them by name."""
+    decorators = (
+        click.option(
+            "--coordinators",
+            metavar="HOST:PORT,...",
+            help=f"Coordinators' API addresses [CLEANCUT_COORDINATORS; {PLACE_DEFAULT}].",
+        ),
+        click.option(
+            "--dir",
+            "folder",
+            type=click.Path(),
+            callback=_to_path,
+            help="Folder of a program, of `keys init` or of a demo [CLEANCUT_DIR].",
+        ),
+        click.option("--database", metavar="URL", help="The workers' PostgreSQL [CLEANCUT_DATABASE]."),
+        click.option(
+            "--secret-file",
+            type=click.Path(),
+            callback=_to_path,
+            help="The cluster's secret; the token derives from it [CLEANCUT_SECRET_FILE].",
+        ),
+        click.option(
+            "--token",
+            "--token-file",
+            "token_file",
+            type=click.Path(),
+            callback=_to_path,
+            help="File that holds a bearer token [CLEANCUT_TOKEN_FILE].",
+        ),
+        click.option(
+            "--ca",
+            type=click.Path(),
+            callback=_to_path,
+            help="Authority that https:// coordinators' certificates are checked against [CLEANCUT_CA].",
+        ),
+        click.option(
+            "--timeout",
+            type=click.FloatRange(min=0, min_open=True, max=86_400),
+            help=f"Seconds to wait for an answer [{TIMEOUT_DEFAULT:.0f}].",
+        ),
+        click.option("--json", "as_json", is_flag=True, help="One JSON document on standard output, nothing else."),
+    )
+    for decorate in reversed(decorators):
+        function = decorate(function)
+    return function

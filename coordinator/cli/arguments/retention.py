@@ -1,0 +1,63 @@
+"""The rules of retention as options and in words, for ``policy`` and ``store gc``."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import click
+
+from coordinator.cli.arguments.parameter_types import DURATION
+from coordinator.cli.display.output import span
+from protocol.limits import KEPT_EPOCHS_MAX, KEPT_EPOCHS_MIN
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+F = TypeVar("F", bound="Callable[..., Any]")
+
+_PERIODS: Final = {
+    "hourly": "hours (24)",
+    "daily": "days (7)",
+    "weekly": "weeks",
+    "monthly": "months",
+    "yearly": "years",
+}
+
+
+def keep_options(command: F) -> F:
+    """Add the options. They reach the command under the API's names."""
+    count = click.IntRange(0, KEPT_EPOCHS_MAX)
+    options = (
+        click.option("--keep-last", type=count, help="Keep so many newest epochs (100); two are always kept."),
+        *(
+            click.option(f"--keep-{rule}", type=count, help=f"Keep the last epoch of each of so many {unit}; 0: off.")
+            for rule, unit in _PERIODS.items()
+        ),
+        click.option(
+            "--keep-within", "keep_within_ms", type=DURATION, help="Keep all epochs this close to the newest; 0s: off."
+        ),
+        click.option("--keep-all", is_flag=True, default=None, help="Remove no epoch, until another rule is set."),
+    )
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+def given_rules(options: Mapping[str, int | None]) -> dict[str, int]:
+    """Those of the options that were given."""
+    given = {name: value for name, value in options.items() if value is not None}
+    if "keep_all" in given and len(given) > 1:
+        raise click.UsageError("--keep-all switches the other --keep rules off: give one or the other")
+    return given
+
+
+def rules_in_words(policy: Mapping[str, Any]) -> str:
+    """What a policy keeps."""
+    if policy.get("keep_all", True):
+        return "all epochs, so the store grows; `cleancut policy set --keep-last 100` bounds it"
+    words = [f"last {max(policy['keep_last'], KEPT_EPOCHS_MIN)}"]
+    words += [f"{policy[f'keep_{rule}']} {rule}" for rule in _PERIODS if policy[f"keep_{rule}"]]
+    if within := policy["keep_within_ms"]:
+        many = within > KEPT_EPOCHS_MAX * policy["interval_ms"]
+        words.append(f"all within {span(within)}" + (f" (but at most {KEPT_EPOCHS_MAX:,} epochs)" if many else ""))
+    return ", ".join([*words, "savepoints"])

@@ -1,0 +1,214 @@
+"""``cleancut dead-letters list | show | retry | drop`` and ``cleancut agent resume | forget``: what a person decides."""
+
+from __future__ import annotations
+
+import json
+import sys
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordinator.cli.arguments.command_line import runnable
+from coordinator.cli.arguments.id_prefixes import row_of, whole_tokens
+from coordinator.cli.arguments.parameter_types import AGENT
+from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.commands.agents.steps import WORD_SECONDS, task_command, tell_more, tell_unanswered
+from coordinator.cli.display.output import (
+    field,
+    items,
+    moment,
+    note,
+    plural,
+    print_json,
+    print_pairs,
+    print_table,
+    safe,
+    say,
+)
+from coordinator.cli.exits import Exit, Failure
+from coordinator.cli.sources.stopped import Stopped
+
+if TYPE_CHECKING:
+    from coordinator.cli.arguments.settings import Session
+    from protocol.ids import AgentId
+
+MESSAGE_CHARACTERS_MAX: Final = 50
+
+_ids = click.argument("ids", nargs=-1, metavar="[ID]...")
+_agent = click.option("--agent", type=AGENT, metavar="KIND/NAME", help="Those of this agent.")
+_all = click.option("--all", "everything", is_flag=True, help="Those of all agents.")
+
+
+@click.group(name="dead-letters")
+def dead_letters() -> None:
+    """Messages that could not be handled. Their agents keep them until somebody retries or drops them.
+
+    A unique beginning of an id is enough.
+    """
+
+
+@dead_letters.command(name="list")
+@_agent
+@click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="At most so many.")
+@click.option("--before", metavar="CURSOR", help="Only older ones; the cursor stands in the answer before.")
+@looks_at_cluster
+def list_letters(session: Session, *, agent: AgentId | None, limit: int, before: str | None) -> None:
+    """Dead letters with their ids and reasons, newest first."""
+    if session.stopped_local is None:
+        document = session.client.get("dead-letters", query={"agent": agent, "limit": limit, "before": before})
+    else:
+        stopped = Stopped(session, session.stopped_local)
+        document = stopped.dead_letters(agent=agent or "", before=before or "", limit=limit)
+    rows = items(document, "dead_letters")
+    if session.as_json:
+        print_json(document)
+    elif rows:
+        print_table(
+            ("ID", "AGENT", "TASK", "FROM", "PUT ASIDE", "ATTEMPTS", "MESSAGE", "REASON"),
+            [
+                (
+                    field(each, "id"),
+                    field(each, "agent"),
+                    field(each, "task"),
+                    field(each, "source"),
+                    moment(field(each, "at_ms")),
+                    field(each, "attempts"),
+                    _message(each),
+                    field(each, "reason"),
+                )
+                for each in rows
+            ],
+            numbers=("ATTEMPTS",),
+            spare=("ATTEMPTS", "FROM", "PUT ASIDE", "TASK"),
+        )
+        if sys.stdout.isatty():
+            note(f"the first, with its traceback: `cleancut dead-letters show {rows[0]['id']}`")
+        tell_more(document)
+    else:
+        say("no dead letters")
+    tell_unanswered(document)
+
+
+@dead_letters.command()
+@click.argument("identity", metavar="ID")
+@looks_at_cluster
+def show(session: Session, *, identity: str) -> None:
+    """One dead letter, with its message, its task and the traceback of its last attempt."""
+    (identity,) = whole_tokens(session, "dead-letters", [identity])
+    if (row := row_of(session, "dead-letters", identity)) is None:
+        problem, hint = f"no dead letter {identity} is listed", "see `cleancut dead-letters list`"
+        raise Failure(Exit.NOT_FOUND, problem, hint, code="no-dead-letter")
+    if session.as_json:
+        print_json(row)
+        return
+    print_pairs(
+        [
+            ("agent", row["agent"]),
+            ("message", f"{row['type']} {json.dumps(row['body'], ensure_ascii=False)} from {row['source']}"),
+            ("put aside", f"{moment(row['at_ms'])}, after {plural(row['attempts'], 'attempt')}"),
+            ("reason", row["reason"]),
+            ("task", field(row, "task") and runnable(task_command(row["task"]))),
+            ("try again", runnable(f"`cleancut dead-letters retry {identity}`")),
+        ]
+    )
+    if traceback := field(row, "traceback"):
+        click.echo("".join(f"\n  {safe(line, scripts=True)}" for line in traceback.split("\n")))
+
+
+@dead_letters.command()
+@_ids
+@_agent
+@_all
+@looks_at_cluster
+def retry(session: Session, *, ids: tuple[str, ...], agent: AgentId | None, everything: bool) -> None:
+    """Give dead letters to their agents again, oldest first.
+
+    Each has all its attempts again. Steps that it has finished are not done twice.
+    """
+    _decide(session, "retry", "retried", _chosen(ids, agent, everything=everything))
+
+
+@dead_letters.command()
+@_ids
+@_agent
+@_all
+@looks_at_cluster
+def drop(session: Session, *, ids: tuple[str, ...], agent: AgentId | None, everything: bool) -> None:
+    """Delete dead letters. They are never handled."""
+    _decide(session, "drop", "dropped", _chosen(ids, agent, everything=everything))
+
+
+@click.command()
+@click.argument("name", type=AGENT, metavar="AGENT")
+@looks_at_cluster
+def resume(session: Session, *, name: AgentId) -> None:
+    """Start a stopped agent again.
+
+    It begins with the message that it stopped at. If that still fails, it stops again.
+    """
+    document = session.client.call(
+        "POST", "agents", *name.split("/", 1), "resume", body={}, timeout=session.given.timeout or WORD_SECONDS
+    )
+    done = f"{name} is resumed" if field(document, "resumed") else f"{name} is not stopped; nothing was done"
+    _tell(session, document, done)
+
+
+@click.command()
+@click.argument("name", type=AGENT, metavar="AGENT")
+@looks_at_cluster
+def forget(session: Session, *, name: AgentId) -> None:
+    """Delete an agent on demand.
+
+    Its state, timers, mailbox and dead letters go, and a running turn is undone. Older epochs have it until they are removed. The next
+    message begins a new one.
+    """
+    # Said twice, it could end the next agent of this name.
+    document = session.client.call(
+        "POST",
+        "agents",
+        *name.split("/", 1),
+        "forget",
+        body={},
+        repeatable=False,
+        timeout=session.given.timeout or WORD_SECONDS,
+    )
+    if not field(document, "forgotten") and field(document, "durable"):
+        raise Failure(Exit.NOT_FOUND, f"there is no agent {name}", "see `cleancut agent list`", code="no-agent")
+    _tell(session, document, f"{name} is forgotten" if field(document, "forgotten") else f"there is no agent {name}")
+
+
+def _chosen(ids: tuple[str, ...], agent: AgentId | None, *, everything: bool) -> dict[str, Any]:
+    if not (ids or agent or everything) or (ids and everything):
+        raise click.UsageError("say which: ids from `cleancut dead-letters list`, or --agent KIND/NAME, or --all")
+    return {name: value for name, value in (("ids", list(ids)), ("agent", agent), ("all", everything)) if value}
+
+
+def _decide(session: Session, verb: str, done: str, body: dict[str, Any]) -> None:
+    if "ids" in body:
+        body["ids"] = whole_tokens(session, "dead-letters", body["ids"], agent=body.get("agent"))
+    document = session.client.call(
+        "POST", "dead-letters", verb, body=body, repeatable=False, timeout=session.given.timeout or WORD_SECONDS
+    )
+    _tell(session, document, f"{done} {plural(field(document, 'count'), 'dead letter')}")
+    unknown, silent = items(document, "unknown"), items(document, "unanswered")
+    if silent:
+        named = "; ".join(f"{field(each, 'participant')}: {field(each, 'why')}" for each in silent)
+        hint = "see `cleancut dead-letters list` when they are back"
+        raise Failure(Exit.FAILED, f"not all have answered: {named}", hint, code="unanswered", shown=session.as_json)
+    if unknown:
+        problem, hint = f"there is no dead letter {', '.join(unknown)}", "see `cleancut dead-letters list`"
+        raise Failure(Exit.NOT_FOUND, problem, hint, code="no-dead-letter", shown=session.as_json)
+
+
+def _tell(session: Session, document: object, done: str) -> None:
+    if session.as_json:
+        print_json(document)
+    else:
+        say(done)
+    if not field(document, "durable"):
+        note("cleancut: this is not saved yet: a crash before the next epoch undoes it; see `cleancut status`")
+
+
+def _message(row: object) -> str:
+    text = f"{field(row, 'type')} {json.dumps(field(row, 'body'), ensure_ascii=False)}"
+    return text if len(text) <= MESSAGE_CHARACTERS_MAX else f"{text[: MESSAGE_CHARACTERS_MAX - 3]}..."

@@ -1,0 +1,105 @@
+"""``cleancut questions list | answer``: what agents ask of people."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING
+
+import click
+
+from coordinator.cli.arguments.id_prefixes import whole_tokens
+from coordinator.cli.arguments.parameter_types import AGENT
+from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.commands.agents.steps import WORD_SECONDS, parse_json, tell_more, tell_task, tell_unanswered
+from coordinator.cli.display.output import field, items, moment, print_json, print_table, say, span
+from coordinator.cli.sources.local import local_option, reader
+from coordinator.cli.sources.stopped import Stopped
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from coordinator.cli.arguments.settings import Session
+    from protocol.ids import AgentId
+
+
+@click.group()
+def questions() -> None:
+    """Questions of agents that wait for an answer."""
+
+
+@questions.command(name="list")
+@click.option("--agent", type=AGENT, metavar="KIND/NAME", help="Only this agent's.")
+@click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="At most so many.")
+@click.option("--before", metavar="CURSOR", help="Only older ones; the cursor stands in the answer before.")
+@local_option
+@looks_at_cluster
+def list_questions(
+    session: Session, *, agent: AgentId | None, limit: int, before: str | None, local: Path | None
+) -> None:
+    """Open questions with their tokens, newest first."""
+    if local is None and session.stopped_local is not None:
+        stopped = Stopped(session, session.stopped_local)
+        document = stopped.steps("questions", agent=agent or "", before=before or "", limit=limit)
+    elif local is not None:
+        document = reader().questions_page(local, agent=agent or "", before=before or "", limit=limit)
+        rows = items(document, "questions")
+        document["before"] = field(rows[-1], "cursor") if rows and document["more"] else None
+    else:
+        document = session.client.get("questions", query={"agent": agent, "limit": limit, "before": before})
+    if session.as_json:
+        print_json(document)
+    else:
+        rows = items(document, "questions")
+        if rows:
+            print_table(
+                ("TOKEN", "AGENT", "TASK", "ASKED", "EXPIRES IN", "QUESTION"),
+                [
+                    (
+                        field(each, "token"),
+                        field(each, "agent"),
+                        field(each, "task"),
+                        moment(field(each, "claimed_at_ms")),
+                        span(field(each, "expires_in_ms")),
+                        _text(field(each, "question")),
+                    )
+                    for each in rows
+                ],
+                spare=("ASKED", "TASK"),
+            )
+            tell_task(rows)
+        else:
+            say("no question is open")
+        tell_more(document)
+    tell_unanswered(document)
+
+
+@questions.command()
+@click.argument("token")
+@click.argument("answer", metavar="JSON")
+@looks_at_cluster
+def answer(session: Session, *, token: str, answer: str) -> None:
+    """Answer a question with a JSON value: true, 12, '"yes"', '{"cents": 5}'.
+
+    The first answer counts. Another one is refused, and so is one that comes after the question has expired.
+    A unique beginning of TOKEN is enough.
+    """
+    value = parse_json("the answer", answer)
+    (token,) = whole_tokens(session, "questions", [token])
+    document = session.client.call(
+        "POST",
+        "questions",
+        token,
+        "answer",
+        body={"answer": value},
+        timeout=session.given.timeout or WORD_SECONDS,
+    )
+    if session.as_json:
+        print_json(document)
+        return
+    row = field(document, "question")
+    again = "had this answer already" if field(document, "duplicate") else "has its answer"
+    say(f"{field(row, 'agent')} {again}: {_text(field(row, 'question'))}")
+
+
+def _text(question: object) -> str:
+    return question if isinstance(question, str) else json.dumps(question, ensure_ascii=False)

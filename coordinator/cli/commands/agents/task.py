@@ -1,0 +1,184 @@
+"""``cleancut task``: finds tasks, and shows all that came of one input."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from coordinator.cli.arguments.command_line import runnable
+from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.commands.agents.history import HISTORY_SECONDS
+from coordinator.cli.commands.agents.steps import tell_more, tell_unanswered
+from coordinator.cli.display.output import items, moment, note, plural, print_json, print_table, say, span
+from coordinator.cli.display.turns import details, headline, stopped_lookup, usage
+from coordinator.cli.exits import Exit, Failure
+from protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from coordinator.cli.arguments.settings import Session
+
+_INDENTS_MAX = 20
+"""A chain of a thousand messages would otherwise leave the screen."""
+
+
+@click.group()
+def task() -> None:
+    """All that came of one input."""
+
+
+@task.command(name="list")
+@click.option(
+    "--state",
+    type=click.Choice(("running", "waiting", "failed", "cancelled", "undone", "done")),
+    help="Only these. A task is waiting if it needs a person's answer or decision.",
+)
+@click.option("--kind", metavar="KIND", help="Only those that have reached an agent of this kind.")
+@click.option("--prefix", metavar="TEXT", help="Only those whose token begins so.")
+@click.option("--label", "labels", multiple=True, metavar="NAME=VALUE", help="Only those with this label. Repeatable.")
+@click.option(
+    "--since", metavar="TIME", help='Only those with a turn since then: today, 14:00, 2h, "2026-03-01 14:00".'
+)
+@click.option("--until", metavar="TIME", help="Only those with a turn until then.")
+@click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="At most so many.")
+@click.option("--before", metavar="CURSOR", help="Only older ones; the cursor stands in the answer before.")
+@looks_at_cluster
+def list_command(
+    session: Session,
+    *,
+    labels: tuple[str, ...],
+    since: str | None,
+    until: str | None,
+    before: str | None,
+    **filters: object,
+) -> None:
+    """Tasks with their states, the one that changed last first."""
+    query = {name: str(value) for name, value in filters.items() if value}
+    times = {name: _time_ms(name, text) for name, text in (("since", since), ("until", until)) if text is not None}
+    query |= {f"{name}_ms": str(value) for name, value in times.items()} | ({"before": before} if before else {})
+    for name, equals, value in (each.partition("=") for each in labels):
+        if not equals or query.setdefault(f"label.{name.lower()}", value) != value:
+            raise click.UsageError(f"--label {name}: give one value for it, as in --label customer=ann")
+    if (lookup := stopped_lookup(session, "", task=True)) is not None:
+        import msgspec
+
+        from protocol.offline.tasks import list_tasks, wanted_by
+
+        document = msgspec.to_builtins(list_tasks(lookup, wanted_by(query)))
+    else:
+        document = session.client.call(
+            "GET", "tasks", query={**query}, timeout=session.given.timeout or HISTORY_SECONDS
+        )
+    if session.as_json:
+        print_json(document)
+        return
+    if rows := items(document, "tasks"):
+        headings = "TOKEN", "STATE", "CHANGED", "AGENT", "INPUT", "LABELS", "WHY"
+        print_table(headings, list(map(_row, rows)), spare=("INPUT", "LABELS", "AGENT"))
+    else:
+        say("no task fits" if len(query) > 1 else "the history has no task")
+    tell_more(document, **{name: f"{value:013}" for name, value in times.items()})
+    if query.get("state") in {"waiting", "failed"} and since is None and not document.get("more"):
+        others = "questions" if query["state"] == "waiting" else "dead-letters"
+        note(f"This list reaches back as far as the history is kept. `cleancut {others} list` also has older ones.")
+    tell_unanswered(document)
+
+
+def _time_ms(name: str, text: str) -> int:
+    from datetime import UTC, datetime
+
+    from protocol.offline.times import read_time
+
+    now = datetime.now(UTC)
+    when = None
+    if re.fullmatch(r"[0-9.]+ ?[a-z][a-z0-9 ]*", text):  # such as 2h
+        with suppress(ConfigError):
+            when = read_time(name, f"{text} ago", now)
+    when = when or read_time(f"--{name}", text, now)
+    # A time with whole seconds is read as the end of that second, and --since wants its beginning.
+    if name == "since" and when.microsecond == 999_999 and not text.isdigit():
+        when = when.replace(microsecond=0)
+    return max(0, int(when.replace(microsecond=0).timestamp()) * 1000 + when.microsecond // 1000)
+
+
+def _row(task: Any) -> tuple[str, ...]:  # noqa: ANN401 - JSON
+    elsewhere = "" if task["at"] in {"", task["agent"]} else f"at {task['at']}"
+    why = ": ".join(filter(None, (elsewhere, task["reason"])))
+    changed = moment(int(task["changed_ms"]))
+    return task["token"], task["state"], changed, task["agent"], task["type"], _labels(task["labels"]), why
+
+
+def _labels(labels: dict[str, str]) -> str:
+    return ", ".join(f"{name}={value}" for name, value in labels.items())
+
+
+@task.command()
+@click.argument("token")
+@looks_at_cluster
+def show(session: Session, *, token: str) -> None:
+    """The turns that one input has led to, over all agents, as a tree with times, tokens and costs.
+
+    TOKEN is the one that the input was sent with. For input without one, `cleancut agent history` shows an id.
+    """
+    if not token:
+        raise click.UsageError("TOKEN is empty")
+    if (lookup := stopped_lookup(session, token, task=True)) is not None:
+        import msgspec
+
+        found = lookup.task(token)
+        if not found.turns:
+            raise Failure(Exit.NOT_FOUND, *found.why_empty(), code="no-task")
+        document = msgspec.to_builtins(found)
+    else:
+        document = session.client.call("GET", "tasks", token, timeout=session.given.timeout or HISTORY_SECONDS)
+    if session.as_json:
+        print_json(document)
+        return
+    turns, began = items(document, "turns"), document["began_ms"]
+    agents = plural(len({each["agent"] for each in turns}), "agent")
+    took, used = span(max(0.1, document["ended_ms"] - began)), usage(document["usage"])
+    say(f"task {token}: {plural(len(turns), 'turn')} of {agents} in {took}, from {moment(int(began))}")
+    if labels := document.get("labels"):
+        say(f"labels: {_labels(labels)}")
+    if used:
+        say(f"used: {used}")
+    for line in tree_lines(turns, began):
+        say(line)
+    if document["more"]:
+        say(
+            runnable(
+                f"later turns are left out; each agent has its own: `cleancut agent history {shlex.quote(turns[-1]['agent'])}`"
+            )
+        )
+    tell_unanswered(document)
+
+
+def tree_lines(turns: list[Any], began: float) -> Iterator[str]:
+    """The turns of a task, with their times since `began`."""
+    for at, depth, text in _tree(turns):
+        when = f"{'+' if at >= began else '-'}{span(abs(at - began))}" if at else ""
+        yield f"{when:>13}  {'  ' * min(depth, _INDENTS_MAX)}{text}"
+
+
+def _tree(turns: list[Any]) -> Iterator[tuple[float, int, str]]:
+    """Time, depth and text of each line. A turn stands under the line that sent its message."""
+    caused: dict[tuple[int | None, str], list[int]] = {}
+    for index, turn in enumerate(turns):
+        caused.setdefault((turn["parent"], "" if turn["parent"] is None else turn["message"]["id"]), []).append(index)
+    stack: list[int | tuple[float, int, str]] = [*reversed(caused.get((None, ""), ()))]
+    while stack:
+        if not isinstance(next_ := stack.pop(), int):
+            yield next_
+            continue
+        turn, depth = turns[next_], 2 * turns[next_]["depth"]
+        yield turn["began_ms"], depth, f"{turn['agent']}: {headline(turn, sender=not depth)}"
+        times = [0] * bool(items(turn, "fields")) + [each["began_ms"] or 0 for each in turn["steps"]]
+        below: list[int | tuple[float, int, str]] = []
+        for number, (line, message) in enumerate(details(turn)):
+            below += [(times[number] if number < len(times) else 0, depth + 1, line), *caused.pop((next_, message), ())]
+        stack += reversed(below)

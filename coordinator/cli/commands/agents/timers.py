@@ -1,0 +1,67 @@
+"""``cleancut timers list``: what comes next."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+import click
+
+from coordinator.cli.arguments.parameter_types import AGENT
+from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.commands.agents.steps import tell_unanswered
+from coordinator.cli.display.output import field, items, moment, note, print_json, print_table, say, span
+
+if TYPE_CHECKING:
+    from coordinator.cli.arguments.settings import Session
+    from protocol.ids import AgentId
+
+
+@click.group()
+def timers() -> None:
+    """Timers and schedules of agents."""
+
+
+@timers.command(name="list")
+@click.option("--agent", type=AGENT, metavar="KIND/NAME", help="Only this agent's.")
+@click.option("--kind", metavar="KIND", help="Only those of agents of this kind.")
+@click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="At most so many.")
+@looks_at_cluster
+def list_timers(session: Session, *, agent: AgentId | None, kind: str | None, limit: int) -> None:
+    """Timers and schedules, the next one first. Sleeping agents sleep on.
+
+    Of a program that does not run, it shows those of the newest epoch.
+    """
+    if session.stopped_local is None:
+        document = session.client.get("timers", query={"agent": agent, "kind": kind, "limit": limit})
+    else:
+        from protocol.control.operator_requests import ListAgents
+        from protocol.control.timer_list import merged_timers, stored_timers
+
+        what = ListAgents(only=agent or "", kind=kind or "", limit=limit)
+        epoch = session.client.get("status")["recovery"]["epoch"]
+        pages = [stored_timers(session.open_store(None, None), epoch, what)] if epoch else []
+        document = {**merged_timers(pages, limit), "unanswered": [], "epoch": epoch}
+        has = f"this is epoch {epoch}, without any turns that were logged after it" if epoch else "it has no epoch yet"
+        note(f"the program does not run: {has}")
+    rows, now = items(document, "timers"), time.time_ns() // 1_000_000
+    if session.as_json:
+        print_json(document)
+    elif rows:
+        print_table(
+            ("AT", "IN", "AGENT", "KEY", "EVERY", "SET BY", "MESSAGE"),
+            [
+                (
+                    moment(each["at_ms"]),
+                    span(each["at_ms"] - now) if each["at_ms"] > now else "due",
+                    *(field(each, name) or "" for name in ("agent", "key", "every", "set_by", "type")),
+                )
+                for each in rows
+            ],
+            spare=("SET BY", "IN"),
+        )
+        if field(document, "more"):
+            note("there are later ones: raise --limit, or give --agent or --kind")
+    else:
+        say("no timer is known")
+    tell_unanswered(document)

@@ -1,0 +1,103 @@
+"""``cleancut agent undo | redo | copy``."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordinator.cli.arguments.parameter_types import AGENT
+from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.display.output import note, print_json, safe, say
+from coordinator.cli.exits import Exit, Failure
+
+if TYPE_CHECKING:
+    from coordinator.cli.arguments.settings import Session
+
+ORDER_SECONDS: Final = 130.0
+
+_check = click.option("--check", is_flag=True, help="Change nothing, and show the differences.")
+_alone = click.option("--alone", is_flag=True, help="Leave all other agents as they are.")
+_overwrite = click.option("--overwrite", is_flag=True, help="Also revert files that somebody else has changed since.")
+_when_busy = click.option(
+    "--when-busy",
+    type=click.Choice(["refuse", "cancel", "wait"]),
+    default="refuse",
+    show_default=True,
+    help="If the agent has other work: refuse this order, cancel that work, or wait behind it.",
+)
+
+
+@click.command(short_help="Bring an agent back to before an input.")
+@click.argument("name", type=AGENT, metavar="AGENT")
+@click.argument("before", required=False, metavar="[TOKEN]")
+@_check
+@_alone
+@_overwrite
+@_when_busy
+@looks_at_cluster
+def undo(session: Session, *, name: str, **body: object) -> None:
+    """Bring back an agent's fields, timers and files as they were before the input with TOKEN, or before its newest one.
+
+    Agents that have worked for it since go back, too. Steps and outputs stay done. Its kind needs undo=.
+    """
+    _order(session, name, "undo", body, "undone; `cleancut agent redo` takes that back until the next message")
+
+
+@click.command(short_help="Take an agent's last undo back.")
+@click.argument("name", type=AGENT, metavar="AGENT")
+@_check
+@_alone
+@_overwrite
+@_when_busy
+@looks_at_cluster
+def redo(session: Session, *, name: str, **body: object) -> None:
+    """Take an agent's last undo back, unless it has handled a message since. No handler runs again."""
+    _order(session, name, "redo", body, "redone")
+
+
+@click.command(short_help="Begin a new agent as a copy of another.")
+@click.argument("name", type=AGENT, metavar="AGENT")
+@click.argument("to", type=AGENT, metavar="NEW")
+@click.option("--before", metavar="TOKEN", help="Copy it as it was before this input.")
+@click.option("--no-timers", is_flag=True, help="Leave out its timers, which otherwise fire at both agents.")
+@looks_at_cluster
+def copy(session: Session, *, name: str, no_timers: bool, **body: object) -> None:
+    """Give the agent NEW the fields, timers and files of AGENT, which works on. Their kind needs undo=."""
+    if no_timers:
+        body["timers"] = False
+    _order(session, name, "copy", body, f"copied from {name}")
+
+
+def _order(session: Session, agent: str, verb: str, given: dict[str, Any], done: str) -> None:
+    import msgspec
+
+    from protocol.undo.report import UndoReport
+
+    document = session.client.call(
+        "POST",
+        "agents",
+        *agent.split("/", 1),
+        verb,
+        body={key: value for key, value in given.items() if value is not None},
+        repeatable=bool(given.get("check")),
+        timeout=session.given.timeout or ORDER_SECONDS,
+    )
+    report = msgspec.convert(document, UndoReport)
+    if session.as_json:
+        print_json(document)
+    else:
+        for line in str(report).split("\n"):
+            click.echo(safe(line.expandtabs(4), scripts=True))
+        say(done if report.done else "this is a preview; nothing has changed")
+        if not given.get("overwrite") and any(change.conflicts for change in report.agents):
+            if not report.done:
+                say("with --overwrite, conflicting files are reverted too")
+            elif verb == "undo":
+                # Repeating the command at once would undo the previous input as well.
+                say("to revert conflicting files too, first redo, then undo with --overwrite")
+        if verb == "copy" and report.agents[0].timers:
+            note("warning: these timers now fire at both agents; --no-timers leaves them out")
+    if report.ties:
+        hint = f"with --alone, only {agent} goes"
+        raise Failure(Exit.REFUSED, f"the {verb} would be refused", hint, code="tied", shown=session.as_json)

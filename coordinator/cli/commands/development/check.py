@@ -1,0 +1,206 @@
+"""``cleancut check``: tries new code on what is stored. The trial itself is the participant's (``participant.testing.check``)."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from contextlib import redirect_stdout
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordinator.cli.arguments.by_time import by_time
+from coordinator.cli.arguments.parameter_types import EPOCH_OR_FILE
+from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.arguments.user_code import agents_of, load
+from coordinator.cli.commands.epochs.verify import verified
+from coordinator.cli.commands.recovery.folder_copy import copy_of
+from coordinator.cli.display.interruptions import print_interruptions
+from coordinator.cli.display.output import field, items, moment, plural, print_json, say
+from coordinator.cli.exits import Exit, Failure
+from coordinator.cli.sources.stored_epoch import open_epoch, reads_a_store
+from protocol.errors import SnapshotError
+from protocol.system import folder as names
+
+if TYPE_CHECKING:
+    from coordinator.cli.arguments.settings import Session
+    from protocol.epochs.manifest import Manifest
+    from protocol.ports import ObjectStore
+
+_TRIAL: Final = "participant.testing.check.run"
+"""Loaded by name, because the two packages do not import each other."""
+_TURN_SECONDS: Final = 10.0
+_SHOWN_MAX: Final = 20
+"""Findings of each level that people are shown; programs get all."""
+_LEVELS: Final = {"problem": "problem", "untried": "not tried", "warning": "warning"}
+
+
+@click.command(short_help="Try new code on what is stored, before a deploy.")
+@click.argument("number", type=EPOCH_OR_FILE, metavar="[EPOCH]", required=False)
+@click.option(
+    "--app",
+    required=True,
+    multiple=True,
+    metavar="MODULE:AGENTS",
+    help="Agents, their classes, or a function that makes them. May be repeated.",
+)
+@click.option(
+    "--effects", metavar="URL", help="The participants' log= or effects=, to read the records of steps there."
+)
+@click.option("--tools", is_flag=True, help="Only list what a crash does to each tool and node. It needs no data.")
+@click.option("--allow-unclaimed", is_flag=True, help="Agents that --app lacks belong to another program.")
+@click.option("--allow-untried", is_flag=True, help="End with 0 although something could not be tried.")
+@click.option("--allow-cloudpickle", is_flag=True, help="Load pickled state. That runs code from the source.")
+@reads_a_store
+@looks_at_cluster
+def check(
+    session: Session,
+    *,
+    number: int | str | Path | None,
+    app: tuple[str, ...],
+    effects: str | None,
+    tools: bool,
+    allow_unclaimed: bool,
+    allow_untried: bool,
+    allow_cloudpickle: bool,
+    store: str | None,
+    cluster: str | None,
+) -> None:
+    """Try new code on what is stored: each agent's state, waiting messages, timers and open turns. Nothing is changed.
+
+    EPOCH may also be a file of `cleancut epoch export`. Without it: all that a program's folder has, or a cluster's newest
+    epoch. No step's function is called, and no sink is written to. --timeout is the time for each turn. Exit codes: 1 if the
+    code cannot go on, 6 if something could not be tried.
+
+    For the kinds of framework adapters, it also lists what happens to each tool and node that a crash interrupts.
+    """
+    import msgspec
+
+    from protocol.offline.reader import EpochReader
+    from protocol.restore.last_program import read_last_program
+
+    folder = None if store else session.folder
+    database = "" if store or isinstance(number, Path) else session.database_url
+    effects = effects or database or None
+    # What the code prints must not get into the JSON.
+    with redirect_stdout(sys.stderr):
+        given, seconds = [_load(place) for place in app], session.given.timeout or _TURN_SECONDS
+        # Records name steps by their module, which is `__main__` for a script. Nothing of the command needs its own.
+        sys.modules["__main__"] = sys.modules[app[0].partition(":")[0]]
+        trial = importlib.import_module(_TRIAL).Check(given, effects, allow_unclaimed, allow_cloudpickle, seconds)
+        interruptions = msgspec.to_builtins(trial.interruptions())
+    if not session.as_json:
+        print_interruptions(interruptions)
+    if tools:
+        if session.as_json:
+            print_json({"interruptions": interruptions})
+        elif not interruptions:
+            say("--app names no adapter's kind that has tools or nodes")
+        return
+    with redirect_stdout(sys.stderr):
+        if number is None and folder and session.one_folder and (copy := copy_of(session.one_folder)):
+            report, epoch, source, since = trial.of_copy(copy, read_last_program(copy)), None, str(folder), ""
+        else:
+            if isinstance(number, Path):
+                opened: Any = click.get_current_context().with_resource(verified(number, None))
+                manifest = EpochReader.open(opened, opened.epoch).manifest
+            else:
+                opened = session.open_store(store, cluster)
+                manifest = open_epoch(session, opened, number or "latest", store).manifest
+            ours = folder if session.description.get("cluster") == manifest.cluster else None
+            local = ours and names.local_root(
+                ours / session.description.get("local", names.LOCAL_NAME), manifest.cluster
+            )
+            epoch, source = manifest.epoch, f"epoch {manifest.epoch}"
+            report, since = trial.of_epoch(opened, epoch, local), ""
+            if running := [row.participant for row in manifest.members if not row.left]:
+                since = f"what has happened since {moment(manifest.started_at // 1_000_000)} is not in {source}"
+                why = _logs_behind(session, running) if number is None and (folder or database) else ""
+                if why and folder and not database and _all_have_left(session, opened, manifest):
+                    since = ""
+                elif why:
+                    report.add("untried", "", f"what was logged after {source}: {why}; `latest` tries the epoch alone")
+    found = {level: [each for each in report.findings if each.level == level] for level in _LEVELS}
+    if session.as_json:
+        migrates = {kind: {"from": saved, "to": code} for kind, (saved, code) in report.versions.items()}
+        fits = not (found["problem"] or found["untried"])
+        findings = msgspec.to_builtins(report.findings)
+        document = {"ok": fits, "epoch": epoch, "tried": report.tried, "migrates": migrates, "findings": findings}
+        if interruptions:
+            document["interruptions"] = interruptions
+        print_json(document)
+    else:
+        _tell(report, found, since)
+    if found["problem"]:
+        problem = f"this code cannot go on with {source}: {plural(len(found['problem']), 'problem')}"
+        raise Failure(Exit.FAILED, problem, "nothing was changed; mend the code", code="unfit", shown=session.as_json)
+    if found["untried"] and not allow_untried:
+        hint = "look at these yourself, then give --allow-untried"
+        problem = f"not all of {source} could be tried, so this code may not fit"
+        raise Failure(Exit.REFUSED, problem, hint, code="untried", shown=session.as_json)
+    if not session.as_json:
+        say(f"nothing that was tried of {source} stands in the way" if report.findings else f"this code fits {source}")
+
+
+def _logs_behind(session: Session, running: list[str]) -> str:
+    """Why new code may have to replay a log, which only a start in its place can do; "": each member can still leave in order."""
+    if session.one_folder is not None:
+        return "a part of the program's folder lies elsewhere"
+    try:
+        listed = items(session.client.read("participants"), "participants")
+    except (Failure, SnapshotError) as error:
+        return f"the coordinators cannot be asked whether {running[0]} has crashed ({error})"
+    # Where nothing runs, nobody has noted that the last workers were lost.
+    gone = {"lost"} if session.stopped_local is None else {field(each, "state") for each in listed} - {"left"}
+    lost = [field(each, "id") for each in listed if field(each, "state") in gone]
+    return next((f"{name} is lost" for name in lost if name in running), "")
+
+
+def _all_have_left(session: Session, store: ObjectStore, manifest: Manifest) -> bool:
+    """Whether the ledger of stopped coordinators shows that every participant shut down gracefully with this epoch."""
+    from coordinator.ledger.records import LEFT
+    from coordinator.runtime.disasters.recovery import newest_ledger
+    from protocol.epochs.ledger_copy import read_copy
+
+    if session.one_folder is not None:
+        return False
+    try:
+        ledger = newest_ledger(manifest.cluster, [], read_copy(store, session.keys))
+    except (SnapshotError, ValueError):
+        return False
+    if ledger is None or ledger.state.committed != manifest.epoch:
+        return False
+    records = list(ledger.participants.listed())
+    left = {record.id for record in records if record.state == LEFT}
+    members = {row.participant for row in manifest.members if not row.left}
+    return members <= left and not any(record.live for record in records)
+
+
+def _load(place: str) -> object:
+    try:
+        return load("--app", place, "agents", agents_of)
+    except Failure as failure:
+        cause = failure.__cause__
+        misspelt = isinstance(cause, ModuleNotFoundError) and place.startswith(cause.name or ":")
+        if misspelt or (isinstance(cause, AttributeError) and place.endswith(f":{cause.name}")):
+            raise
+        raise Failure(Exit.FAILED, failure.message, "nothing was changed; mend the code", code="unfit") from cause
+
+
+def _tell(report: Any, found: dict[str, list[Any]], since: str) -> None:  # noqa: ANN401 - of another package
+    for level, findings in found.items():
+        for each in findings[:_SHOWN_MAX]:
+            who = each.agent + (f" and {each.count - 1} more" if each.count > 1 else "")
+            say(f"{_LEVELS[level]}: {who}: {each.text}" if who else f"{_LEVELS[level]}: {each.text}")
+        if len(findings) > _SHOWN_MAX:
+            say(f"{_LEVELS[level]}: and {len(findings) - _SHOWN_MAX} more; --json lists all")
+    for kind, (saved, code) in () if found["problem"] else report.versions.items():
+        say(f"one-way: {kind} goes from version {saved} to {code}, which older code cannot load")
+    words = {"agents": "agent", "messages": "waiting message", "timers": "timer", "turns": "open turn"}
+    say(f"tried {', '.join(plural(count, words[what]) for what, count in report.tried.items())}")
+    if since:
+        say(f"note: {since}")
+
+
+by_time(check)

@@ -1,0 +1,109 @@
+"""``cleancut epoch diff``: what differs between two epochs."""
+
+from __future__ import annotations
+
+import json
+import os
+from itertools import groupby
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordinator.cli.arguments.parameter_types import AGENT, EPOCH
+from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.display.output import note, plural, print_json, say
+from coordinator.cli.exits import Exit, Failure
+from coordinator.cli.sources.stored_epoch import open_epoch, reads_a_store
+
+if TYPE_CHECKING:
+    from coordinator.cli.arguments.settings import Session
+
+_LINES: Final = 200
+_CHARACTERS: Final = 100
+_SIGNS: Final = {"added": "+", "removed": "-", "changed": "~"}
+
+
+@click.command(short_help="What differs between two epochs.")
+@click.argument("first", type=EPOCH, metavar="A")
+@click.argument("second", type=EPOCH, metavar="B")
+@click.option("--agent", "agents", type=AGENT, multiple=True, help="Only this agent. May be repeated.")
+@click.option(
+    "--limit", type=click.IntRange(min=0), help=f"Show so many changes, and count the rest [{_LINES}; with --json all]."
+)
+@click.option("--exit-code", is_flag=True, help="End with 1 if anything differs.")
+@reads_a_store
+@looks_at_cluster
+def diff(
+    session: Session,
+    *,
+    first: int | str,
+    second: int | str,
+    agents: tuple[str, ...],
+    limit: int | None,
+    exit_code: bool,
+    store: str | None,
+    cluster: str | None,
+) -> None:
+    """What differs between two epochs, agent by agent and key by key: + is added, - removed, ~ changed."""
+    from protocol.offline.diff import changes_between, shown_change
+
+    source = session.open_store(store, cluster)
+    old, new = (open_epoch(session, source, number, store) for number in (first, second))
+    if limit is None and not session.as_json:
+        limit = _LINES
+    changes: list[dict[str, Any]] = []
+    counts: dict[str, int] = {}
+    for change in changes_between(old, new, agents):
+        counts[change.agent] = counts.get(change.agent, 0) + 1
+        if limit is None or len(changes) < limit:
+            changes.append(shown_change(change))
+    count, a, b = sum(counts.values()), old.manifest.epoch, new.manifest.epoch
+    if session.as_json:
+        print_json({"from": a, "to": b, "count": count, "agents": counts, "changes": changes})
+    else:
+        print_changes(changes)
+        total = f"{plural(count, 'change')} in {plural(len(counts), 'agent')}" if count else "no changes"
+        say(f"{total} from epoch {a} to epoch {b}")
+        if count > len(changes):
+            note(f"cleancut: the first {len(changes)} are shown; use --agent, --limit or --json")
+    if exit_code and count:
+        raise Failure(Exit.FAILED, f"epochs {a} and {b} differ", code="differ", shown=session.as_json)
+
+
+def print_changes(changes: list[dict[str, Any]]) -> None:
+    """Print documents of `shown_change`, agent by agent."""
+    from protocol.trees.diff import difference_lines
+
+    for agent, own in groupby(changes, key=lambda each: each["agent"]):
+        say(agent)
+        for each in own:
+            say(f"  {_line(each)}")
+            for line in difference_lines(each["workspace"]) if "workspace" in each else ():
+                click.echo(f"    {line}")
+
+
+def _line(change: dict[str, Any]) -> str:
+    head, *keys = change["path"] if change["kind"] == "state" else [f"({change['kind']})", *change["path"]]
+    if found := change.get("workspace"):
+        return f"{_SIGNS[change['change']]} {head}: {plural(len(found['files']) + found['more'], 'file')}"
+    values = [change[side] for side in ("before", "after") if side in change]
+    if change["kind"] not in {"state", "agent"}:
+        # Ids would fill the line before it says what the message is.
+        values = [
+            {key: part for key, part in values[0].items() if key not in {"id", "agent", "target", "version", "in_ms"}}
+        ]
+    texts = list(map(_text, values))
+    if len(texts) == 2 and texts[0] == texts[1]:
+        texts[1] = "other content"
+    elif len(texts) == 2 and (same := len(os.path.commonprefix(texts))) > _CHARACTERS // 2:  # noqa: RUF071 - no paths
+        texts = [f"...{text[same - _CHARACTERS // 4 :]}" for text in texts]
+    path = head + "".join(f"[{_cut(_text(key))}]" for key in keys)
+    return f"{_SIGNS[change['change']]} {path}: {' -> '.join(map(_cut, texts))}"
+
+
+def _text(value: object) -> str:
+    return json.dumps(value, ensure_ascii=False)
+
+
+def _cut(text: str) -> str:
+    return text if len(text) <= _CHARACTERS else f"{text[:_CHARACTERS]}..."

@@ -1,0 +1,650 @@
+"""``cleancut epoch list | show | trigger | abort | pin | unpin | restore | fork | why | verify | state``.
+
+`verify` and `state` also work on a store alone, without any coordinator (`coordinator.cli.sources.offline`).
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from coordinator.cli.arguments.by_time import by_time
+from coordinator.cli.arguments.command_line import again, runnable
+from coordinator.cli.arguments.parameter_types import AGENT, EPOCH, EPOCH_OR_START, RENAME, SAVEPOINT, read_at
+from coordinator.cli.arguments.settings import look_up, looks_at_cluster
+from coordinator.cli.commands.epochs.diff import diff
+from coordinator.cli.commands.epochs.export import export
+from coordinator.cli.commands.epochs.import_epoch import import_epoch
+from coordinator.cli.commands.epochs.savepoints import demand_free, give_name, number_of, pin, unpin
+from coordinator.cli.display.agent_state import ENTRIES_SHOWN, tell_agents, tell_state
+from coordinator.cli.display.output import (
+    field,
+    items,
+    listed,
+    moment,
+    note,
+    plural,
+    print_json,
+    print_pairs,
+    print_table,
+    say,
+    size,
+    span,
+)
+from coordinator.cli.exits import Exit, Failure
+from coordinator.cli.sources.stored_epoch import UNDONE, tell_if_undone
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from coordinator.cli.arguments.settings import Session
+    from protocol.ids import AgentId
+
+TRIGGER_SECONDS = 160.0
+"""To wait for an epoch: its turn, its default deadline, and as much again for an election."""
+WAITING_SHOWN_MAX = 20
+"""Waiting agents that `why` lists."""
+STATE_SECONDS = 120.0
+"""To decode millions of keys."""
+VERIFY_SECONDS = 600.0
+"""A deep check reads every chunk of the epoch."""
+
+
+@click.group()
+def epoch() -> None:
+    """Look at epochs; start, abort, name and verify them; go back to one.
+
+    EPOCH is a number, `latest` for the newest committed one, or the name of a savepoint (`pin`).
+    """
+
+
+epoch.add_command(diff)
+epoch.add_command(export)
+epoch.add_command(import_epoch)
+epoch.add_command(pin)
+epoch.add_command(unpin)
+
+
+@epoch.command(name="list")
+@click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="At most so many.")
+@click.option("--before", type=click.IntRange(min=1), help="Only epochs older than this one.")
+@click.option("--at", metavar="TIME", help='Begin with the newest epoch before "14:01" or "2h ago".')
+@click.option("--named", is_flag=True, help="Only savepoints.")
+@looks_at_cluster
+def list_epochs(session: Session, *, limit: int, before: int | None, at: str | None, named: bool) -> None:
+    """Epochs, newest first: open, committed and aborted ones."""
+    if at is not None:
+        after = look_up(session, read_at(at), {}) + 1
+        before = min(after, before or after)
+    query: dict[str, object] = {"limit": limit, "before": before, "named": 1 if named else None}
+    document = session.client.read("epochs", query=query)
+    if session.as_json:
+        print_json(document)
+        return
+    rows = items(document, "epochs")
+    if not rows:
+        say(("no savepoints" if named else "no epochs") + ("" if before is None else f" before {before}"))
+        return
+    print_table(
+        ("EPOCH", "STATE", "STARTED", "TOOK", "MEMBERS", "STATE SIZE", "NEW", "IN-FLIGHT", "SAVEPOINT", "WHY"),
+        [
+            (
+                field(each, "epoch"),
+                "undone" if field(each, "undone") and not field(each, "abort") else field(each, "state"),
+                moment(field(each, "started_at_ms")),
+                span(field(each, "duration_ms")),
+                _reported(each),
+                size(field(each, "state_bytes")),
+                size(field(each, "new_bytes")),
+                field(each, "in_flight"),
+                listed(field(each, "names")),
+                f"{field(each, 'reason')}; aborted: {abort_line(each)}"
+                if field(each, "abort")
+                else field(each, "reason"),
+            )
+            for each in rows
+        ],
+        numbers=("EPOCH", "TOOK", "MEMBERS", "STATE SIZE", "NEW", "IN-FLIGHT"),
+        spare=("IN-FLIGHT", "NEW", "MEMBERS", "STATE SIZE"),
+        without=session.needless,
+    )
+    if field(document, "more"):
+        say(f"older ones: {again(before=field(rows[-1], 'epoch'))}")
+
+
+@epoch.command()
+@click.argument("number", type=EPOCH, metavar="EPOCH")
+@looks_at_cluster
+def show(session: Session, *, number: int | str) -> None:
+    """All that is known of one epoch."""
+    document = session.client.read("epochs", number)
+    if session.as_json:
+        print_json(document)
+        return
+    print_pairs([
+        ("epoch", field(document, "epoch")),
+        ("savepoint", listed(field(document, "names")) or None),
+        ("state", field(document, "state")),
+        ("undone", "by a rollback: the present does not come from it" if field(document, "undone") else None),
+        ("removed", "by retention: it cannot be restored" if field(document, "retired") else None),
+        ("started because", field(document, "reason")),
+        ("started", moment(field(document, "started_at_ms"))),
+        ("ended", moment(field(document, "ended_at_ms")) or None),
+        ("took", span(field(document, "duration_ms")) or None),
+        ("term", listed(field(document, "terms")) or field(document, "term")),
+        ("incarnation", field(document, "incarnation")),
+        ("topology", field(document, "topology")),
+        ("state size", size(field(document, "state_bytes")) or None),
+        ("newly written", size(field(document, "new_bytes")) or None),
+        ("in-flight", _messages(field(document, "in_flight"))),
+        ("manifest", field(document, "manifest")),
+        ("aborted", abort_line(document) or None),
+    ], session.needless)  # fmt: skip
+    members = field(document, "members")
+    if isinstance(members, dict) and members:
+        say()
+        print_table(
+            ("MEMBER", "SESSION", "PHASE", "REPORTED AFTER", "STATE SIZE", "NEW", "IN-FLIGHT", "TIMINGS"),
+            [
+                (
+                    name,
+                    field(member, "session"),
+                    field(member, "phase"),
+                    span(field(member, "reported_ms")),
+                    size(field(member, "state_bytes")),
+                    size(field(member, "new_bytes")),
+                    field(member, "in_flight"),
+                    _timings(field(member, "timings")),
+                )
+                for name, member in sorted(members.items())
+            ],
+            numbers=("SESSION", "REPORTED AFTER", "STATE SIZE", "NEW", "IN-FLIGHT"),
+            without=session.needless,
+        )
+
+
+def _start(session: Session, reason: str, *, wait: bool) -> Any:  # noqa: ANN401 - JSON
+    """Ask until the pause is over, which may last longer than one request."""
+    begun, limit, told = time.monotonic(), session.given.timeout, False
+    while True:
+        left = TRIGGER_SECONDS if limit is None else limit - (time.monotonic() - begun)
+        try:
+            return session.client.call(
+                "POST", "epochs", body={"reason": reason, "wait": wait}, repeatable=False, timeout=left
+            )
+        except Failure as failure:
+            if failure.code != "too-soon" or (limit is not None and time.monotonic() - begun + 1 > limit):
+                raise
+            if not told:
+                note(f"cleancut: waiting: {failure.message}")
+            told = True
+        time.sleep(0.1)  # an older coordinator refuses at once
+
+
+@epoch.command()
+@click.option("--reason", default="manual", show_default=True, help="Why; kept with the epoch.")
+@click.option("--wait/--no-wait", default=True, show_default=True, help="Until it is committed or aborted.")
+@click.option("--name", type=SAVEPOINT, help="Make it a savepoint of this name, once it is committed.")
+@looks_at_cluster
+def trigger(session: Session, *, reason: str, wait: bool, name: str | None) -> None:
+    """Start an epoch: now, or when the open one and the pause after it are over."""
+    if name is not None:
+        if not wait:
+            raise click.UsageError(
+                "--name needs the end of the epoch, so not --no-wait: only a committed one gets a name"
+            )
+        demand_free(session, name)
+    document = _start(session, reason, wait=wait)
+    for warning in items(document, "warnings"):
+        note(f"warning: {warning}")
+    aborted = field(document, "state") == "aborted"
+    number = field(document, "epoch")
+    if name is not None and field(document, "state") == "committed":
+        try:
+            give_name(session, number, name)
+        except Failure as failure:
+            what = f"epoch {number} is committed, and has no name: {failure.message}"
+            hint = failure.hint or f"`cleancut epoch pin {number} NAME`"
+            raise Failure(failure.exit, what, hint, code=failure.code) from None
+        document["names"] = [name]
+    if session.as_json:
+        print_json(document)
+    if aborted:
+        raise Failure(
+            Exit.FAILED,
+            f"epoch {number} was aborted: {abort_line(document)}",
+            f"see `cleancut epoch why {number}`",
+            code="epoch-aborted",
+            shown=session.as_json,
+        )
+    if not session.as_json:
+        if field(document, "state") == "committed":
+            saved = "" if name is None else f"; it is savepoint {name}, and is kept"
+            say(f"epoch {number} committed in {span(field(document, 'duration_ms'))}{saved}")
+        else:
+            say(f"epoch {number} {field(document, 'state') or 'started'}")
+
+
+@epoch.command()
+@click.argument("number", type=EPOCH, metavar="EPOCH")
+@click.option("--reason", default="operator", show_default=True, help="Why; kept with the epoch.")
+@looks_at_cluster
+def abort(session: Session, *, number: int | str, reason: str) -> None:
+    """Abort an open epoch. One that is sealed can be aborted only while something keeps it from its commit."""
+    if not isinstance(number, int):
+        raise click.UsageError("`latest` and savepoints are committed epochs; name the number of an open one")
+    document = session.client.call("POST", "epochs", number, "abort", body={"reason": reason})
+    if session.as_json:
+        print_json(document)
+        return
+    say(f"epoch {number} is aborted")
+
+
+def on_a_store(function: Callable[..., None]) -> Callable[..., None]:
+    """The options of commands that also work without a coordinator."""
+    function = click.option(
+        "--offline", is_flag=True, help="Read the store of --dir, CLEANCUT_DIR or CLEANCUT_STORE; ask no coordinator."
+    )(function)
+    function = click.option("--cluster", help="Cluster in the store; not needed where it holds only one.")(function)
+    return click.option("--store", help="Store folder or URL; asks no coordinator.")(function)
+
+
+@epoch.command(short_help="Take the whole cluster back to an epoch.")
+@click.argument("number", type=EPOCH_OR_START, metavar="EPOCH")
+@click.option("--reason", default="operator", show_default=True, help="Why; kept with the incarnation.")
+@click.option("--wait/--no-wait", default=True, show_default=True, help="Until all agents run again.")
+@click.option("--yes", is_flag=True, help="Do not ask; needed where there is no terminal.")
+@click.option("--check", is_flag=True, help="Say what it would do to every agent, and do nothing.")
+@click.option(
+    "--map",
+    "renames",
+    type=RENAME,
+    multiple=True,
+    metavar="OLD=NEW",
+    help="The epoch's agent OLD comes back as NEW, with what is in flight to it; both kind/name. May be repeated.",
+)
+@click.option("--allow-unclaimed", is_flag=True, help="Agents that nobody takes are given up.")
+@click.option(
+    "--leave-out", multiple=True, metavar="TOKEN", help="Do not handle this later input again. May be repeated."
+)
+@click.option("--leave-out-all", is_flag=True, help="Handle no input again that came after the epoch.")
+@click.option(
+    "--app", multiple=True, metavar="MODULE:AGENTS", help="With --check and a store alone: the code; it is imported."
+)
+@on_a_store
+@looks_at_cluster
+def restore(
+    session: Session,
+    *,
+    number: int | str,
+    reason: str,
+    wait: bool,
+    yes: bool,
+    check: bool,
+    renames: tuple[tuple[str, str], ...],
+    allow_unclaimed: bool,
+    leave_out: tuple[str, ...],
+    leave_out_all: bool,
+    app: tuple[str, ...],
+    store: str | None,
+    cluster: str | None,
+    offline: bool,
+) -> None:
+    """Take the whole cluster back to an epoch: every agent, and what was in flight.
+
+    EPOCH is a number, the name of a savepoint, `latest` (the epoch of the next automatic rollback), or `start`. Everything since
+    then is undone. Outputs and steps that have reached the world stay: they are listed first, and are not repeated.
+    Later input is handled again, unless you leave it out. A program with one folder that does not run goes back at its next start.
+
+    \b
+    Look, then do it:
+      cleancut epoch restore 41 --check
+      cleancut epoch restore 41
+    Without the input that did the harm:
+      cleancut epoch restore 41 --leave-out m7
+    The agents of a host that was renamed, one by one:
+      cleancut epoch restore latest --map worker/old=worker/new --yes
+    """  # noqa: D301 - click wants the character itself
+    from protocol.errors import LimitExceeded
+    from protocol.restore.leaving_out import Choice
+
+    try:
+        choice = Choice.of({"leave_out": [*leave_out], "leave_out_all": leave_out_all})
+    except LimitExceeded as error:
+        raise click.UsageError(str(error)) from None
+    if choice and (store or offline):
+        raise click.UsageError("a store does not have the later input: give --dir in place of --store or --offline")
+    mapped = dict(renames)
+    if len(mapped) < len(renames):
+        raise click.UsageError("--map names an agent twice")
+    if mapped and number == "start":
+        raise click.UsageError("--map is for epochs: at the start no agent has a state that could be another's")
+    if check:
+        from coordinator.cli.commands.epochs import restore_check
+
+        restore_check.check(
+            session,
+            number,
+            app=app,
+            store=store,
+            cluster=cluster,
+            offline=offline,
+            allow_unclaimed=allow_unclaimed,
+            renames=mapped,
+            choice=choice,
+        )
+        return
+    if app or store or cluster or offline:
+        raise click.UsageError("--app, --store, --cluster and --offline are for --check")
+    from coordinator.cli.commands.epochs import restore as restoring
+
+    restoring.restore(
+        session,
+        restoring.Wanted(
+            number=number,
+            reason=reason,
+            renames=mapped,
+            allow_unclaimed=allow_unclaimed,
+            wait=wait,
+            yes=yes,
+            choice=choice,
+        ),
+    )
+
+
+@epoch.command(short_help="An epoch as the beginning of another cluster.")
+@click.argument("number", type=EPOCH, metavar="EPOCH")
+@click.option("--cluster", metavar="NEW", help="The fork's name.")
+@click.option(
+    "--store", metavar="STORE", help="Where the fork goes; may be the original's store: its folder is its own."
+)
+@click.option(
+    "--fork-secret-file", type=click.Path(path_type=Path), help="The fork's secret; made if missing [./NEW.secret]."
+)
+@click.option(
+    "--into", type=click.Path(path_type=Path), help="Folder that `keys init` made for the fork: names all three."
+)
+@click.option("--from-store", metavar="STORE", help="The original's store, if neither --dir nor CLEANCUT_DIR names it.")
+@click.option("--from-cluster", metavar="NAME", help="Its name there; not needed where the store holds only one.")
+@click.option(
+    "--do-repeatable",
+    is_flag=True,
+    help="Do steps with repeatable=True for real, such as a model's calls. Tools are not confined to the fork.",
+)
+@looks_at_cluster
+def fork(
+    session: Session,
+    *,
+    number: int | str,
+    cluster: str | None,
+    store: str | None,
+    fork_secret_file: Path | None,
+    into: Path | None,
+    from_store: str | None,
+    from_cluster: str | None,
+    do_repeatable: bool,
+) -> None:
+    """Make an epoch the beginning of another cluster, with its own name, secret and incarnations.
+
+    --dir names the original, which is only read. A coordinator is asked only if EPOCH is a savepoint's name. Participants of the
+    fork do no steps outside (dry-run): a step that had ended before the epoch keeps its result. A later one raises DryRun, unless
+    the fork shares the original's effect ledger and finds it there. Outputs are written to
+    local files and not to sinks. Savepoints are not copied.
+
+    \b
+    Beside the original, in the same store:
+      cleancut keys init ./try --cluster shop-try --store /srv/store --coordinators c1=127.0.0.1:7600:7700
+      cleancut epoch fork latest --dir ./shop --into ./try
+      cleancut coordinator --config ./try/c1.toml
+    """  # noqa: D301 - click wants the character itself
+    from coordinator.cli.commands.epochs import fork as forking
+
+    place = forking.place_of(cluster, store, fork_secret_file, into)
+    forking.fork(session, number, place, from_store=from_store, from_cluster=from_cluster, do_repeatable=do_repeatable)
+
+
+@epoch.command(short_help="What an epoch waited for, in words.")
+@click.argument("number", type=EPOCH, metavar="EPOCH")
+@looks_at_cluster
+def why(session: Session, *, number: int | str) -> None:
+    """What an epoch waited for, in words; aborted and open ones too."""
+    document = session.client.read("epochs", number, "why")
+    if session.as_json:
+        print_json(document)
+        return
+    for sentence in items(document, "sentences"):
+        say(sentence)
+    _tell_waiting(session)
+    phases = items(document, "phases")
+    if phases:
+        say()
+        print_table(
+            ("PARTICIPANT", "PHASE", "CHANNEL", "TOOK"),
+            [
+                (
+                    field(each, "participant") or "(leader)",
+                    field(each, "phase"),
+                    field(each, "channel"),
+                    span(field(each, "ms")),
+                )
+                for each in phases
+            ],
+            numbers=("TOOK",),
+        )
+
+
+def _tell_waiting(session: Session) -> None:
+    """Name agents that wait for a decision now. No epoch waits for them, but people look for them here first."""
+    try:
+        waiting = field(session.client.get("status"), "waiting")
+        if not field(waiting, "count"):
+            return
+        rows = items(session.client.get("effects", query={"in_doubt": 1, "limit": WAITING_SHOWN_MAX}), "effects")
+    except Failure:
+        return  # the epoch's own sentences are printed already
+    stuck = [row for row in rows if field(row, "waits")]
+    if stuck:
+        say(
+            runnable(
+                "No epoch waits for agents that wait for a decision; now these do (`cleancut effects list --in-doubt`):"
+            )
+        )
+    for row in stuck:
+        say(f"  {field(row, 'why')}")
+
+
+@epoch.command(short_help="Check a committed epoch, byte for byte.")
+@click.argument("number", type=EPOCH, metavar="EPOCH")
+@click.option(
+    "--deep/--shallow", default=True, show_default=True, help="Read every chunk, or only manifest and local snapshots."
+)
+@on_a_store
+@looks_at_cluster
+def verify(
+    session: Session, *, number: int | str, deep: bool, store: str | None, cluster: str | None, offline: bool
+) -> None:
+    """Check a committed epoch: signature, digests, consistency of the cut, every byte.
+
+    With --store it needs no coordinator; without the secret it says that the signature was not checked.
+    """
+    if store or offline:
+        from coordinator.cli.sources import offline as offline_commands
+
+        report = offline_commands.verify(
+            session.open_store(store, cluster), number, session.keys_of_store(store), deep=deep
+        )
+    else:
+        seconds = session.given.timeout or VERIFY_SECONDS
+        # The savepoint's name is looked up first: a coordinator that lags behind may not know a new one.
+        which = number if number == "latest" else number_of(session, number)
+        report = session.client.call("POST", "epochs", which, "verify", body={"deep": deep}, timeout=seconds)
+    if session.as_json:
+        print_json(report)
+    _tell_report(report, as_json=session.as_json)
+
+
+@epoch.command(short_help="The decoded state of an agent in an epoch.")
+@click.argument("number", type=EPOCH, metavar="EPOCH")
+@click.argument("agent", type=AGENT, required=False)
+@click.option("--field", "name", help="Only this field.")
+@click.option("--key", help="Only the entry with this key.")
+@click.option(
+    "--limit",
+    type=click.IntRange(min=1),
+    help=f"So many entries of each map and list [{ENTRIES_SHOWN}; with --json all].",
+)
+@click.option("--offset", type=click.IntRange(min=0), default=0, help="Leave out so many entries first.")
+@on_a_store
+@looks_at_cluster
+def state(
+    session: Session,
+    *,
+    number: int | str,
+    agent: AgentId | None,
+    name: str | None,
+    key: str | None,
+    limit: int | None,
+    offset: int,
+    store: str | None,
+    cluster: str | None,
+    offline: bool,
+) -> None:
+    """The decoded state of an agent in an epoch; without an agent, the agents that are in it.
+
+    Nothing is executed: values that were saved with cloudpickle are shown by their size.
+    """
+    if agent is None and (name or key or limit or offset):
+        raise click.UsageError("--field, --key, --limit and --offset need an AGENT")
+    limit = limit or (None if session.as_json else ENTRIES_SHOWN)
+    if store or offline:
+        from coordinator.cli.sources import offline as offline_commands
+        from protocol.offline.state_pages import Page
+
+        opened, keys = session.open_store(store, cluster), session.keys_of_store(store)
+        document = (
+            offline_commands.agents(opened, number, keys)
+            if agent is None
+            else offline_commands.state(
+                opened, number, agent, keys, Page(field=name, key=key, offset=offset, limit=limit)
+            )
+        )
+        tell_if_undone(session, opened, document["epoch"])
+    elif agent is None:
+        document = session.client.read("epochs", number, "agents")
+    else:
+        query: dict[str, object] = {"agent": agent, "field": name, "key": key, "limit": limit, "offset": offset or None}
+        document = session.client.read(
+            "epochs", number, "state", query=query, work=session.given.timeout or STATE_SECONDS
+        )
+        if field(document, "more") is None and (name or key or offset):
+            raise Failure(Exit.REFUSED, "this coordinator's older build has no pages", "upgrade it, or use --offline")
+    if not (store or offline or session.as_json):
+        with suppress(Failure):  # the state has come, and is worth showing
+            if field(session.client.read("epochs", number), "undone"):
+                note(UNDONE.format(number))
+    if session.as_json:
+        print_json(document)
+    elif agent is None:
+        tell_agents(document)
+    else:
+        tell_state(document, offset=offset, limit=limit or ENTRIES_SHOWN)
+
+
+# --- words ----------------------------------------------------------------------------------------------------------
+
+
+def abort_line(document: Any) -> str:  # noqa: ANN401 - JSON
+    """Why an epoch was aborted: participant, phase and cause; "": it was not."""
+    why_not = field(document, "abort")
+    if not isinstance(why_not, dict):
+        return ""
+    who, phase, cause = why_not.get("participant"), why_not.get("phase"), why_not.get("cause")
+    match phase:
+        case "lost":
+            first = next(iter(items(why_not, "waiting")), None)
+            where = f" in phase {field(first, 'phase')}" if field(first, "participant") == who else ""
+            return f"{who} was lost{where}: {cause}"
+        case "operator":
+            return f"by hand: {cause}"
+        case _:
+            return f"{who or 'the leader'} in phase {phase}: {cause}"
+
+
+def _reported(document: Any) -> str:  # noqa: ANN401 - JSON
+    members = field(document, "members_count")
+    if members is None:
+        return ""
+    reported = field(document, "reported_count")
+    return f"{reported}/{members}" if reported is not None and reported != members else str(members)
+
+
+def _messages(count: object) -> str | None:
+    return plural(count, "message") if isinstance(count, int) else None
+
+
+def _timings(timings: Any) -> str:  # noqa: ANN401 - JSON
+    if not isinstance(timings, dict):
+        return ""
+    return ", ".join(f"{phase} {span(ms)}" for phase, ms in timings.items())
+
+
+def _tell_report(report: Any, *, as_json: bool) -> None:  # noqa: ANN401 - JSON
+    """Print the report of a verification in words.
+
+    Raises:
+        Failure: It found something.
+    """
+    number = field(report, "epoch")
+    findings = items(report, "findings")
+    if not as_json:
+        counts = field(report, "counts") or {}
+        for name, count in counts.items() if isinstance(counts, dict) else ():
+            if (name, count) != ("members", 1):
+                say(f"{str(name).replace('_', ' '):<24}{count}")
+        signature = field(report, "signature")
+        if signature is not None:
+            say(f"{'signature':<24}{signature}")
+        for note_line in items(report, "notes"):
+            say(note_line)
+    if findings or field(report, "ok") is not True:
+        # Only a plain "ok" counts. An answer that this build does not understand must not look like a good one.
+        if not as_json:
+            for finding in findings:
+                say(f"WRONG  {_finding(finding)}")
+        if field(report, "signature") == "wrong" and len(findings) == 1:
+            doubt = "" if field(report, "other_secret") else ", or its manifest was changed"
+            raise Failure(
+                Exit.INCONSISTENT,
+                f"no damage was found in epoch {number}, but its signature is of another secret{doubt}",
+                f"check it with the secret of its time: `cleancut epoch verify {number} --offline --secret-file OLD`",
+                shown=as_json,
+            )
+        first = _finding(findings[0]) if findings else "the report does not say that it is"
+        rest = f" and {len(findings) - 1} more" if len(findings) > 1 else ""
+        raise Failure(
+            Exit.INCONSISTENT,
+            f"epoch {number} is not sound: {first}{rest}",
+            "do not restore from it; look for an older epoch with `cleancut epoch list`",
+            shown=as_json,
+        )
+    if not as_json:
+        say(f"epoch {number} is sound")
+
+
+def _finding(finding: Any) -> str:  # noqa: ANN401 - JSON
+    """A finding as `protocol.offline.verify.Finding` tells it."""
+    if not isinstance(finding, dict):
+        return str(finding)
+    place = finding.get("channel") or finding.get("participant") or finding.get("key")
+    expected, found = finding.get("expected"), finding.get("found")
+    counts = f" (expected {expected}, found {found})" if expected or found else ""
+    return f"{finding.get('kind')}{f' at {place}' if place else ''}: {finding.get('detail')}{counts}"
+
+
+for _command in epoch.commands.values():
+    if _command is not abort:  # a time names a committed epoch
+        by_time(_command)

@@ -1,0 +1,205 @@
+"""``cleancut epoch fork``: an epoch as the beginning of another cluster. The original is only read.
+
+It needs no coordinator, except for what a savepoint's name stands for.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from coordinator.cli.display.output import note, print_json, say, size
+from coordinator.cli.exits import Exit, Failure
+from coordinator.cli.sources.epoch_hold import holding
+from coordinator.cli.sources.stored_epoch import number_in
+from protocol.errors import ConfigError
+from protocol.system.folder import read_description
+from protocol.system.fsync import sync_file
+
+if TYPE_CHECKING:
+    from coordinator.cli.arguments.settings import Session
+    from protocol.ids import ClusterName
+    from protocol.keys import ClusterKeys
+    from protocol.ports import ObjectStore
+
+_NOT_CONFINED: Final = (
+    "repeatable tools run for real, and Cleancut cannot confine them. Workspaces are copied, but a shell command or a tool "
+    "with a path of its own can change the original's files, and whatever else it reaches"
+)
+
+
+class ForkHome(NamedTuple):
+    """Store, name and secret of a fork."""
+
+    cluster: str
+    store: str
+    secret_file: Path
+
+
+def fork(
+    session: Session,
+    number: int | str,
+    place: ForkHome,
+    *,
+    from_store: str | None,
+    from_cluster: str | None,
+    do_repeatable: bool = False,
+) -> None:
+    """Make a fork, and say what to do next.
+
+    Args:
+        session: Names the original: its store, and its secret to check the signature.
+        number: The epoch, ``latest``, or a savepoint's name.
+        place: Of the fork.
+        from_store: The original's store; None: as the session says.
+        from_cluster: Its name in there; None: as the session says, or the only one.
+        do_repeatable: The fork does `repeatable` steps.
+
+    Raises:
+        Failure: There is no such epoch.
+        ConfigError: The place is taken, or is the original's own.
+        StoreError: The epoch is damaged, or a store failed.
+    """
+    from protocol.ids import cluster_name
+    from protocol.restore.forks import make_fork
+
+    name = cluster_name(place.cluster)
+    source = session.open_store(from_store, from_cluster)
+    whose = str(getattr(source, "cluster", ""))
+    epoch = number_in(session, source, number)
+    if whose == name:
+        raise ConfigError("--cluster", f"{name} is the original's own name; a fork needs another one")
+    source_keys = session.keys_of_store(from_store)
+    if source_keys is None:
+        note("signature not checked: no secret was given (--secret-file)")
+    made_secret = _secret_of(place.secret_file, session.secret_file)
+    _, target, keys, identity = open_target(place, encrypt=getattr(source, "encrypted", False))
+    with holding(session, source, epoch, "fork"):
+        report = make_fork(
+            source,
+            epoch,
+            source_keys,
+            target,
+            name,
+            keys,
+            identity=identity,
+            do_repeatable=do_repeatable,
+            progress=_bar(session),
+        )
+    document: dict[str, Any] = {
+        "cluster": str(name),
+        "epoch": epoch,
+        "manifest": report.fork.manifest,
+        "origin": {"cluster": report.fork.origin_cluster, "manifest": report.fork.origin_manifest},
+        "dry_run": report.fork.dry_run,
+        **({"do_repeatable": True, "warning": _NOT_CONFINED} if do_repeatable else {}),
+        "store": place.store,
+        "secret_file": str(place.secret_file),
+        "secret_made": made_secret,
+        "objects_copied": report.copied,
+        "objects_present": report.present,
+        "bytes_copied": report.bytes,
+    }
+    if session.as_json:
+        print_json(document)
+        return
+    say(f"epoch {epoch} of {report.fork.origin_cluster} is now the beginning of cluster {name} in {place.store}")
+    say(
+        f"{report.copied} objects copied ({size(report.bytes)})"
+        + (f", {report.present} were there already" if report.present else "")
+    )
+    if do_repeatable:
+        say("dry-run: its participants do only repeatable steps, and write to no sink")
+        say(_NOT_CONFINED)
+    else:
+        say("dry-run: its participants do no effect and write to no sink; the original is untouched")
+    note(f"the fork's secret is {place.secret_file}" + (" (new)" if made_secret else ""))
+    note(
+        f"check it: cleancut epoch verify {epoch} --store {shlex.quote(str(place.store))} --cluster {name} "
+        f"--secret-file {shlex.quote(str(place.secret_file))}"
+    )
+    note("then start its coordinators with this cluster, store and secret, and participants that host its agents")
+
+
+def open_target(place: ForkHome, *, encrypt: bool) -> tuple[ClusterName, ObjectStore, ClusterKeys, str]:
+    """Name, store, keys and identity of a fork. With `encrypt`, a store without epochs is encrypted first."""
+    from protocol.epochs.digests import EPOCHS_PREFIX
+    from protocol.ids import cluster_name
+    from protocol.keys import ClusterKeys, read_secret
+    from protocol.postgres_url import names_table
+    from protocol.storage import connect, ensure_format, open_store
+    from protocol.storage.keyring import keyring_path
+    from protocol.storage.rotation import encrypt_store
+    from protocol.storage.urls import check_kept, folder_of
+
+    name, keys = cluster_name(place.cluster), ClusterKeys.from_secret(read_secret(place.secret_file))
+    if names_table(place.store):
+        check_kept(place.store)
+    if folder := folder_of(place.store):
+        Path(folder).mkdir(mode=0o700, parents=True, exist_ok=True)
+    bare = connect(place.store, name, writable=True)
+    identity = ensure_format(bare, name)
+    if encrypt and not any(bare.list(EPOCHS_PREFIX)) and (keyring := keyring_path(place.secret_file)):
+        encrypt_store(bare, keyring)
+        note(f"the fork is encrypted, too; its keyring is {keyring}")
+    return name, open_store(place.store, name, secret_file=place.secret_file), keys, identity
+
+
+def place_of(cluster: str | None, store: str | None, secret_file: Path | None, into: Path | None) -> ForkHome:
+    """Where the fork goes, by options or by the folder that `keys init` made for it.
+
+    Raises:
+        Failure: Something is missing.
+        ConfigError: The folder holds no description.
+    """
+    if into is not None and not into.exists():
+        hint = "make it first, with a name and ports of its own; `cleancut epoch fork --help` has an example"
+        raise Failure(Exit.USAGE, f"--into: there is no folder {into}", hint)
+    said: dict[str, Any] = {} if into is None else read_description("--into", into)
+    name, where = cluster or said.get("cluster"), store or said.get("store")
+    if not name or not where:
+        raise Failure(
+            Exit.USAGE,
+            "a fork needs a name and a store of its own",
+            "give --cluster NEW --store STORE, or --into DIR with a folder of `cleancut keys init`",
+        )
+    secret = secret_file or said.get("secret_file")
+    if secret is None:
+        secret = Path(f"{name}.secret")
+    return ForkHome(str(name), str(where), Path(secret))
+
+
+def _secret_of(path: Path, original: Path | None) -> bool:
+    """Make sure that the fork has a secret of its own; returns whether it was made now.
+
+    Raises:
+        ConfigError: It is the original's.
+    """
+    if original is not None and path.exists() and original.exists() and path.samefile(original):
+        raise ConfigError("--fork-secret-file", f"{path} is the original's secret; a fork has one of its own")
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    try:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    except FileExistsError:
+        return False
+    with open(descriptor, "w", encoding="utf-8") as file:
+        file.write(os.urandom(32).hex() + "\n")
+        file.flush()
+        sync_file(file.fileno())
+    return True
+
+
+def _bar(session: Session) -> Any:  # noqa: ANN401 - a callable
+    """Progress on a terminal, none in a pipe."""
+    if session.as_json or not sys.stderr.isatty():
+        return lambda done, of: None
+
+    def show(done: int, of: int) -> None:
+        end = "\n" if done == of else ""
+        sys.stderr.write(f"\rcopying: {done} of {of} objects{end}")
+        sys.stderr.flush()
+
+    return show

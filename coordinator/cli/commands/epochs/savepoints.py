@@ -1,0 +1,127 @@
+"""``cleancut epoch pin | unpin``: savepoints, and for all other commands the epoch of a name.
+
+Names are in the ledger, so only the coordinators know them. Commands that read a store alone need a number.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from coordinator.cli.arguments.parameter_types import EPOCH, SAVEPOINT, named
+from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.display.output import field, items, listed, print_json, say
+from coordinator.cli.exits import Exit, Failure
+
+if TYPE_CHECKING:
+    from coordinator.cli.arguments.settings import Session
+
+
+_HOW_TO_FREE = "take another name, or take this one back first: `cleancut epoch unpin {}`"
+
+
+@click.command()
+@click.argument("number", type=EPOCH, metavar="EPOCH")
+@click.argument("name", type=SAVEPOINT)
+@looks_at_cluster
+def pin(session: Session, *, number: int | str, name: str) -> None:
+    """Name a committed epoch, and keep it: a savepoint.
+
+    Every command that takes an epoch takes its name. The name stays through rollbacks and restarts, until `unpin` takes it back. An
+    epoch may have several names.
+
+    \b
+    Before something daring, and back:
+      cleancut epoch trigger --name before-the-migration
+      cleancut epoch restore before-the-migration
+    """  # noqa: D301 - click wants the character itself
+    if not isinstance(number, int):
+        # Looked up once. If the request below has to be repeated, `latest` may be another epoch by then.
+        number = number_of(session, number)
+    document = give_name(session, number, name)
+    if session.as_json:
+        print_json(document)
+    elif field(document, "outcome") == "already":
+        say(f"epoch {number} is savepoint {name} already")
+    else:
+        say(f"epoch {number} is savepoint {name} now, and is kept")
+
+
+@click.command()
+@click.argument("name", type=SAVEPOINT)
+@looks_at_cluster
+def unpin(session: Session, *, name: str) -> None:
+    """Take a savepoint's name back. Its epoch is then an ordinary one."""
+    # Not repeated if the answer is lost: the second answer would say that there is no such name.
+    document = session.client.call("DELETE", "savepoints", name, repeatable=False)
+    if session.as_json:
+        print_json(document)
+        return
+    rest = items(document, "names")
+    still = f"it is still {listed(rest)}" if rest else "it is kept no longer than others"
+    say(f"epoch {field(document, 'epoch')} is not savepoint {name} any more; {still}")
+
+
+def give_name(session: Session, number: int, name: str) -> Any:  # noqa: ANN401 - JSON
+    """Name an epoch.
+
+    Raises:
+        Failure: The epoch is not there or not committed, or the name belongs to another one.
+    """
+    return session.client.call("POST", "epochs", number, "pin", body={"name": name})
+
+
+def demand_free(session: Session, name: str) -> None:
+    """Make sure that the name is free, before an epoch is taken for it.
+
+    Raises:
+        Failure: It is taken.
+    """
+    for each in items(session.client.read("savepoints", strict=True), "savepoints"):
+        if field(each, "name") == name:
+            raise Failure(
+                Exit.REFUSED,
+                f"savepoint {name} is epoch {field(each, 'epoch')}; no epoch was started",
+                _HOW_TO_FREE.format(name),
+                code="name-taken",
+            )
+
+
+def number_of(session: Session, number: int | str, *, cluster: str = "") -> int:
+    """The epoch of a number or name, as the coordinators know it.
+
+    Args:
+        session: Names the coordinators.
+        number: A number, ``latest`` or a name.
+        cluster: The cluster to which the epoch must belong; "": that of the coordinators.
+
+    Raises:
+        Failure: There is no such epoch, nobody answers, or the coordinators belong to another cluster.
+    """
+    if isinstance(number, int):
+        return number
+    try:
+        found = field(session.client.read("epochs", number), "epoch")
+        theirs = field(session.client.read("status"), "cluster") if cluster else cluster
+    except Failure as failure:
+        if failure.exit is not Exit.UNREACHABLE:
+            raise
+        what = f"what savepoint {number} is" if named(number) else "which epoch is the latest"
+        hint = "or give the epoch's number"
+        raise Failure(
+            failure.exit,
+            f"only the coordinators know {what}: {failure.message}",
+            f"{failure.hint}, {hint}" if failure.hint else hint,
+            code=failure.code,
+        ) from None
+    if theirs != cluster:
+        raise Failure(
+            Exit.REFUSED,
+            f"the coordinators that were asked for savepoint {number} are of cluster {theirs}, not {cluster}",
+            "name the cluster's own with --dir or --coordinators, or give the epoch's number",
+            code="foreign-cluster",
+        )
+    if not isinstance(found, int):
+        raise Failure(Exit.FAILED, f"the coordinators do not say what epoch {number} is", "give the epoch's number")
+    return found

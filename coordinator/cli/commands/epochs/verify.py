@@ -1,0 +1,111 @@
+"""``cleancut verify`` and ``cleancut keys public``: proving exported epochs genuine without the secret."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from itertools import pairwise
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.display.output import moment, print_json, say
+from coordinator.cli.exits import Exit, Failure
+from protocol.errors import ObjectCorrupt
+from protocol.system.reading import read_small
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from coordinator.cli.arguments.settings import Session
+    from protocol.offline.archive import Archive
+
+FILE: Final = click.Path(path_type=Path, exists=True, dir_okay=False)
+
+
+@click.command()
+@click.option("--out", type=click.Path(path_type=Path), help="New file for it; without it: standard output.")
+@looks_at_cluster
+def public(session: Session, *, out: Path | None) -> None:
+    """The cluster's public key, for `cleancut verify`. It is no secret."""
+    from protocol.epochs.signatures import public_pem
+
+    if session.keys is None:
+        raise click.UsageError("no secret is named: use --secret-file or --dir")
+    text = public_pem(session.keys)
+    if out is not None:
+        if out.exists() and read_small(out) != text.encode():
+            raise Failure(Exit.REFUSED, f"{out} is there already", "name a new file", code="exists")
+        out.write_text(text, encoding="ascii")
+    if session.as_json:
+        print_json({"key": text, "file": None if out is None else str(out)})
+    elif out is None:
+        click.echo(text, nl=False)
+    else:
+        say(out)
+
+
+@click.command()
+@click.argument("files", type=FILE, nargs=-1, required=True, metavar="FILE...")
+@click.option("--key", type=FILE, required=True, help="The public key, from `cleancut keys public`.")
+@click.option("--chain", is_flag=True, help="Also demand that no epoch is missing between the files.")
+@click.option("--json", "as_json", is_flag=True, help="One JSON document on standard output, nothing else.")
+def verify(*, files: tuple[Path, ...], key: Path, chain: bool, as_json: bool) -> None:
+    """Prove exported epochs whole and genuine, with the public key alone.
+
+    It needs no cluster, store or secret. It ends with 4 if a file was changed or is another cluster's.
+    """
+    found = sorted((_facts(path, key) for path in dict.fromkeys(files)), key=lambda each: each["epoch"])
+    for earlier, later in pairwise(found):
+        if later["previous"] == earlier["manifest"]:
+            later["follows"] = earlier["epoch"]
+        elif chain and later["manifest"] != earlier["manifest"]:
+            what = f"epoch {later['epoch']} in {later['file']} does not follow epoch {earlier['epoch']} in {earlier['file']}"
+            raise Failure(
+                Exit.INCONSISTENT, what, "an epoch between them is missing, or they are of two histories", code="chain"
+            )
+    if as_json:
+        print_json({"ok": True, "epochs": found})
+        return
+    for each in found:
+        follows = f"; it follows epoch {each['follows']}" if each["follows"] else ""
+        say(
+            f"{each['file']} is whole and genuine: epoch {each['epoch']} of {each['cluster']}, {moment(each['started_at_ms'])}{follows}"
+        )
+
+
+@contextmanager
+def verified(path: Path, key: Path | None) -> Iterator[Archive]:
+    """An archive that is whole and, with a key, genuine. Raises `Failure`."""
+    from protocol.epochs.signatures import read_public_key
+    from protocol.offline.archive import Archive
+
+    public_key = None if key is None else read_public_key(key)
+    with path.open("rb") as file:
+        try:
+            archive = Archive(file, str(path))
+            archive.verify(public_key)
+        except ObjectCorrupt as error:
+            raise Failure(
+                Exit.INCONSISTENT, f"{path}: {error.reason}", "do not use it; get it again from its source"
+            ) from None
+        yield archive
+
+
+def _facts(path: Path, key: Path) -> dict[str, Any]:
+    from protocol.epochs.digests import digest, manifest_key
+    from protocol.epochs.stored import read_outline
+    from protocol.limits import MANIFEST_BYTES_MAX
+
+    with verified(path, key) as archive:
+        manifest = read_outline(archive, archive.epoch)
+        return {
+            "file": str(path),
+            "cluster": manifest.cluster,
+            "epoch": manifest.epoch,
+            "started_at_ms": manifest.started_at // 1_000_000,
+            "manifest": digest(archive.get(manifest_key(archive.epoch), size_max=MANIFEST_BYTES_MAX)),
+            "previous": manifest.previous,
+            "follows": None,
+        }

@@ -1,0 +1,336 @@
+"""``cleancut status``, ``participants`` and ``topology``: the cluster as it is now."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from coordinator.cli.arguments.command_line import runnable
+from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.display.alerts import alerts_line, print_alerts
+from coordinator.cli.display.output import field, items, listed, plural, print_json, print_pairs, print_table, say, span
+from coordinator.restart_words import in_words
+from protocol.ids import participant_id
+
+if TYPE_CHECKING:
+    from coordinator.cli.arguments.settings import Session
+
+
+_fresh_option = click.option(
+    "--fresh", is_flag=True, help="Fail rather than show what may be old, where no quorum of coordinators answers."
+)
+
+
+@click.command()
+@click.option("--incarnations", is_flag=True, help="The rollbacks: why, to which epoch, how long what took.")
+@_fresh_option
+@looks_at_cluster
+def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
+    """The cluster at a glance: coordinators, participants, alerts, epochs, policy."""
+    if incarnations:
+        _tell_incarnations(session, fresh=fresh)
+        return
+    document = session.client.read("status", strict=fresh)
+    if session.as_json:
+        print_json(document)
+        return
+    epochs = field(document, "epochs") or {}
+    alone = session.one_folder is not None
+    open_now = epochs.get("open") or []
+    no_leader = "an election is going on, or no quorum of coordinators runs"
+    if session.database is not None:
+        no_leader = "an election is going on" if session.stopped_local is None else "no worker runs"
+    alerts, recovery = alerts_line(field(document, "alerts")), _recovery_line(field(document, "recovery"))
+    problems, counts = items(document, "problems"), field(document, "participants")
+    if not field(document, "leader") and recovery == "running":
+        recovery = "not known"
+    if any(field(each, "name") == "recovery" for each in problems):
+        # The cause stands above. Scripts look for STOPPED.
+        recovery = recovery.partition(":")[0]
+    running = _participants_line(counts, field(document, "participants_expected"))
+    if session.stopped_local is not None:
+        running = "none runs"
+        recovery = _recovery_line(field(document, "recovery"))
+        problems = []
+        alerts = "not known; see `cleancut dead-letters list` and `cleancut effects list --in-doubt`"
+        if field(document, "recovery", "state") != "stopped":
+            recovery = "does not run; it goes on when it is started"
+    for each in problems:
+        name, detail = field(each, "name"), runnable(field(each, "detail"))
+        # These say themselves what they are about.
+        named = name == "decisions" or (alone and field(document, "alerts", "totals", name))
+        pair = "WAITS" if name == "decisions" else "WRONG", detail if named else f"{name}: {detail}"
+        print_pairs([pair, ("", runnable(field(each, "hint") or "") or None)])
+    if problems:
+        say()
+    print_pairs([
+        ("program" if alone else "cluster", field(document, "cluster")),
+        ("leader", field(document, "leader") or f"none: {no_leader}"),
+        ("term", field(document, "term")),
+        ("elections", field(document, "elections", "summary") or None),
+        ("fork of", _origin_line(field(document, "fork_of"))),
+        ("incarnation", field(document, "incarnation")),
+        ("state" if alone else "recovery", runnable(recovery)),
+        ("restart", next((in_words(each, alone=alone) for each in items(document, "restarts")), None)),
+        ("takeover", None if alone else _takeover_line(field(document, "takeover"))),
+        ("topology", field(document, "topology")),
+        ("participants", running),
+        ("replaced", listed([field(each, "id") for each in items(document, "participants_replaced")]) or None),
+        ("alerts", runnable(alerts)),
+        ("waiting", _waiting_line(field(document, "waiting"))),
+        ("newest epoch", epochs.get("newest") or "none yet"),
+        ("epochs committed", epochs.get("committed")),
+        ("epochs aborted", epochs.get("aborted")),
+        ("epochs open", listed(open_now) or "none"),
+        ("epochs stuck", "; ".join(f"{field(each, 'epoch')}: {field(each, 'why')}" for each in items(epochs, "stuck")) or None),
+        ("policy", policy_line(field(document, "policy"))),
+        ("version", field(document, "version")),
+    ], session.needless)  # fmt: skip
+    if field(document, "struggling"):
+        say(f"WARNING: {plural(int(epochs.get('failures_in_a_row') or 0), 'epoch')} in a row aborted")
+    print_alerts(field(document, "alerts"), session.needless)
+    coordinators = items(document, "coordinators")
+    if coordinators and session.home is None:
+        say()
+        print_table(
+            ("COORDINATOR", "ADDRESS", "UP", "LEADER", "APPLIED"),
+            [
+                (
+                    field(each, "id"),
+                    field(each, "address"),
+                    _yes(field(each, "up")),
+                    _yes(field(each, "leader")),
+                    field(each, "applied"),
+                )
+                for each in coordinators
+            ],
+            numbers=("APPLIED",),
+        )
+
+
+@click.group(invoke_without_command=True)
+@_fresh_option
+@looks_at_cluster
+def participants(session: Session, *, fresh: bool) -> None:
+    """The participants and what they are doing."""
+    context = click.get_current_context()
+    if context.invoked_subcommand is not None:
+        context.obj = session.given
+        return
+    document = session.client.read("participants", strict=fresh)
+    if session.as_json:
+        print_json(document)
+        return
+    known = items(document, "participants")
+    if not known:
+        say("no participant has registered yet")
+        return
+    print_table(
+        ("PARTICIPANT", "SESSION", "STATE", "HEARD", "ADDRESS", "AGENTS", "WAITING", "CAUSE"),
+        [
+            (
+                field(each, "id"),
+                field(each, "session"),
+                field(each, "state"),
+                _age(field(each, "heartbeat_age_ms")),
+                field(each, "address"),
+                _hosted(each),
+                _waiting_here(each),
+                field(each, "cause"),
+            )
+            for each in known
+        ],
+        numbers=("SESSION",),
+        spare=("ADDRESS", "SESSION"),
+    )
+
+
+@participants.command()
+@click.argument("name")
+@looks_at_cluster
+def forget(session: Session, *, name: str) -> None:
+    """Take a participant off the lists that has left or was given up.
+
+    No epoch and no file is deleted. It is listed again if it comes back.
+    """
+    # Not repeated if the answer is lost: the second answer would say that there is no such participant.
+    document = session.client.call("DELETE", "participants", participant_id(name), repeatable=False)
+    if session.as_json:
+        print_json(document)
+    else:
+        say(f"{name} is off the lists")
+
+
+@click.command()
+@_fresh_option
+@looks_at_cluster
+def topology(session: Session, *, fresh: bool) -> None:
+    """Members and channels of the current topology."""
+    document = session.client.read("topology", strict=fresh)
+    if session.as_json:
+        print_json(document)
+        return
+    members = items(document, "members")
+    channels = items(document, "channels")
+    count = field(document, "channels_count")
+    all_channels = count if isinstance(count, int) else len(channels)
+    say(
+        f"topology {field(document, 'version')}: {plural(len(members), 'member')}, {plural(all_channels, 'channel')}"
+        + (f", of which {len(channels)} are shown" if all_channels > len(channels) else "")
+        + (" (participants that have joined or left since enter the next one)" if field(document, "stale") else "")
+    )
+    if not members:
+        return
+    targets: dict[str, list[str]] = {}
+    for pair in channels:
+        if isinstance(pair, list) and len(pair) == 2:
+            targets.setdefault(str(pair[0]), []).append(str(pair[1]))
+    say()
+    print_table(
+        ("MEMBER", "SESSION", "ADDRESS", "AGENTS", "CHANNELS TO"),
+        [
+            (
+                field(each, "id"),
+                field(each, "session"),
+                field(each, "address"),
+                _hosted(each),
+                listed(targets.get(str(field(each, "id")), []), 8),
+            )
+            for each in members
+        ],
+        numbers=("SESSION",),
+        spare=("ADDRESS", "SESSION"),
+    )
+
+
+def _takeover_line(takeover: object) -> str | None:
+    if not isinstance(takeover, dict):
+        return None
+    since = f"epoch {takeover['epoch']}" if takeover["epoch"] else "the start"
+    shares = listed([f"{count} at {name}" for name, count in takeover["participants"].items()], 4)
+    calls = plural(takeover["answered_calls"], "answered call") + (f" ({shares})" if takeover["participants"] else "")
+    return f"would undo everybody's turns since {since}, with {calls}"
+
+
+def _hosted(participant: object) -> str:
+    shards = field(participant, "shards")
+    kinds = [f"{kind}/* ({count} shards)" for kind, count in shards.items()] if isinstance(shards, dict) else []
+    return listed([*kinds, *items(participant, "agents")], 4)
+
+
+def _waiting_here(participant: Any) -> str:  # noqa: ANN401 - JSON
+    named = [f"{field(each, 'agent')} ({field(each, 'cause')})" for each in items(participant, "waiting")]
+    count = field(participant, "waiting_count")
+    more = count - len(named) if isinstance(count, int) else 0
+    return listed(named, 4) + (f" and {more} more" if named and more > 0 else "")
+
+
+def _waiting_line(waiting: Any) -> str | None:  # noqa: ANN401 - JSON
+    """Agents that wait for a decision; None: there are none, or it is not known."""
+    count, questions = field(waiting, "count"), field(waiting, "questions")
+    parts = []
+    if count:
+        named = [f"{field(each, 'agent')} ({field(each, 'cause')})" for each in items(waiting, "agents")]
+        more = count - len(named[:6])
+        shown = listed(named[:6]) + (f" and {more} more" if more > 0 else "")
+        parts.append(f"{plural(count, 'agent')} for a decision: {shown}; see `cleancut effects list --in-doubt`")
+    if questions:
+        parts.append(f"{plural(questions, 'question')} open; see `cleancut questions list`")
+    return runnable("; ".join(parts)) or None
+
+
+def _tell_incarnations(session: Session, *, fresh: bool) -> None:
+    document = session.client.read("incarnations", strict=fresh)
+    if session.as_json:
+        print_json(document)
+        return
+    known = items(document, "rollbacks")
+    if not known:
+        say(f"incarnation {field(document, 'incarnation')}: the cluster was never rolled back")
+        return
+    print_table(
+        ("INCARNATION", "EPOCH", "STATE", "RESTORED", "WAITED", "FENCE", "TOOK", "LOAD", "CAUSE"),
+        [
+            (
+                field(each, "incarnation"),
+                field(each, "epoch") or "start",
+                field(each, "state"),
+                f"{field(each, 'restored_count')}/{field(each, 'members_count')}",
+                span(field(each, "waited_ms")),
+                span(field(each, "fence_ms")),
+                span(field(each, "took_ms")),
+                span(_slowest(field(each, "members"))),
+                _cause(each),
+            )
+            for each in known
+        ],
+        numbers=("INCARNATION", "EPOCH", "RESTORED", "WAITED", "FENCE", "TOOK", "LOAD"),
+        spare=("LOAD", "FENCE", "WAITED"),
+    )
+
+
+def _slowest(members: Any) -> int | None:  # noqa: ANN401 - JSON
+    """Longest that a member took to load its part, ms."""
+    if not isinstance(members, dict):
+        return None
+    return max((int(field(member, "load_ms") or 0) for member in members.values()), default=None)
+
+
+def _cause(rollback: Any) -> str:  # noqa: ANN401 - JSON
+    failure = field(rollback, "failure")
+    cause = str(field(rollback, "cause") or "")
+    return (
+        f"{cause}; {field(failure, 'participant')}: {field(failure, 'cause')}" if isinstance(failure, dict) else cause
+    )
+
+
+def _origin_line(origin: Any) -> str | None:  # noqa: ANN401 - JSON
+    """The origin of a fork, in words; None: the cluster is none."""
+    if not isinstance(origin, dict):
+        return None
+    mode = "; dry-run: no effects, no outputs" if origin.get("dry_run") else ""
+    return f"epoch {origin.get('epoch')} of {origin.get('cluster')}{mode}"
+
+
+def _recovery_line(recovery: Any) -> str:  # noqa: ANN401 - JSON
+    """What recovery is doing, and why."""
+    state, why = field(recovery, "state"), field(recovery, "why")
+    if state == "stopped":
+        return f"STOPPED: {why}; look into it, then `cleancut epoch restore latest`"
+    return f"{state}: {why}" if why else str(state or "")
+
+
+def policy_line(policy: Any) -> str:  # noqa: ANN401 - JSON
+    """A policy in one line."""
+    if not isinstance(policy, dict):
+        return str(policy or "")
+    if policy.get("kind") == "manual":
+        return f"manual, deadline {span(policy.get('deadline_ms'))}"
+    if policy.get("kind") == "event":
+        return f"event, within {span(policy.get('interval_ms'))} of a change, pause at least {span(policy.get('pause_ms'))}"
+    if policy.get("kind") == "adaptive":
+        bounds = f"{span(policy.get('min_interval_ms'))} to {span(policy.get('max_interval_ms'))}"
+        return f"adaptive, overhead {policy.get('overhead_percent', 0):g} %, every {bounds}"
+    return (
+        f"{policy.get('kind')}, every {span(policy.get('interval_ms'))}, pause at least {span(policy.get('pause_ms'))}, "
+        f"deadline {span(policy.get('deadline_ms'))}"
+    )
+
+
+def _participants_line(counts: Any, expected: int | None) -> str:  # noqa: ANN401 - JSON
+    if not isinstance(counts, dict):
+        return ""
+    up, expected = counts.get("up"), expected or counts.get("count")
+    line = f"not known how many of {expected} are up" if up is None else f"{up} of {expected} up"
+    members = counts.get("members")
+    return line if members is None else f"{line}, {plural(int(members), 'member')} of the topology"
+
+
+def _yes(value: object) -> str:
+    return "" if value is None else "yes" if value else "no"
+
+
+def _age(milliseconds: object) -> str:
+    text = span(milliseconds)
+    return f"{text} ago" if text else ""

@@ -1,0 +1,100 @@
+"""``cleancut events``: what happens in the cluster, as it happens, from one coordinator's stream.
+
+When this coordinator ends, so does the command, with exit code 5. It does not continue with another coordinator: each numbers its own
+events, so nobody could say what was missed in between.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from coordinator.cli.arguments.command_line import runnable
+from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.display.output import field, moment, note, say
+from coordinator.cli.exits import Exit, Failure
+from coordinator.cli.sources.client import ROUND_PAUSE_SECONDS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from coordinator.cli.arguments.settings import Session
+
+EVENT_BYTES_MAX = 1 << 20
+
+
+@click.command()
+@click.option("--since", type=click.IntRange(min=0), help="Begin after this number; 0: with the oldest that is kept.")
+@click.option("--count", type=click.IntRange(min=1), help="End after so many events.")
+@looks_at_cluster
+def events(session: Session, *, since: int | None, count: int | None) -> None:
+    """What happens in the cluster, as it happens, until Ctrl-C.
+
+    With --json one document per line, as it comes.
+    """
+    shown = 0
+    for event in _followed(session, since):
+        kind = field(event, "kind")
+        if session.as_json:
+            click.echo(json.dumps(event, ensure_ascii=True))
+        elif kind == "gap":
+            say(f"({field(event, 'missed')} events were missed)")
+        elif kind != "stream":
+            say(runnable(line_of(event if session.one_folder is None else _of_one_folder(event, session.needless))))
+        if kind not in {"stream", "gap"}:
+            shown += 1
+            if shown == count:
+                return
+
+
+def _followed(session: Session, since: int | None) -> Iterator[dict[str, Any]]:
+    """The workers of a database come and go with each deploy, so there the next one is followed."""
+    while True:
+        with session.client.stream("events", query={"since": since}) as (place, lines):
+            note(f"events of {place}")
+            yield from parsed(lines)
+        ended = f"the stream of {place} has ended"
+        if session.database is None:
+            raise Failure(Exit.UNREACHABLE, ended, "start again to follow another coordinator")
+        note(f"{ended}; events may be missed until the next worker answers, which has numbers of its own")
+        since = None
+        time.sleep(ROUND_PAUSE_SECONDS)
+        session.client.get("whoami")  # finds that worker
+
+
+def parsed(lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:
+    """Server-sent events whose data is a JSON object. Others are ignored."""
+    data = b""
+    for line in lines:
+        name, _, rest = line.rstrip(b"\r\n").partition(b":")
+        if name == b"data":
+            data += rest.removeprefix(b" ")
+            if len(data) > EVENT_BYTES_MAX:
+                raise Failure(Exit.FAILED, "an event is larger than any event may be")
+        elif not line.strip() and data:
+            try:
+                event = json.loads(data)
+            except (ValueError, RecursionError):
+                raise Failure(Exit.FAILED, "the stream holds something that is not an event") from None
+            data = b""
+            if isinstance(event, dict):
+                yield event
+
+
+def _of_one_folder(event: dict[str, Any], needless: frozenset[str]) -> dict[str, Any]:
+    kind = str(event.get("kind")).replace("incarnation", "restore")
+    kind = {"leader-elected": "program-started", "topology-changed": "agents-placed"}.get(kind, kind)
+    return {**{name: value for name, value in event.items() if name not in needless}, "kind": kind}
+
+
+def line_of(event: dict[str, Any]) -> str:
+    """An event in one line: when, what, and the rest as ``name=value``."""
+    rest = " ".join(
+        f"{name}={value if isinstance(value, str | int) else json.dumps(value)}"
+        for name, value in event.items()
+        if name not in {"seq", "kind", "at_ms"} and value is not None
+    )
+    return f"{event.get('seq')!s:>6}  {moment(event.get('at_ms'))}  {event.get('kind')}  {rest}".rstrip()

@@ -1,0 +1,1 @@
+"""Commands that back up, recover and move a cluster's data."""

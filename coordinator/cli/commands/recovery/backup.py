@@ -1,0 +1,177 @@
+"""``cleancut backup``."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from coordinator.cli.arguments.settings import Session, folder_of_session, looks_at_cluster
+from coordinator.cli.commands.storage.store_copy import open_target
+from coordinator.cli.display.output import listed, note, plural, print_json, say, size
+from coordinator.cli.display.progress import epoch_progress
+from coordinator.cli.exits import Exit, Failure
+from coordinator.cli.sources.coordinator_data import coordinators_in, first_listening, own_ledgers
+from coordinator.cli.sources.epoch_hold import holding
+from protocol.errors import ConfigError, ObjectConflict
+from protocol.system.folder import (
+    COORDINATOR_NAME,
+    DESCRIPTION_NAME,
+    LOCAL_NAME,
+    LOCK_NAME,
+    STORE_NAME,
+    FolderLock,
+    local_root,
+)
+
+if TYPE_CHECKING:
+    from protocol.keys import ClusterKeys
+    from protocol.offline.copy import Copied
+    from protocol.ports import ObjectStore
+
+EPOCH_SECONDS: Final = 60.0
+
+
+@click.command(short_help="Copy a folder or cluster, also while it runs.")
+@click.argument("dest")
+@looks_at_cluster
+def backup(session: Session, *, dest: str) -> None:
+    """Copy what --dir names into the folder DEST: epochs, savepoints, settings, keys, and the participants' logs that lie there.
+
+    It may run meanwhile, and then takes an epoch first. The next backup to DEST copies only what has changed, and one that is
+    interrupted leaves the last one whole. `cleancut recover --from DEST` brings it back. Exit code 4: damaged epochs were left out.
+    """
+    from coordinator.runtime.disasters.backup_files import FileBackup, read_index
+    from coordinator.runtime.disasters.copies import copy_of
+    from coordinator.runtime.disasters.recovery import newest_ledger
+    from protocol.epochs.ledger_copy import read_copy, write_copy
+    from protocol.offline.kept import is_removed
+    from protocol.offline.verify import newest_epoch
+    from protocol.storage.urls import folder_of
+
+    folder, store, keys = folder_of_session(session), session.open_store(None, None), session.keys
+    cluster, alone = session.description.get("cluster"), session.one_folder
+    if keys is None or not cluster:
+        raise ConfigError("--dir", f"{folder / DESCRIPTION_NAME} must name the cluster and its secret")
+    stored = [Path(root, cluster)] if (root := folder_of(store.url)) else []
+    path = _take(dest, [folder, *stored])
+    last = read_index("DEST", path)
+    if last is not None and last.cluster != cluster:
+        raise Failure(Exit.REFUSED, f"{path} is a backup of cluster {last.cluster}", "name another folder")
+    into = open_target(session, store, str(path.absolute() / STORE_NAME), cluster, repair=False)
+    held = ""
+    warnings: list[str] = []
+    if alone.runs if alone is not None else first_listening((each.host, each.port) for each in session.places):
+        warnings = _take_epoch(session)
+        # Else the collector might remove it, and the logs might forget what came after it, before their turn to be copied.
+        if fresh := newest_epoch(store):
+            held = click.get_current_context().with_resource(holding(session, store, fresh, "backup"))
+    taken_at = time.time_ns() // 1_000_000
+    copied = copy_epochs(store, into, keys, repair=False)
+    epoch = max([0, *copied.epochs, *copied.already_there])
+
+    configs = coordinators_in(folder, cluster)
+    own = own_ledgers(cluster, None if alone is None else folder, configs)
+    if (ledger := newest_ledger(cluster, own, read_copy(store, keys))) is not None:
+        if not epoch and ledger.state.committed:
+            problem = f"{store.url} has no whole epoch, so {path} stays as it was"
+            raise Failure(Exit.INCONSISTENT, problem, "`cleancut store check` says what is wrong")
+        ledger.state.savepoints.pop(held, None)
+        write_copy(into, keys, copy_of(ledger.state))
+    without = [folder / LOCK_NAME, folder / COORDINATOR_NAME, *(config.data_dir for config in configs)]
+    files = FileBackup(folder, path, last, [*without, *stored])
+    files.copy()
+    if epoch and not held and is_removed(store, epoch):
+        raise Failure(Exit.FAILED, f"retention has removed epoch {epoch} while it was copied", "run the backup again")
+    files.finish(cluster=cluster, epoch=epoch, taken_at=taken_at)
+
+    local = local_root(folder / LOCAL_NAME, cluster)
+    participants = () if ledger is None else ledger.participants.listed()
+    in_database = [each.id for each in participants if each.shared_log]
+    hosts = (each for each in participants if not (each.agentless or each.shared_log))
+    elsewhere = [each.id for each in hosts if not (local / each.id).is_dir()]
+    objects, written = copied.objects + files.copied, copied.bytes + files.bytes
+    if session.as_json:
+        document = {"backup": str(path), "cluster": cluster, "epoch": epoch, "objects": objects, "bytes": written}
+        print_json(
+            {**document, "without_logs": elsewhere + in_database, "damaged": copied.damaged, "warnings": warnings}
+        )
+    else:
+        newest = f"up to epoch {epoch}" if epoch else "before its first epoch"
+        say(f"{path} has {folder} {newest}; copied {plural(objects, 'file')}, {size(written)}")
+        for number, why in copied.damaged.items():
+            say(f"epoch {number} was left out: {why}")
+    for warning in warnings:
+        note(f"warning: {warning}")
+    for key in copied.damaged_history:
+        note(f"without {key}: it is damaged")
+    if elsewhere:
+        note(f"without the input logs and effect ledgers of {listed(elsewhere)}: they are not in {local}")
+    if in_database:
+        note(
+            f"without the logs and steps of {listed(in_database)}: they are in PostgreSQL. "
+            "Back that up now, with `pg_dump --schema` or your server's own backups"
+        )
+    for link in files.left_out:
+        note(f"without {link}: it is a link to a folder")
+    if session.secret_file is not None and not session.secret_file.absolute().is_relative_to(folder.absolute()):
+        note(f"without the secret {session.secret_file}: keep a copy of it, too")
+    elif last is None:
+        note(f"it holds the cluster's keys: keep it as private as {folder}")
+    if last is None:
+        note(f"to bring it back: cleancut recover --from {shlex.quote(str(path))} --dir {shlex.quote(str(folder))}")
+    if copied.damaged:
+        problem = f"{plural(len(copied.damaged), 'damaged epoch')} could not be copied"
+        raise Failure(Exit.INCONSISTENT, problem, "`cleancut store check` says what is wrong", shown=True)
+
+
+def copy_epochs(source: ObjectStore, target: ObjectStore, keys: ClusterKeys, *, repair: bool) -> Copied:
+    """Copy all epochs that the source has now."""
+    from protocol.offline.copy import Copier
+    from protocol.storage.listing import list_sizes
+
+    # A backup follows the history's merges and purges. What is brought back from one deletes nothing.
+    copier = Copier(source, target, keys, repair=repair, mirror=not repair)
+    try:
+        with epoch_progress("copying") as progress:
+            return copier.run(dict(list_sizes(source, "")), progress)
+    except ObjectConflict as conflict:
+        raise Failure(Exit.REFUSED, f"{conflict.key}: {conflict.reason}") from None
+
+
+def _take(dest: str, copied: list[Path]) -> Path:
+    """Make the folder, and keep other backups out of it until the command ends."""
+    from protocol.settings import read_path
+
+    if "://" in dest:
+        raise ConfigError(
+            "DEST", "must be a folder, because it gets the keys; `cleancut store copy` copies to a bucket"
+        )
+    path = read_path("DEST", dest)
+    if inside := next((each for each in copied if path.resolve().is_relative_to(each.resolve())), None):
+        raise ConfigError("DEST", f"{path} is inside of {inside}, and would be lost with it")
+    names = {each.name for each in path.iterdir()} - {"lost+found"} if path.exists() else set()
+    if names and (LOCK_NAME not in names or DESCRIPTION_NAME in names):
+        raise Failure(Exit.REFUSED, f"{path} is neither empty nor a backup", "name a new folder", code="exists")
+    path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    lock = FolderLock(path)
+    if not lock.acquire():
+        raise Failure(Exit.REFUSED, f"{path} is in use by {lock.holder}", "wait for its end", code="in-use")
+    click.get_current_context().call_on_close(lock.release)
+    return path
+
+
+def _take_epoch(session: Session) -> list[str]:
+    """Bring the newest work of other hosts, whose logs are not copied, into the backup. Returns what it lacks."""
+    try:
+        body, seconds = {"reason": "backup", "wait": True}, session.given.timeout or EPOCH_SECONDS
+        taken = session.client.call("POST", "epochs", body=body, repeatable=False, timeout=seconds)
+        if taken.get("state") == "committed":
+            return list(taken.get("warnings", ()))
+        why = f"epoch {taken.get('epoch')} was aborted"
+    except Failure as failure:
+        why = failure.message
+    return [f"no new epoch was taken, so the backup has the newest before: {why}"]

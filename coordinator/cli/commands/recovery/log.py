@@ -1,0 +1,77 @@
+"""``cleancut log move``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.display.output import note, print_json, say
+from coordinator.cli.sources.local import reader
+from protocol.errors import ConfigError
+from protocol.ids import cluster_name
+from protocol.postgres_url import names_postgres
+from protocol.settings import bare
+from protocol.system.folder import DESCRIPTION_NAME, LOCAL_NAME, how_to_grow, local_root, read_description
+
+if TYPE_CHECKING:
+    from coordinator.cli.arguments.settings import Session
+
+
+@click.group()
+def log() -> None:
+    """Move participants' logs into PostgreSQL."""
+
+
+@log.command()
+@click.option(
+    "--to", "url", required=True, metavar="URL", help="The future setting log=. PGPASSWORD may have the password."
+)
+@click.option(
+    "--local",
+    type=click.Path(path_type=Path, file_okay=False, exists=True),
+    metavar="DIR",
+    help="The setting local=, or one participant's folder in it. Default: local in --dir.",
+)
+@click.option("--redis", metavar="URL", help="The setting effects=, if the steps are in Redis.")
+@click.option("--cluster", help="The cluster's name, if no folder says it.")
+@looks_at_cluster
+def move(session: Session, *, url: str, local: Path | None, redis: str | None, cluster: str | None) -> None:
+    """Copy input, turns, steps and questions into PostgreSQL, and close their old home.
+
+    End the participants first; one that still runs there acknowledges nothing more, and ends. Run this for each host's folder, and
+    then start all with log=URL and without effects=. If it is interrupted, run it again. Nothing is deleted.
+    """
+    if not (name := cluster or session.description.get("cluster") or session.env.get("CLEANCUT_CLUSTER")):
+        raise click.UsageError("no cluster is named: use --dir or --cluster")
+    if not names_postgres(url := bare(url)):
+        raise ConfigError("--to", "is no postgresql://user:password@host:port/database")
+    if local is None and session.folder is not None and (session.folder / LOCAL_NAME).is_dir():
+        local = session.folder / LOCAL_NAME
+    paths = [] if local is None else reader().participants_in(local_root(local.resolve(), cluster_name(name)))
+    if not paths and (local is not None or redis is None):
+        raise ConfigError(
+            "--local", "name the participants' folder" if local is None else f"{local} has no participant's log"
+        )
+    for folder in paths[0].parents if paths else ():
+        if (folder / DESCRIPTION_NAME).exists() and read_description("--local", folder).get("embedded"):
+            raise ConfigError(
+                "--local", f"a program that runs alone keeps its log in its folder; {how_to_grow(folder)}"
+            )
+    mover, moved = reader("log_move"), []
+
+    def tell(done: dict[str, Any]) -> None:
+        moved.append(done)
+        counts = ", ".join(f"{what}: {done[what]}" for what in ("inputs", "turns", "steps") if what in done)
+        if not session.as_json:
+            say(f"{done['from']} is in {done['to']} ({counts or 'it was there already'})")
+
+    for path in paths:
+        tell(mover.move_folder(path, url, cluster_name(name)))
+    if redis is not None:
+        tell(mover.move_redis(redis, url, cluster_name(name)))
+    if session.as_json:
+        print_json({"cluster": name, "moved": moved})
+    note("when all participants are moved, start them with log= and without effects=")

@@ -1,0 +1,224 @@
+"""Moves a program's folder, or a cluster with Raft, into a database.
+
+1. The database gets the name of the move. From then on no worker founds a cluster there.
+2. The store is copied. Up to here the old place can go on as if nothing had happened.
+3. The old store is closed, with that name. From then on nothing starts there, and only this database can take the cluster.
+4. The logs are fenced and copied. Then nothing is acknowledged any more, so the store and the ledger are read for the last time.
+5. The cluster's row is made, with the secret and the ledger. From then on workers start, and a move changes nothing.
+
+Each step can be repeated, and at no time can both places run. Nothing is deleted in the old one.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from contextlib import closing
+from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
+
+from coordinator.cli.display.output import listed
+from coordinator.cli.display.progress import epoch_progress
+from coordinator.cli.exits import Exit, Failure
+from coordinator.cli.sources.coordinator_data import own_ledgers
+from coordinator.cli.sources.local import reader
+from coordinator.ledger.moving import carried_over, hand_to_workers, logs_needed
+from coordinator.policy import PolicySettings
+from coordinator.runtime.database.service import POLICY
+from coordinator.runtime.disasters.raft_folder import agreed_ledger
+from coordinator.runtime.disasters.recovery import make_anew
+from coordinator.runtime.disasters.traces import read_traces
+from coordinator.runtime.embedded.journal import LedgerJournal
+from coordinator.runtime.embedded.service import POLICY as FOLDER_POLICY
+from protocol.epochs.digests import manifest_key
+from protocol.epochs.stored import StoredEpoch, read_outline
+from protocol.errors import ConfigError
+from protocol.keys import ClusterKeys, read_secret
+from protocol.postgres.cluster import TABLES, create_own_schema, found_cluster, read_cluster
+from protocol.postgres.pool import Pool
+from protocol.restore.forks import read_fork
+from protocol.storage import connect, moving, ready
+from protocol.storage.keyring import VARIABLE, keyring_path
+from protocol.storage.listing import exists
+from protocol.storage.urls import is_same_store, shown
+from protocol.system.files import write_durably
+from protocol.system.folder import DESCRIPTION_NAME
+from protocol.system.original import is_known_copy
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Sequence
+    from pathlib import Path
+
+    from coordinator.config import CoordinatorConfig
+    from coordinator.ledger import Ledger
+    from protocol.epochs.ledger_copy import LedgerCopy
+    from protocol.ids import ClusterName
+
+
+class OldPlace(NamedTuple):
+    """What is to move. The caller has seen to it that none of its coordinators runs."""
+
+    cluster: ClusterName
+    store: str
+    secret_file: Path
+    folder: Path | None
+    """The one with its description."""
+    alone: bool
+    coordinators: Sequence[CoordinatorConfig]
+    logs: Sequence[Path] = ()
+    """The participants' folders that are at hand."""
+    database: str = ""
+    redis: str = ""
+    given_up: Collection[str] = ()
+    """Participants and effect ledgers that are lost."""
+
+
+class Move:
+    """See the module. `store` is that of the fleet; "": a table in the database. All methods block, and raise `SnapshotError`."""
+
+    def __init__(self, old: OldPlace, url: str, store: str) -> None:
+        self._old, self._url, self._store = old, url, store
+        self._stays = is_same_store(store or url, old.store)
+        self._secret = read_secret(old.secret_file)
+        self._keys = ClusterKeys.from_secret(self._secret)
+        self._source = connect(old.store, old.cluster, writable=True)
+        self._readable = ready(self._source, old.cluster, writable=False, secret_file=old.secret_file)
+        self._fork = read_fork(self._readable, self._keys)
+        self._logs = reader("fleet_move")
+
+    def run(self) -> Ledger | None:
+        """Returns the ledger that the database has got; None: the move was finished before."""
+        old, url, before = self._old, self._url, moving.described(self._source)
+        if "move" in before and before["move"] != self._logs.name_of_move(url, old.cluster):
+            raise Failure(Exit.REFUSED, f"{old.cluster} has moved to {before['ledger_in']}", "name that", code="moved")
+        with closing(Pool(url, setting="--to", tables=TABLES)) as pool:
+            if "move" in before and read_cluster(pool) is not None:
+                return None
+            _demand_no_cluster(pool)
+            if "move" in before and not is_same_store(chosen := before.get("store_in", url), self._store or url):
+                raise ConfigError("--store", f"this move has begun with the store {shown(chosen)}: go on with that")
+            ledger = self._ledger()
+            identity = ledger.state.identity or old.cluster
+            self._demand_all_logs(ledger, identity)
+            create_own_schema(pool)
+            target = connect(self._store or url, old.cluster, writable=True)
+            copies = not self._stays and (
+                "move" not in before or moving.is_filling(target) or not moving.described(target)
+            )
+            name = self._logs.begin_move(url, old.cluster)
+            with epoch_progress("copying", unit="objects") as progress:
+                if copies:
+                    moving.mirror(self._source, target, progress)
+                _demand_no_cluster(pool)
+                self._close_old_place(name)
+                self._move_logs(identity)
+                if copies:
+                    moving.mirror(self._source, target, progress)
+            ledger = self._ledger()
+            if copies:
+                moving.demand_equal(self._source, target)
+                moving.mark(target, closed="")
+            held = self._logs.held_in(url, old.cluster, identity)
+            hand_to_workers(ledger, self._policy(ledger.policy), held, at=time.time_ns())
+            if found_cluster(pool, old.cluster, self._store, self._secret, ledger.dump()).secret != self._secret:
+                _demand_no_cluster(pool)
+            return ledger
+
+    def _ledger(self) -> Ledger:
+        old, store = self._old, self._readable
+        traces = read_traces(store, self._keys, self._fork)
+        if old.alone and old.folder is not None:
+            with closing(LedgerJournal(old.folder, old.cluster, writable=False)) as journal:
+                ledger: Ledger | None = journal.ledger
+        else:
+            ledger = None if traces.copy and traces.copy.recovered_at else agreed_ledger(old.coordinators)
+        if ledger is None:
+            # A coordinator that is behind may lack a revocation, which the store's copy has got before it was confirmed.
+            own = own_ledgers(old.cluster, None, old.coordinators)
+            ahead = [each for each in own if not traces.copy or each.state.key_changes >= _key_changes(traces.copy)]
+            made = make_anew(store, self._keys, old.cluster, ahead, lambda *_: None, at=time.time_ns())
+            ledger, lacks = made.ledger, "epochs are damaged or missing" if made.damaged or made.lost_epochs else ""
+        elif (epoch := ledger.lineage.recovery_epoch) and not exists(store, manifest_key(epoch)):
+            lacks = f"the store lacks epoch {epoch}"
+        else:
+            lacks = traces.unknown_to(ledger.state)
+        if lacks:
+            hint = "run `cleancut recover`, and start it once where it is"
+            raise Failure(Exit.INCONSISTENT, f"{old.cluster} has lost data: {lacks}", hint)
+        return ledger
+
+    def _demand_all_logs(self, ledger: Ledger, identity: str) -> None:
+        """A log that was left behind would look like a lost disk, when the old place is closed already."""
+        old = self._old
+        at_hand = {*old.given_up, *self._logs.at_hand(old.logs, old.cluster, identity, self._url, old.database)}
+        if old.redis:
+            at_hand |= self._logs.held_in_redis(old.redis, old.cluster, identity)
+        if missing := sorted(logs_needed(ledger.state) - at_hand):
+            raise Failure(
+                Exit.REFUSED,
+                f"the logs of {listed(missing)} are not at hand",
+                "name their folders with --local, or their database with --log, or run `cleancut log move` on their "
+                f"machines first. If one is lost, or there was none: --without {missing[0]}",
+                code="incomplete",
+            )
+        if number := ledger.lineage.recovery_epoch:
+            epoch = StoredEpoch(self._readable, read_outline(self._readable, number), sleepers=False)
+            for name in {epoch.without_sleepers(each).ledger or "" for each in epoch.rows} - at_hand:
+                if option := self._logs.option_for(name):
+                    hint = f"name it with {option}. If it is lost, or the workers go on with it: --without {name}"
+                    raise Failure(Exit.REFUSED, f"the effect ledger {name} is not at hand", hint, code="incomplete")
+
+    def _close_old_place(self, name: str) -> None:
+        where, folder = shown(self._url), self._old.folder
+        closed = "" if self._stays else f"has moved to {where}: go on with database="
+        moving.mark(self._source, move=name, ledger_in=where, store_in=self._store, closed=closed)
+        if folder is not None:
+            # Earlier versions know only the second key.
+            marked = json.loads((folder / DESCRIPTION_NAME).read_bytes()) | {"moved_to": where, "grown_into": where}
+            write_durably(folder / DESCRIPTION_NAME, json.dumps(marked, indent=2).encode())
+
+    def _move_logs(self, identity: str) -> None:
+        old, fork, mover = self._old, self._fork, reader("log_move")
+        if old.database:
+            origin = [] if fork is None else [fork.origin_identity or fork.origin_cluster]  # a dry run reads its steps
+            self._logs.move_rows(old.database, self._url, old.cluster, [identity, *origin])
+        for path in old.logs:
+            mover.move_folder(path, self._url, old.cluster)
+        if old.redis:
+            mover.move_redis(old.redis, self._url, old.cluster)
+        self._logs.leave_to_stand_ins(self._url, old.cluster)
+
+    def _policy(self, policy: PolicySettings) -> PolicySettings:
+        """Nobody comes back under an old id, so nobody is waited for, and without recovery the agents would begin anew."""
+        kept = carried_over(policy, FOLDER_POLICY if self._old.alone else PolicySettings(), POLICY)
+        recovery = "auto" if kept.recovery == "off" else kept.recovery
+        return replace(kept, takeover_after_ns=POLICY.takeover_after_ns, recovery=recovery)
+
+    def warnings(self, ledger: Ledger) -> Iterator[str]:
+        """What people must know before they start workers."""
+        old = self._old
+        if getattr(self._readable, "encrypted", False):
+            yield f"the store is encrypted: give each worker a copy of {keyring_path(old.secret_file)}, named by {VARIABLE}"
+        if self._keys.separate:
+            yield "the participants' own keys are no longer used: whoever can read the database can speak for all"
+        if fences := sorted({name for each in old.coordinators for name in each.fences}):
+            yield f"no coordinator raises the fences {listed(fences)} any more; the workers' sinks raise their own"
+        if not old.alone and ledger.state.just_recovered:
+            yield "the ledger was made from the store, for want of the coordinators' journals, so the numbers of epochs leap"
+        if ledger.policy.durability != POLICY.durability:
+            yield f"the durability stays {ledger.policy.durability!r}, so all go back to an epoch when a worker is lost"
+        if left := [each.id for each in ledger.participants.listed() if not (each.shared_log or each.agentless)]:
+            yield f"the logs of {listed(left)} have not come along, so the steps that only they had are not known"
+        if copies := [str(path) for path in old.logs if is_known_copy(path)]:
+            yield f"{listed(copies)}: this is a copy. Whatever the original has done since may be done again. Never start the original"
+
+
+def _key_changes(copy: LedgerCopy) -> int:
+    return int(json.loads(copy.ledger)["state"].get("key_changes", 0))
+
+
+def _demand_no_cluster(pool: Pool) -> None:
+    if (there := read_cluster(pool)) is not None:
+        hint = "name a schema of its own: CREATE SCHEMA other, and ?schema=other in the URL"
+        raise Failure(Exit.REFUSED, f"{pool.where} has the cluster {there.name} already", hint, code="exists")

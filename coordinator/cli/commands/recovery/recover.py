@@ -1,0 +1,365 @@
+"""``cleancut recover``.
+
+The ledger of a program that runs alone is written into its folder. That of a cluster goes into the store, where each
+coordinator finds it at its next start (`coordinator.runtime.disasters.admission`). So the command runs once, on any machine.
+That of a cluster in a database goes into its rows (`coordinator.runtime.database.recovery`).
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from coordinator.cli.arguments.settings import Session, folder_of_session, looks_at_cluster, parse_places
+from coordinator.cli.commands.recovery.backup import copy_epochs
+from coordinator.cli.commands.storage.store_copy import open_target
+from coordinator.cli.display.output import listed, moment, note, plural, print_json, say
+from coordinator.cli.display.progress import epoch_progress
+from coordinator.cli.exits import Exit, Failure
+from coordinator.cli.sources.coordinator_data import coordinators_in, first_listening, own_ledgers
+from protocol.errors import ConfigError, ObjectMissing
+from protocol.system.folder import (
+    DESCRIPTION_NAME,
+    LOCAL_NAME,
+    LOG_NAME,
+    SECRET_NAME,
+    STORE_NAME,
+    FolderLock,
+    local_root,
+    read_description,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from coordinator.ledger.recovery import Evidence
+    from coordinator.runtime.disasters.backup_files import Index
+    from coordinator.runtime.disasters.recovery import Recovered
+    from protocol.ids import ClusterName
+    from protocol.keys import ClusterKeys
+
+
+@click.command(short_help="Go on after data was lost, or from a backup.")
+@click.option(
+    "--from",
+    "backup",
+    type=click.Path(path_type=Path),
+    help="A folder of `cleancut backup`. What is missing in --dir and in the store comes back from it first.",
+)
+@click.option("--config", type=click.Path(path_type=Path), help="A coordinator's settings file, in place of --dir.")
+@click.option(
+    "--copy", is_flag=True, help="With --database: its original lives on. It will do no steps and deliver no outputs."
+)
+@click.option(
+    "--epochs-from", metavar="STORE", help="With --copy: the original's bucket, or a copy of it. It is only read."
+)
+@click.option("--force", is_flag=True, help="With --copy: although the database looks like the original.")
+@click.option(
+    "--roll-back",
+    is_flag=True,
+    help="With --database: go back to the newest epoch, as sinks demand if a rollback was lost.",
+)
+@click.option(
+    "--lossless",
+    is_flag=True,
+    help="With --database: it replaces the original and has every commit, as after pg_upgrade. Opens no gap.",
+)
+@looks_at_cluster
+def recover(
+    session: Session,
+    *,
+    backup: Path | None,
+    config: Path | None,
+    copy: bool,
+    epochs_from: str | None,
+    force: bool,
+    roll_back: bool,
+    lossless: bool,
+) -> None:
+    """Make the coordinators' ledger anew from the store, with its savepoints, and go on from the newest whole epoch.
+
+    This is for coordinators that have lost their data or have an older copy of it, and for a store that was lost or put back.
+    Stop the program, or all coordinators, and run it once. Participants go on from their logs of turns if these are whole. Otherwise
+    everybody goes back to that epoch, and handles the logged input again. Nothing is deleted, and what is left counts before a backup.
+
+    Unless it sees that no step is forgotten, it opens a gap: unknown steps are resolved or in doubt until `cleancut effects close-gap`.
+
+    \b
+    The coordinators' data is lost:
+      cleancut recover --dir ./shop
+    The store is lost, or everything:
+      cleancut recover --from /backup/shop --dir ./shop
+    A cluster's database was put back from a dump:
+      cleancut recover --database postgresql://team@db/team
+    Its server was upgraded with pg_upgrade:
+      cleancut recover --database postgresql://team@db/team --lossless
+    It was copied for staging:
+      cleancut recover --database postgresql://team@db/staging --copy
+    """  # noqa: D301 - click wants the character itself
+    if (epochs_from or force) and not copy:
+        raise click.UsageError("--epochs-from and --force go with --copy")
+    if lossless and (copy or roll_back or config or not session.database_url):
+        raise click.UsageError("--lossless needs --database, and cannot be combined with --copy or --roll-back")
+    if session.database_url and config is None:
+        if backup is not None:
+            raise click.UsageError("--from is for folders: put a database back with pg_restore, then leave --from out")
+        _recover_database(
+            session, copy=copy, epochs_from=epochs_from, force=force, roll_back=roll_back, lossless=lossless
+        )
+    elif copy or roll_back:
+        raise click.UsageError("--copy and --roll-back go with --database; `cleancut fork` copies other clusters")
+    else:
+        _recover_files(session, backup, config)
+
+
+def _recover_database(
+    session: Session, *, copy: bool, epochs_from: str | None, force: bool, roll_back: bool, lossless: bool
+) -> None:
+    from msgspec.structs import replace
+
+    from coordinator.runtime.database.recovery import accept_as_lossless, recover_rows
+    from protocol.postgres.cluster import TABLES, demand_whole, read_unchecked
+    from protocol.postgres.continuity import Verdict, verdict
+    from protocol.postgres.pool import Pool
+    from protocol.postgres.witness import Witness
+    from protocol.storage import open_store
+    from protocol.storage.urls import shown
+
+    url = session.database_url
+    pool = Pool(url, setting="--database", tables=TABLES)
+    click.get_current_context().call_on_close(pool.close)
+    survey = pool.survey()
+    if survey is not None and survey.uses_own and survey.tables_in_path:
+        # A worker that started before a dump of `public` was restored has founded a cluster that hides it.
+        problem = f"{pool.where} has Cleancut's tables in two schemas, and this URL leads to the schema cleancut"
+        hint = "add ?schema=cleancut or ?schema=public, here and for the workers, or drop the unwanted tables"
+        raise Failure(Exit.REFUSED, problem, hint)
+    demand_whole(pool)
+    if (cluster := read_unchecked(pool)) is None:
+        raise Failure(Exit.NOT_FOUND, f"{pool.where} has no cluster", "put its dump back first, with pg_restore")
+    read = Witness(pool).read()
+    found = verdict(read.now, None)
+    in_use = Failure(Exit.REFUSED, f"workers run on {pool.where}", "check the URL, or stop them first", code="in-use")
+    if found is Verdict.SAME and cluster.leader:
+        raise in_use
+    if lossless:
+        if read.now.mark.older:
+            problem = f"a worker has found that {pool.where} may lack commits"
+            raise Failure(Exit.REFUSED, problem, "run this without --lossless, check the gap, and close it")
+        if not accept_as_lossless(pool, read):
+            raise in_use
+        if session.as_json:
+            print_json({"cluster": cluster.name, "gap": None})
+        else:
+            say(f"cluster {cluster.name} continues in {pool.where} without a gap. Start the workers")
+        return
+    if copy and found in {Verdict.SAME, Verdict.OLDER} and not (force or read.now.mark.dry_run):
+        problem = f"{pool.where} looks like the original, and --copy would put it in dry-run for good"
+        raise Failure(Exit.REFUSED, problem, "check the URL. If it is a copy all the same, add --force")
+    if copy and cluster.store:
+        if not epochs_from:
+            problem = f"the original keeps its epochs in {shown(cluster.store)}, which its copy must not share"
+            raise Failure(Exit.REFUSED, problem, "name that with --epochs-from: they are then copied into the database")
+        source = open_store(epochs_from, cluster.name, writable=False)
+        copy_epochs(source, open_target(session, source, url, cluster.name, repair=True), cluster.keys, repair=True)
+        cluster = replace(cluster, store="")
+    store = open_store(cluster.store or url, cluster.name)
+    with epoch_progress("reading") as progress:
+        made = recover_rows(
+            pool, cluster, store, read, at=time.time_ns(), copy=copy, roll_back=roll_back, progress=progress
+        )
+    if made is None:
+        raise in_use
+    _tell(session, made, None, [])
+    if (origin := made.ledger.state.origin) is not None and origin.dry_run:
+        note("it is a copy in dry-run: it does no steps, and delivers no outputs. Start its workers")
+    else:
+        note(
+            "input since the database's last commit is lost, and outputs since then may leave again. Start the workers"
+        )
+        if made.ledger.state.leap is not None:
+            note("if a sink refuses their incarnation, the lost time had a rollback: run this again with --roll-back")
+
+
+def _recover_files(session: Session, backup: Path | None, config: Path | None) -> None:
+    from coordinator.config import load_config
+    from coordinator.ledger.recovery import mark_gap
+    from coordinator.runtime.disasters.backup_files import bring_back, files_of
+    from coordinator.runtime.disasters.copies import copy_of
+    from coordinator.runtime.disasters.recovery import make_anew
+    from coordinator.runtime.embedded.journal import write_anew
+    from protocol.epochs.ledger_copy import write_copy
+    from protocol.ids import cluster_name
+
+    index = None if backup is None else _index_of(backup)
+    alone, brought = None, []
+    if config is not None:
+        configs = [settings := load_config(config, env=os.environ)]
+        session = Session(given=dataclasses.replace(session.given, secret_file=settings.secret_file, folder=None))
+        cluster, url, folder = settings.cluster, settings.store, config.parent
+        _demand_stopped((peer.http.host, peer.http.port) for peer in map(settings.member, settings.members))
+    else:
+        folder = folder_of_session(session)
+        files = folder if backup is None or index is None else files_of(backup, index.number)
+        described = _take(folder, files)
+        if backup is not None and index is not None:
+            brought = bring_back(backup, index, folder)
+        cluster, url = cluster_name(session.description.get("cluster", "")), session.description.get("store", "")
+        alone, configs = folder if described.get("embedded") else None, coordinators_in(folder, cluster)
+    if (keys := session.keys) is None or not url:
+        raise ConfigError("--dir", f"its {DESCRIPTION_NAME} must name the store and the secret")
+    put_back = backup is not None and (_fill_store(session, backup, url, cluster, keys) or bool(_logs_among(brought)))
+
+    store = session.open_store(url, cluster)
+    with epoch_progress("reading") as progress:
+        try:
+            made = make_anew(
+                store,
+                keys,
+                cluster,
+                own_ledgers(cluster, alone, configs),
+                progress,
+                at=time.time_ns(),
+                put_back=put_back,
+            )
+        except ObjectMissing as error:
+            hint = "mount the store, or bring it back from a backup with --from"
+            raise Failure(Exit.NOT_FOUND, f"nothing to go on from: {error.key}: {error.reason}", hint) from None
+    found = _evidence(made, local_root(folder / LOCAL_NAME, cluster), index, brought)
+    mark_gap(made.ledger.state, found, at=time.time_ns())
+    if alone is not None:
+        write_anew(alone, made.ledger)
+    write_copy(store, keys, copy_of(made.ledger.state, recovered_at=0 if alone else time.time_ns()))
+    _tell(session, made, index, brought)
+    note(
+        "start the program"
+        if alone
+        else "start all coordinators; participants that still run end, and must start again"
+    )
+
+
+def _index_of(backup: Path) -> Index:
+    from coordinator.runtime.disasters.backup_files import read_index
+
+    index = read_index("--from", backup)
+    if index is None:
+        hint = "for a copy of a store: `cleancut store copy COPY STORE`, then `cleancut recover` without --from"
+        raise Failure(Exit.NOT_FOUND, f"{backup} holds no finished backup of `cleancut backup`", hint)
+    return index
+
+
+def _take(folder: Path, files: Path) -> dict[str, Any]:
+    """Make sure that nothing runs on the folder, and that it is of the cluster whose files these are. Returns its description."""
+    is_there = (folder / DESCRIPTION_NAME).exists()
+    described = read_description("--dir", folder if is_there else files)
+    if "grown_into" in described:
+        raise Failure(Exit.REFUSED, f"{folder} has grown into the cluster in {described['grown_into']}", "name that")
+    if len({each.read_bytes().strip() for each in (folder / SECRET_NAME, files / SECRET_NAME) if each.exists()}) > 1:
+        problem = f"{folder} has another secret than the backup, so it is of another cluster"
+        raise Failure(Exit.REFUSED, problem, "move it away, or name a new folder", code="exists")
+    if not described.get("embedded"):
+        places = (
+            parse_places("coordinators", ",".join(described["coordinators"])) if "coordinators" in described else ()
+        )
+        _demand_stopped((place.host, place.port) for place in places)
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if described.get("embedded"):
+        lock = FolderLock(folder)
+        if not lock.acquire():
+            raise Failure(Exit.REFUSED, f"{folder} is in use by {lock.holder}", "end the program first", code="in-use")
+        click.get_current_context().call_on_close(lock.release)
+    return described
+
+
+def _demand_stopped(addresses: Iterable[tuple[str, int]]) -> None:
+    if address := first_listening(addresses):
+        raise Failure(Exit.REFUSED, f"a coordinator runs at {address}", "stop all coordinators first", code="in-use")
+
+
+def _fill_store(session: Session, backup: Path, url: str, cluster: ClusterName, keys: ClusterKeys) -> bool:
+    """Copy the backup's epochs into the store, and mend what is damaged there. Returns whether it had lost its newest epoch."""
+    from protocol.epochs.digests import EPOCHS_PREFIX, FORMAT_KEY
+    from protocol.offline.verify import newest_epoch
+    from protocol.storage import connect
+    from protocol.storage.urls import folder_of
+
+    source = session.open_store(str(backup / STORE_NAME), cluster)
+    if (folder := folder_of(url)) is not None:
+        Path(folder).mkdir(mode=0o700, parents=True, exist_ok=True)
+    target = connect(url, cluster, writable=True)
+    if not any(target.list(EPOCHS_PREFIX)):
+        target.delete(FORMAT_KEY)  # a process that has started on the empty store has given it a new identity
+    target = open_target(session, source, url, cluster, repair=True)
+    newest = newest_epoch(target)
+    copied = copy_epochs(source, target, keys, repair=True)
+    for number, why in copied.damaged.items():
+        note(f"epoch {number} is damaged in the backup: {why}")
+    return newest is None or newest != newest_epoch(target)
+
+
+def _evidence(made: Recovered, local: Path, index: Index | None, brought: list[str]) -> Evidence:
+    """Only a folder that is at hand can show that it is no copy. One whose log has moved to a database shows nothing."""
+    from coordinator.ledger.recovery import Evidence
+    from protocol.system.original import is_original
+
+    folders = (local / name for name in made.ledger.state.participants)
+    return Evidence(
+        originals=[each.name for each in folders if (each / LOG_NAME).is_dir() and is_original(each)],
+        brought_back=_logs_among(brought),
+        backup="" if index is None else moment(index.taken_at),
+        promises_steps=index is not None and index.format == 1,
+        horizon=made.horizon,
+    )
+
+
+def _logs_among(brought: list[str]) -> list[str]:
+    return [Path(name).name for name in brought if Path(name).parts[0] == LOCAL_NAME]
+
+
+def _tell(session: Session, made: Recovered, index: Index | None, brought: list[str]) -> None:
+    state, epoch, logs = made.ledger.state, made.ledger.lineage.recovery_epoch, _logs_among(brought)
+    warnings = [f"epoch {number} is damaged, and was passed over: {why}" for number, why in made.damaged.items()]
+    if made.lost_epochs:
+        warnings.append(f"lost with the store: {plural(len(made.lost_epochs), 'epoch')}, up to {made.lost_epochs[-1]}")
+    if made.lost_savepoints:
+        warnings.append(f"savepoints whose epochs are lost: {', '.join(made.lost_savepoints)}")
+    if not made.knows_savepoints:
+        warnings.append(
+            "the store has no copy of the ledger, so savepoints may be missing, and all epochs are kept: pin them again, "
+            "then set the rules with `cleancut policy set`"
+        )
+    if made.horizon:
+        warnings.append(
+            f"outputs between epochs {epoch} and {made.horizon} are forgotten by retention: they may leave again"
+        )
+    if index is not None and (logs or epoch <= index.epoch):
+        theirs = f"the logs of {listed(logs)} are the backup's: later input is lost, and " if logs else ""
+        warnings.append(
+            f"the backup is of {moment(index.taken_at)}; {theirs}outputs since then may leave again"
+            + ("" if logs else " where a sink has forgotten them")
+        )
+    if (gap := state.gaps.open) is not None:
+        fate = "are resolved or in doubt" if gap.holds else "are resolved, or done again if they have no resolver"
+        warnings.append(
+            f"{gap.why}. So steps that are not known {fate}, also those of new orders. "
+            "A step without key= is found only in the turn of the same message, so send that time's input in its old order. "
+            f"When you have checked that time: `cleancut effects close-gap {gap.name}`"
+        )
+    savepoints = {name: each.epoch for name, each in sorted(state.savepoints.items())}
+    if session.as_json:
+        document = {"cluster": state.cluster, "epoch": epoch, "savepoints": savepoints, "gap": gap and gap.name}
+        print_json({**document, "brought_back": brought, "warnings": warnings})
+    else:
+        base = state.epochs.get(epoch)
+        place = "the start" if base is None else f"epoch {base.epoch} of {moment(base.started_at // 1_000_000)}"
+        say(f"{state.cluster} goes on from {place}" + ("" if state.leap is None else ", and from the logs of turns"))
+        say(
+            f"kept: {plural(len(made.ledger.retirement.kept()), 'epoch')}; savepoints: {', '.join(savepoints) or 'none'}"
+        )
+    for warning in warnings:
+        note(warning)

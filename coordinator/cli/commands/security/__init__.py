@@ -1,0 +1,1 @@
+"""Commands for keys, certificates, access tokens and the audit log."""

@@ -1,0 +1,62 @@
+"""``cleancut audit``: who has ordered what, and who was refused."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from coordinator.cli.arguments.command_line import again
+from coordinator.cli.arguments.parameter_types import SINCE
+from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.display.output import field, items, listed, moment, note, plural, print_json, print_table, say
+
+if TYPE_CHECKING:
+    from coordinator.cli.arguments.settings import Session
+
+
+@click.command()
+@click.option(
+    "--kind",
+    type=click.Choice(["order", "refusal", "stranger"]),
+    help="Only orders, refusals of those who have a token, or refusals of strangers.",
+)
+@click.option("--who", metavar="NAME", help="Only those of the token with this name, or of this role.")
+@click.option(
+    "--since", type=SINCE, help='Only those of the last 2h or 7d, or since a time such as "2026-03-01 14:01".'
+)
+@click.option("--before", type=click.IntRange(min=0), metavar="MS", help="Only older ones: where the last page ended.")
+@click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="So many of each kind.")
+@looks_at_cluster
+def audit(
+    session: Session, *, kind: str | None, who: str | None, since: int | None, before: int | None, limit: int
+) -> None:
+    """Orders and refusals of the last 90 days, newest first: when, who, from where, and how they ended.
+
+    \b
+    What one token has done this week:
+      cleancut audit --who deploy --since 7d
+    """  # noqa: D301 - click wants the character itself
+    query: dict[str, object] = {"kind": kind, "who": who, "since": since, "before": before, "limit": limit}
+    document = session.client.get("audit", query=query)
+    if session.as_json:
+        print_json(document)
+        return
+    if entries := items(document, "entries"):
+        columns = ("time", "who", "from", "at", "what", "outcome")
+        print_table(columns, map(_row, entries), spare=("at",))
+    else:
+        say("no entries")
+    for each, cursor in (field(document, "before") or {}).items():
+        note(f"older ones: {again(kind=each, before=cursor)}")
+    if unverified := items(document, "unverified"):
+        note(
+            f"left out: {plural(len(unverified), 'object')}, damaged or signed with another secret: {listed(unverified, 2)}"
+        )
+
+
+def _row(entry: dict[str, Any]) -> tuple[object, ...]:
+    name, role, count = entry["name"], entry["role"], entry["count"]
+    who = f"{name} ({role})" if name else role or ("stranger" if entry["kind"] == "stranger" else "")
+    outcome = entry["outcome"] if count == 1 else f"{count} times {entry['outcome']}"
+    return moment(entry["at_ms"]), who, entry["source"], entry["server"], entry["what"], outcome

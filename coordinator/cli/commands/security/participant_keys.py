@@ -1,0 +1,232 @@
+"""``cleancut keys separate | participant``: each participant gets a key of its own (`protocol.separate_keys`)."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from itertools import chain
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordinator.cli.arguments.settings import looks_at_cluster
+from coordinator.cli.commands.security.encryption import demand_stopped
+from coordinator.cli.commands.security.named_tokens import issue
+from coordinator.cli.display.output import note, plural, print_json, say
+from coordinator.cli.exits import Exit, Failure
+from coordinator.cli.sources.coordinator_data import first_listening
+from protocol.errors import ConfigError, IllegalName, ObjectCorrupt, ObjectMissing
+from protocol.ids import participant_id
+from protocol.system.files import write_durably
+from protocol.system.folder import DESCRIPTION_NAME, LOCAL_NAME, how_to_grow, read_description
+
+if TYPE_CHECKING:
+    from coordinator.cli.arguments.settings import Session
+    from protocol.keys import ClusterKeys
+    from protocol.ports import ObjectStore
+
+FORMER_SUFFIX: Final = ".former"
+
+
+@click.command()
+@looks_at_cluster
+def separate(session: Session) -> None:
+    """Move a cluster from the secret that all share to a key for each participant. End all its processes first.
+
+    The cluster gets a new secret, for coordinators and operators alone. Its epochs stay readable. The old secret and all
+    tokens stop working. Then make each participant's key with `cleancut keys participant`.
+    """
+    keys, path = _secret(session)
+    kept, doubted = (0, []) if keys.separate else _separate(session, keys, path)
+    if session.as_json:
+        print_json({"secret_file": str(path), "moved": not keys.separate, "epochs": kept, "not_signed": doubted})
+    elif keys.separate:
+        say("the cluster has separate keys already")
+    else:
+        say(f"the cluster has separate keys now, and {plural(kept, 'epoch')} from before")
+        note("next: `cleancut keys participant NAME --into DIR` for each participant, new tokens, and a new backup")
+
+
+@click.command()
+@click.argument("name")
+@click.option(
+    "--into", required=True, type=click.Path(path_type=Path), help="The participant's folder; made if missing."
+)
+@click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="How long the key is good.")
+@looks_at_cluster
+def participant(session: Session, name: str, *, into: Path, days: int) -> None:
+    """Write all that one participant needs, for Participant(folder=DIR). Its key lets it be NAME, and nothing more.
+
+    NAME is an id, or for pods a pattern such as 'worker-*'. Run it again to renew the key. A cluster that has never run gets
+    separate keys with this; another one needs `cleancut keys separate` first.
+    """
+    from protocol.separate_keys import KEY_NAME, SeparateKeys
+    from protocol.storage.keyring import keyring_path
+    from protocol.tokens import DAY_MS, new_grant, token_of
+
+    _check_name(name)
+    keys, path = _secret(session)
+    description = _description(session, name, into)
+    if not keys.separate:
+        if _has_run(session):
+            way = "end its processes, and move it with `cleancut keys separate`"
+            raise Failure(Exit.REFUSED, "the processes of this cluster share one secret", way, code="shared-secret")
+        _separate(session, keys, path)
+        del session.keys
+    assert isinstance(session.keys, SeparateKeys), "the cluster has moved"
+    if _listens(session):
+        token = issue(session, name, "participant", days * DAY_MS)
+    else:
+        grant = new_grant(description["cluster"], name, "participant", time.time_ns() // 1_000_000, days * DAY_MS)
+        token = token_of(session.keys, grant)
+    files = {KEY_NAME: session.keys.key_file(name, token)}
+    if "ca" in description:
+        files[description["ca"]] = Path(session.description["ca"]).read_bytes()
+    if (keyring := keyring_path(path)) and keyring.exists():
+        files[Path(KEY_NAME).with_suffix(".keyring").name] = keyring.read_bytes()
+    files[DESCRIPTION_NAME] = f"{json.dumps(description, indent=2)}\n".encode()
+    into.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for file, content in files.items():
+        write_durably(into / file, content)
+    if session.as_json:
+        print_json({"folder": str(into), **description, "files": [str(into / file) for file in files]})
+        return
+    for file in files:
+        say(into / file)
+    note(f"start it with folder={str(into)!r}" + (", and an id= or a host name that fits" if "*" in name else ""))
+    if "local" in description:
+        note(f"its logs stay in {description['local']}")
+
+
+def _secret(session: Session) -> tuple[ClusterKeys, Path]:
+    """The operator's keys, and their file."""
+    if session.one_folder is not None:
+        raise ConfigError("--dir", f"this program runs alone; {how_to_grow(session.one_folder.path)}")
+    keys, path = session.keys, session.secret_file
+    if keys is None or path is None or not all(map(session.description.get, ("cluster", "coordinators", "store"))):
+        raise click.UsageError(
+            f"use --dir with a {DESCRIPTION_NAME} that names cluster, coordinators, store and secret"
+        )
+    keys.token("operator")  # a participant's key refuses
+    return keys, path
+
+
+def _listens(session: Session) -> bool:
+    """A request would wait for its whole time limit for a cluster that stands still."""
+    return bool(first_listening((each.host, each.port) for each in session.places))
+
+
+def _check_name(name: str) -> None:
+    try:
+        participant_id(name.removesuffix("*"))
+    except IllegalName as error:
+        raise ConfigError("NAME", f"{error}; give an id, or the beginning of ids and a *, such as 'worker-*'") from None
+
+
+def _description(session: Session, name: str, into: Path) -> dict[str, Any]:
+    """The participant's ``cleancut.json``. Refuses a folder that is somebody else's."""
+    from protocol.keys import is_named
+    from protocol.separate_keys import KEY_NAME
+
+    ours = session.description
+    made: dict[str, Any] = {key: ours[key] for key in ("cluster", "coordinators", "store", "durability") if key in ours}
+    made |= {"participant": name, "secret_file": KEY_NAME, **({"ca": "ca.pem"} if ours.get("ca") else {})}
+    if ":" not in made["store"]:
+        made["store"] = os.path.abspath(made["store"])
+    if (into / DESCRIPTION_NAME).exists():
+        there = read_description("--into", into)
+        if (there.get("cluster"), there.get("participant")) != (ours["cluster"], name) or not (
+            into / KEY_NAME
+        ).exists():
+            problem = (
+                f"{into} is not the folder of {name} in cluster {ours['cluster']}; keys of others are never overwritten"
+            )
+            raise Failure(Exit.REFUSED, problem, "name a new folder", code="exists")
+    # A participant that has run with the cluster's folder must find its logs again.
+    local = (session.given.folder or Path(session.env["CLEANCUT_DIR"])).absolute() / LOCAL_NAME
+    if not (into / LOCAL_NAME).exists() and any(is_named(each.name, name) for each in local.glob("*")):
+        made["local"] = str(local)
+    return made
+
+
+def _store(session: Session) -> ObjectStore | None:
+    """None: no process has used it yet."""
+    from protocol.epochs.digests import FORMAT_KEY
+    from protocol.ids import cluster_name
+    from protocol.storage import connect
+    from protocol.storage.listing import exists
+    from protocol.storage.urls import folder_of
+
+    url, cluster = session.description["store"], cluster_name(session.description["cluster"])
+    if (root := folder_of(url)) and os.path.isdir(root) and cluster not in os.listdir(root):
+        return None
+    bare = connect(url, cluster, writable=False)
+    return session.open_store(None, None) if exists(bare, FORMAT_KEY) else None
+
+
+def _has_run(session: Session) -> bool:
+    from protocol.epochs.digests import EPOCHS_PREFIX, LEDGER_KEY
+    from protocol.storage.listing import exists
+
+    store = _store(session)
+    return store is not None and (any(store.list(EPOCHS_PREFIX)) or exists(store, LEDGER_KEY))
+
+
+def _separate(session: Session, keys: ClusterKeys, path: Path) -> tuple[int, list[int]]:
+    """Replace the secret. Returns how many epochs stay genuine, and those that the old secret has not signed."""
+    from protocol.separate_keys import secret_file
+
+    if _listens(session):
+        demand_stopped(session, "give participants keys of their own")
+    store = _store(session)
+    epochs, doubted = ([], []) if store is None else _signed_epochs(store, keys)
+    records = [] if store is None else _signed_records(store, keys)
+    path = path.resolve()
+    write_durably(path.with_name(path.name + FORMER_SUFFIX), path.read_bytes())
+    write_durably(path, secret_file(os.urandom(32), [*epochs, *records]))
+    if doubted:
+        note(f"{plural(len(doubted), 'epoch')} had no right signature and still have none, such as {doubted[-1]}")
+    note(f"{path} has a new secret: copy it to each coordinator's machine, and never to a participant")
+    return len(epochs), doubted
+
+
+def _signed_epochs(store: ObjectStore, keys: ClusterKeys) -> tuple[list[bytes], list[int]]:
+    from protocol.epochs.digests import EPOCHS_PREFIX, epoch_of_key
+    from protocol.epochs.documents import decode_manifest, verify_signature
+    from protocol.limits import MANIFEST_BYTES_MAX
+    from protocol.separate_keys import former_digest
+
+    signed: list[bytes] = []
+    doubted: list[int] = []
+    for key in sorted(store.list(EPOCHS_PREFIX)):
+        if (epoch := epoch_of_key(key)) is None:
+            continue
+        try:
+            data = store.get(key, size_max=MANIFEST_BYTES_MAX)
+            if verify_signature(data, decode_manifest(data, name=key), keys):
+                signed.append(former_digest(data))
+                continue
+        except ObjectMissing:
+            continue  # a tombstone
+        except ObjectCorrupt:
+            pass
+        doubted.append(epoch)
+    if doubted and not signed:
+        raise Failure(Exit.INCONSISTENT, f"this secret has signed no epoch in {store.url}", "is it the cluster's?")
+    return signed, doubted
+
+
+def _signed_records(store: ObjectStore, keys: ClusterKeys) -> list[bytes]:
+    from coordinator.runtime.http.audit import genuine_documents
+    from protocol.epochs import ledger_copy
+    from protocol.restore import forks
+    from protocol.separate_keys import former_digest
+
+    signed = []
+    if (copy := ledger_copy.read_copy(store, keys)) is not None:
+        signed.append(ledger_copy.signed_bytes(copy))
+    if (fork := forks.read_fork(store, keys)) is not None:
+        signed.append(forks.signed_bytes(fork))
+    return [former_digest(each) for each in chain(signed, genuine_documents(store, keys))]

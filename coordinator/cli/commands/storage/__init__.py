@@ -1,0 +1,1 @@
+"""``cleancut store`` and its subcommands."""

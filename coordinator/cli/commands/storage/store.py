@@ -1,0 +1,17 @@
+"""``cleancut store``: commands about all that a store holds. Each has a module of its own."""
+
+from __future__ import annotations
+
+import click
+
+from coordinator.cli.commands.storage.store_check import check
+from coordinator.cli.commands.storage.store_conformance import conformance
+from coordinator.cli.commands.storage.store_copy import copy
+from coordinator.cli.commands.storage.store_gc import gc
+from coordinator.cli.commands.storage.store_move import move
+from coordinator.cli.commands.storage.store_usage import usage
+
+
+@click.group(commands=[check, conformance, copy, gc, move, usage])
+def store() -> None:
+    """The store of epochs: check it, see what fills it, clean it, copy it."""

@@ -1,0 +1,142 @@
+"""``cleancut store check``."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordinator.cli.arguments.settings import Session, looks_at_cluster
+from coordinator.cli.commands.epochs.epoch import on_a_store
+from coordinator.cli.display.output import items, listed, note, plural, print_json, say, size
+from coordinator.cli.display.progress import epoch_progress
+from coordinator.cli.exits import Exit, Failure
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from protocol.keys import ClusterKeys
+    from protocol.offline.findings import Finding
+    from protocol.ports import ObjectStore
+
+_FINDINGS_SHOWN: Final = 30
+
+
+@click.command(short_help="Check every kept epoch, byte for byte.")
+@click.option(
+    "--deep/--shallow", default=True, show_default=True, help="Read every pack, or only see that it is there."
+)
+@on_a_store
+@looks_at_cluster
+def check(session: Session, *, deep: bool, store: str | None, cluster: str | None, offline: bool) -> None:
+    """Check every kept epoch, and count the objects that none names. Exit code 4: something is damaged.
+
+    It only reads, and the cluster may run or not. If the coordinators of --dir answer, it also finds epochs that they keep
+    and the store has lost.
+    """
+    import msgspec
+
+    from coordinator.cli.sources.offline import note_old_listings
+    from protocol.offline.check import check_store
+    from protocol.offline.kept import is_removed
+    from protocol.storage.listing import list_sizes
+
+    opened, keys = session.open_store(store, cluster), session.keys_of_store(store)
+    sealed = None if store or cluster or offline else _kept_by_ledger(session)
+    if sealed is None:
+        note_old_listings(opened)
+    if keys is None:
+        note("signatures not checked: no secret was given (--secret-file)")
+    sizes = dict(list_sizes(opened, ""))
+    with epoch_progress("checking") as progress:
+        result = check_store(opened, sizes, keys, deep=deep, sealed=sealed or {}, progress=progress)
+    retired: set[int] = set()
+    if sealed and result.findings and (still := _kept_by_ledger(session)) is not None:
+        retired = {epoch for epoch in sealed.keys() - still.keys() if is_removed(opened, epoch)}
+    findings = {
+        each: left for each, epochs in result.findings.items() if (left := sorted({*epochs} - retired)) or not epochs
+    }
+    findings.update({each: [] for each in _check_records(opened, sizes, keys)})
+    leftovers: dict[str, int] = dict(getattr(opened, "leftovers", tuple)())
+    document = {
+        "store": opened.url,
+        "ok": not findings,
+        "deep": deep,
+        "signatures_checked": keys is not None,
+        "compared_with_ledger": sealed is not None,
+        "objects": len(sizes),
+        "bytes": sum(sizes.values()),
+        "whole": result.whole,
+        "damaged": sorted({epoch for epochs in findings.values() for epoch in epochs}),
+        "findings": [{**msgspec.to_builtins(each), "epochs": epochs} for each, epochs in findings.items()],
+        "orphans": None if result.orphans is None else result.orphans | leftovers,
+    }
+    (print_json if session.as_json else _tell)(document)
+    if not findings:
+        return
+    if all(each.kind == "unreadable" and not each.detail.startswith("EIO") for each in findings):
+        raise Failure(Exit.FAILED, "not everything could be read", "remove the cause, and check again", shown=True)
+    hint = "`cleancut store copy BACKUP STORE --repair` mends it from a copy; a rollback passes over damaged epochs"
+    if all(each.key.startswith("history/") for each in findings):
+        hint = (
+            "no epoch needs the history: mend it with `cleancut store copy BACKUP STORE --repair`, or delete the object"
+        )
+    if not result.whole and all(each.kind == "signature" for each in findings):
+        hint = "no signature fits: is the secret file this cluster's?"
+    raise Failure(Exit.INCONSISTENT, f"{opened.url} is damaged", hint, shown=True)
+
+
+def _kept_by_ledger(session: Session) -> dict[int, str] | None:
+    """Epoch -> digest of its manifest. None: no coordinator is named, or none answers."""
+    if not (session.description or session.given.coordinators or session.env.get("CLEANCUT_COORDINATORS")):
+        return None
+    kept, before = {}, 0
+    while True:
+        try:
+            page = session.client.get("epochs", query={"limit": 1000, "before": before, "fresh": 1})
+        except Failure as failure:
+            note(f"not compared with the coordinators' list of epochs: {failure.message}")
+            return None
+        for each in items(page, "epochs"):
+            before = each["epoch"]
+            if each["state"] == "committed" and not each.get("retired"):
+                kept[before] = each["manifest"]
+        if not page.get("more"):
+            return kept
+
+
+def _check_records(store: ObjectStore, sizes: Mapping[str, int], keys: ClusterKeys | None) -> list[Finding]:
+    """A fork's processes do not start without its ``fork.json``."""
+    from protocol.offline.findings import Findings
+    from protocol.restore.forks import FORK_KEY, read_fork
+
+    into = Findings(stop_at_first=False)
+    if FORK_KEY in sizes and keys is not None:
+        into.attempt(lambda: read_fork(store, keys), key=FORK_KEY)
+    return into.findings
+
+
+def _tell(document: dict[str, Any]) -> None:
+    whole, damaged, findings, orphans = (document[name] for name in ("whole", "damaged", "findings", "orphans"))
+    say(f"{document['store']}: {plural(document['objects'], 'object')}, {size(document['bytes'])}")
+    for each in findings[:_FINDINGS_SHOWN]:
+        say(f"{each['kind']}: {' of '.join(filter(None, (each['key'], each['channel'] or each['participant'])))}")
+        say(f"  {each['detail']}")
+        if each["expected"] or each["found"]:
+            say(f"  expected {each['expected']}, found {each['found']}")
+        if each["epochs"]:
+            say(f"  in {plural(len(each['epochs']), 'epoch')}: {listed(each['epochs'])}")
+    if len(findings) > _FINDINGS_SHOWN:
+        say(f"and {len(findings) - _FINDINGS_SHOWN} more; --json has all")
+    unread = "" if document["deep"] else " (packs were not read)"
+    say(f"whole: {plural(len(whole), 'epoch')}{f', the newest is {whole[-1]}' if whole else ''}{unread}")
+    if damaged:
+        say(f"cannot be restored: {plural(len(damaged), 'epoch')}: {listed(damaged, 20)}")
+    if orphans is None:
+        say("orphans: not counted, since an epoch could not be read to its end")
+    elif orphans:
+        say(
+            f"orphans: {plural(len(orphans), 'object')}, {size(sum(orphans.values()))}; the collector removes those that no open epoch needs"
+        )
+    else:
+        say("orphans: none")

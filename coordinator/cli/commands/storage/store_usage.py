@@ -1,0 +1,87 @@
+"""``cleancut store usage``."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import click
+
+from coordinator.cli.arguments.by_time import by_time
+from coordinator.cli.arguments.parameter_types import EPOCH
+from coordinator.cli.arguments.settings import Session, looks_at_cluster
+from coordinator.cli.commands.epochs.epoch import on_a_store
+from coordinator.cli.display.output import listed, plural, print_json, print_pairs, print_table, say, size
+from coordinator.cli.display.progress import epoch_progress
+from coordinator.cli.exits import Exit, Failure
+
+_KINDS: Final = ("epoch", "participant", "agent")
+
+
+@click.command(short_help="What fills the store, by epoch, participant and agent.")
+@click.option("--by", type=click.Choice(_KINDS), help="Only this table.")
+@click.option(
+    "--epoch", "number", type=EPOCH, metavar="EPOCH", help="Count participants and agents in this epoch alone."
+)
+@click.option(
+    "--limit", type=click.IntRange(0), default=10, show_default=True, help="Rows of a table; 0: all. --json has all."
+)
+@on_a_store
+@looks_at_cluster
+def usage(
+    session: Session,
+    *,
+    by: str | None,
+    number: int | str | None,
+    limit: int,
+    store: str | None,
+    cluster: str | None,
+    offline: bool,
+) -> None:
+    """Stored bytes by epoch (newest first), by participant and by agent (largest first).
+
+    OWN bytes are named by this row alone: removing an epoch frees them. SHARED bytes are named by other rows, too.
+    """
+    import msgspec
+
+    from coordinator.cli.arguments.parameter_types import named
+    from coordinator.cli.commands.epochs.savepoints import number_of
+    from coordinator.cli.sources.offline import note_old_listings, present
+    from protocol.offline.usage import measure_usage
+    from protocol.storage.listing import list_sizes
+
+    opened, only = session.open_store(store, cluster), None
+    if number is None:
+        note_old_listings(opened)
+    else:
+        only = present(opened, number_of(session, number) if named(number) and not (store or offline) else number)
+    with epoch_progress("counting") as progress:
+        found = measure_usage(opened, dict(list_sizes(opened, "")), only=only, progress=progress)
+    if only is not None:
+        found.epochs = [each for each in found.epochs if each.name == only]
+    if session.as_json:
+        print_json({"store": opened.url, **msgspec.to_builtins(found)})
+    else:
+        say(f"{opened.url}: {plural(found.objects, 'object')}, {size(found.bytes)}")
+        parts = {
+            "in epochs": found.named_bytes,
+            "orphans": found.orphan_bytes,
+            "history": found.history_bytes,
+            "indexes, unused chunks": found.other_bytes,
+        }
+        print_pairs((name, size(count)) for name, count in parts.items())
+        for kind in (by,) if by else _KINDS:
+            shares = getattr(found, f"{kind}s")
+            rows = [
+                (each.name, size(each.bytes), size(each.own_bytes), size(each.shared_bytes))
+                for each in shares[: limit or None]
+            ]
+            say()
+            print_table((kind.upper(), "SIZE", "OWN", "SHARED"), rows, numbers=("SIZE", "OWN", "SHARED"))
+            if len(rows) < len(shares):
+                say(f"and {len(shares) - len(rows)} more; --limit 0 shows all")
+    if found.damaged:
+        problem = f"damaged epochs are counted as orphans: {listed([*found.damaged])}"
+        raise Failure(Exit.INCONSISTENT, problem, "`cleancut store check` says what is wrong", shown=True)
+
+
+by_time(usage)

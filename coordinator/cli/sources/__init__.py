@@ -1,0 +1,1 @@
+"""Where commands get their data: the HTTP API, a folder, a database or a store."""

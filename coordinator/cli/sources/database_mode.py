@@ -1,0 +1,133 @@
+"""``--database``: the database tells the cluster's secret, its store, and where its workers answer.
+
+While no worker runs, this process reads the rows and serves the same API to itself, as it does for a program's folder.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordinator.cli.exits import Exit, Failure
+from coordinator.cli.sources.client import ApiAddress
+from coordinator.cli.sources.coordinator_data import first_listening
+from coordinator.cli.sources.local import reader
+from protocol.errors import StoreError
+from protocol.limits import LEAD_BEAT_NS, LEAD_NS
+from protocol.postgres.cluster import TABLES, VARIABLE, read_cluster
+from protocol.postgres.pool import Pool
+from protocol.settings import read_api_address
+from protocol.system.disk_space import SERVER_AWAY
+
+if TYPE_CHECKING:
+    from coordinator.ledger import Ledger
+    from protocol.postgres.cluster import Cluster
+    from protocol.restore.last_program import LastProgram
+
+_LEASE_SECONDS: Final = (LEAD_NS + LEAD_BEAT_NS) / 1e9
+"""A leader that is still named after so long has renewed its lease meanwhile."""
+
+
+class OneDatabase:
+    """The way to the cluster in one database. It makes no table, and connects when it is used."""
+
+    def __init__(self, url: str, setting: str, timeout: float) -> None:
+        self.url = url
+        self.pool = Pool(url, setting=setting, tables=TABLES)
+        self._timeout = timeout
+        self._leading = False
+
+    def __str__(self) -> str:
+        return self.pool.where
+
+    @functools.cached_property
+    def cluster(self) -> Cluster:
+        """What the database has said first. Raises `Failure`."""
+        try:
+            return self._read()
+        except Failure as failure:
+            # The commands that are printed have no password. As psql does, this one then asks for it.
+            if "no password supplied" not in failure.message or not (sys.stdin.isatty() and sys.stderr.isatty()):
+                raise
+        os.environ["PGPASSWORD"] = click.prompt(f"Password for {self}", hide_input=True, err=True)
+        return self._read()
+
+    def _read(self) -> Cluster:
+        try:
+            cluster = read_cluster(self.pool)
+        except StoreError as error:
+            away = error.errno_name == SERVER_AWAY
+            hint = (
+                "see that the server runs"
+                if away
+                else f"correct the URL; {VARIABLE} or PGPASSWORD may have its password"
+            )
+            raise Failure(
+                Exit.UNREACHABLE if away else Exit.REFUSED, f"{self}: {error.reason}", hint, code="database"
+            ) from None
+        if cluster is None:
+            hint = "the first worker makes one; do the workers have this database, and this schema?"
+            raise Failure(Exit.NOT_FOUND, f"{self} has no cluster", hint, code="no-cluster")
+        return cluster
+
+    def workers(self) -> tuple[ApiAddress, ...]:
+        """Where workers answer now, the leader first. Empty: none runs."""
+        first, end = self.cluster, time.monotonic() + _LEASE_SECONDS
+        while True:
+            now = self._read()
+            if now.secret != first.secret:
+                raise Failure(Exit.FAILED, f"the cluster in {self} has a new secret", "run the command again")
+            found = [read_api_address("database", each) for each in now.urls]
+            # Workers that were killed stay listed for some seconds. Those that run may be out of reach from here.
+            if (now.leader and time.monotonic() > end) or first_listening(each[:2] for each in found):
+                return tuple(ApiAddress(host=host, port=port, tls=tls) for host, port, tls in found)
+            if not now.leader:
+                return ()
+            time.sleep(LEAD_BEAT_NS / 1e9)
+
+    @functools.cached_property
+    def _workers(self) -> tuple[ApiAddress, ...]:
+        return self.workers()
+
+    @functools.cached_property
+    def runs(self) -> bool:
+        """Whether a worker runs."""
+        return bool(self._workers)
+
+    @functools.cached_property
+    def places(self) -> tuple[ApiAddress, ...]:
+        """Where the API answers."""
+        if self.runs:
+            return self._workers
+        from coordinator.cli.sources.folder_mode import serve
+        from coordinator.runtime.database.stopped import StoppedService
+
+        service = StoppedService(self.url, self.cluster, self.logs, leading=self._leading)
+        return (ApiAddress(host=str(self), port=0, connect=serve(service, lambda: service.begin(self._timeout))),)
+
+    def lead(self) -> None:
+        """If no worker runs, take the lease until the command ends. Call this before the first request."""
+        self._leading = True
+
+    def last_program(self) -> LastProgram | None:
+        """The code that ran last; None: it is not known."""
+        last: LastProgram | None = self.logs.last_program()
+        return last
+
+    def ledger(self) -> Ledger:
+        """As it is committed now."""
+        from coordinator.runtime.database.rows import read_ledger
+
+        return read_ledger(self.pool, self.cluster.name)
+
+    @functools.cached_property
+    def logs(self) -> Any:  # noqa: ANN401 - of another package
+        """The logs of all workers, for the readers of `coordinator.cli.sources.local`."""
+        logs = reader("stored_rows").StoredRows.open(self.url, self.cluster.name)
+        click.get_current_context().call_on_close(logs.close)
+        return logs

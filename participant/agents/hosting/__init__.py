@@ -1,0 +1,1 @@
+"""A hosted agent: its mailbox, and one turn at a time."""

@@ -1,0 +1,151 @@
+"""What a host knows of its agent's workspaces, and what a cut takes of them. Pure: `manager` does all that touches a disk."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, cast
+
+import msgspec
+
+from participant.state.workspace import WorkspaceCell, WorkspaceField
+from protocol.epochs.manifest import Files
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
+
+    from participant.agents.agent import Handler
+    from participant.agents.context import Context
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.steps.rules import Call, StepCall
+    from protocol.epochs.journal import FinishedStep, Position
+    from protocol.undo.records import Trees
+    from protocol.undo.report import FileConflict
+
+T = TypeVar("T")
+
+
+class FileResult(NamedTuple):
+    """What an undo, a redo or a copy has made of the workspaces."""
+
+    before: dict[str, str]
+    after: dict[str, str]
+    conflicts: list[FileConflict]
+
+
+class StepHooks(Protocol):
+    """See `participant.runtime.workspaces.steps.StepHooks`."""
+
+    async def wait(self, context: Context, of: Position, work: Callable[[], Awaitable[T]]) -> T: ...
+    async def suspend(self, context: Context, call: StepCall, wait: Callable[[], Awaitable[None]]) -> None: ...
+    async def enter(self, context: Context, call: StepCall) -> None: ...
+    async def leave(self, context: Context, call: StepCall) -> None: ...
+    def respell(self, call: Call) -> None: ...
+    def claims(self, call: StepCall) -> None: ...
+    async def call(
+        self,
+        context: Context,
+        call: StepCall,
+        token: str,
+        function: Callable[..., Any],
+        make: Callable[..., Awaitable[T]],
+    ) -> T: ...
+    async def write_again(self, context: Context, call: StepCall, token: str, note: str) -> bool: ...
+    async def recorded(self, context: Context, call: StepCall, token: str, result: FinishedStep | None) -> bool: ...
+
+
+class FileUndo(Protocol):
+    """See `participant.runtime.workspaces.undo.FileUndo`."""
+
+    async def preview(
+        self, turns: Sequence[Trees], *, overwrite: bool
+    ) -> tuple[dict[str, dict[str, Any]], list[FileConflict]]: ...
+    async def revert(self, turns: Sequence[Trees], why: str, *, overwrite: bool) -> FileResult: ...
+    async def present(self) -> dict[str, str]: ...
+    async def lend(self, trees: Iterable[str]) -> bytes: ...
+    async def copy(self, ticket: bytes, trees: dict[str, str]) -> FileResult: ...
+
+
+class WorkspaceManager(Protocol):
+    """See `participant.runtime.workspaces.manager.WorkspaceManager`."""
+
+    @property
+    def steps(self) -> StepHooks: ...
+    @property
+    def undo(self) -> FileUndo: ...
+    def around(self, handler: Handler, context: Context) -> Handler: ...
+    def commit_if_saved(self, context: Context, commit: Callable[[], None]) -> Awaitable[None] | None: ...
+    async def fetch(self) -> None: ...
+    def release(self) -> None: ...
+
+
+class Wanted(msgspec.Struct, frozen=True):
+    """What an epoch is to hold."""
+
+    fields: tuple[str, ...] | None
+    """The workspaces; None if the code here does not know them."""
+    trees: dict[str, str]
+    others: frozenset[str]
+    """Further trees, as far as their blobs are at hand."""
+    messages: frozenset[bytes]
+    """Their turns may run again or be undone, and need what their steps have changed."""
+    writes: int
+    """Differs after each write to the log."""
+
+
+class FilesAtCut(msgspec.Struct, eq=False):
+    """An agent's workspaces at one cut, and at later ones as long as nothing changes."""
+
+    owner: AgentFiles
+    loads: int
+    wanted: Wanted
+    record: Files
+    """That of the last epoch, marked `Files.behind`, until the new blobs are in the store."""
+
+
+class AgentFiles:
+    """The workspaces of one host."""
+
+    manager: WorkspaceManager
+    """The participant sets it before the agent's first turn."""
+
+    def __init__(self, host: AgentHost) -> None:
+        self.host = host
+        self.cells = {name: cell for name, cell in host.state.cells.items() if isinstance(cell, WorkspaceCell)}
+        self.at_start: dict[str, str] = {}
+        """The trees that the newest run of a handler has found, with what people have changed."""
+        self.change_sets: dict[str, list[tuple[str, str]]] = {}
+        """What the turn that is about to commit has changed."""
+        self.for_undo: Callable[[], tuple[Iterable[str], Iterable[bytes]]] = lambda: ((), ())
+        """Gives the trees that can be undone or redone, and the messages among them that have not committed."""
+        self.stored = Files()
+        """As the last committed epoch has them, or the one that was loaded."""
+        self.committed: FilesAtCut | None = None
+        self.loads = self.writes = 0
+
+    def load(self, stored: Files | None) -> None:
+        """The agent's state was loaded."""
+        self.stored, self.committed = stored or Files(), None
+        self.loads += 1
+
+    def freeze(self) -> FilesAtCut:
+        """Take the cut."""
+        host = self.host
+        undo_trees, uncommitted = self.for_undo()
+        others = {*undo_trees}
+        if host.migrating:  # the old fields are in that turn's message
+            others.update(each.decode() for each in re.findall(rb"b3:[0-9a-f]{64}", host.mailbox[0][0].body))
+        messages = [*(each.id for each, _ in host.unhandled()), *(each.message.id for each in host.letters.all())]
+        if any(cast("WorkspaceField", cell.spec).shared for cell in self.cells.values()):
+            messages += uncommitted
+        trees = {name: cell.committed for name, cell in self.cells.items() if cell.committed}
+        if host.carried is not None:
+            # The cells hold no state. Keep every tree that the carried bytes may name.
+            digests = host.carried.digests()
+            others.update(self.stored.kept, *digests.values())
+            trees = {name: digests[name][0] for name in self.stored.trees if name in digests}
+        wanted = Wanted(
+            None if host.lacks_code else tuple(self.cells), trees, frozenset(others), frozenset(messages), self.writes
+        )
+        if self.committed is not None and self.committed.wanted == wanted:
+            return self.committed
+        return FilesAtCut(self, self.loads, wanted, msgspec.structs.replace(self.stored, behind=True))

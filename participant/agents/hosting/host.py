@@ -1,0 +1,861 @@
+"""One agent in its participant: mailbox, timers, and one turn at a time. Pure: the driver runs what `Turn.start` returns.
+
+How a driver uses it::
+
+    turn = host.begin_turn(now)                       # needs host.ready(now)
+    if type(turn) is DeadLettered: ...                # nobody here can decode or handle the message
+    try:
+        coroutine = turn.start()                      # None: the handler has run already
+        if coroutine is not None:
+            await coroutine
+        result = turn.commit(now)
+    except Exception as error:
+        outcome = turn.rollback(error, now)
+
+The message of a running turn stays at the head of the mailbox until the turn commits. So a cut during the turn records
+it as the next message to handle. A message that failed stays there, too, until its next attempt, and all others wait
+behind it. If the failure policy keeps only the order of each sender, it steps aside instead, with the later ones of its
+sender (`retries`). So does a timer, which holds up no other timer.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import msgspec
+from blake3 import blake3
+
+from participant.agents.agent import Agent, Handler
+from participant.agents.calls.answers import answering
+from participant.agents.calls.replies import KeptReplies
+from participant.agents.context import Context
+from participant.agents.failures.dead_letters import Letters
+from participant.agents.failures.policies import (
+    DeadLettered,
+    Retry,
+    RetryAfter,
+    Retrying,
+    Stop,
+    Stopped,
+)
+from participant.agents.failures.retries import Fired, Retries, as_timer
+from participant.agents.hosting.placeholder import NO_STATE
+from participant.agents.hosting.turn import Turn
+from participant.agents.messaging.message_types import nearest
+from participant.agents.messaging.messages import JSON_PREFIX, RESERVED_PREFIX, encode_envelope
+from participant.agents.persistence.carried import CarriedState, MissingKind
+from participant.agents.persistence.code_digest import starts_schedules
+from participant.agents.persistence.loading import load_fields, needs_other_code
+from participant.agents.persistence.migration_turn import (
+    OldState,
+    decode_old_state,
+    load_at_once,
+    migration_handler,
+    migration_message,
+)
+from participant.agents.restoration import RESTORED_TYPE, Restoration, restored_message
+from participant.agents.scheduling import class_schedules
+from participant.agents.scheduling import timers as timing
+from participant.agents.steps.objects import Fixtures
+from participant.effects.parked import Parked
+from participant.effects.reach import added
+from protocol.calls import UNDO_PREFIX
+from protocol.envelope import BY_START, MIGRATION_TYPE, Envelope
+from protocol.envelope import START_TYPE as START_TYPE  # noqa: PLC0414 - others take it from here
+from protocol.epochs.journal import FinishedStep, OpenQuestion
+from protocol.errors import LocalProtocolError, RecoveryError, UndecodableMessage, describe
+from protocol.headers import RETRY_OF
+from protocol.ids import MESSAGE_ID_BYTES, AgentId
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container, Coroutine, Iterable, Iterator, Mapping, Sequence
+
+    from participant.agents.context import Caller
+    from participant.agents.hosting.files import AgentFiles
+    from participant.agents.messaging.message_types import MessageType
+    from participant.agents.messaging.messages import MessageRegistry
+    from participant.agents.persistence.history import Historian
+    from participant.agents.persistence.migrations import SavedField
+    from participant.agents.steps.rules import Steps
+    from participant.agents.undo.keeper import Keeper
+    from participant.agents.versions.policy import Hold
+    from participant.effects.undone import UndoneEffects
+    from participant.state.encoding.schema import Schema
+    from participant.state.encoding.serializers import PickleAllowed
+    from participant.state.fields import CutClock
+    from protocol.calls import Answer
+    from protocol.epochs.dead_letters import Letter
+    from protocol.epochs.journal import Position
+    from protocol.epochs.manifest import AgentSnapshot, Files, StopCause
+    from protocol.epochs.sleeping_turns import SleepingTurn
+    from protocol.ids import ClusterIdentity
+    from protocol.outputs.output import Output
+
+    InThread = Callable[["AgentHost", Context, Callable[[Any], object]], Coroutine[Any, Any, None]]
+_TICK: Final = Handler("every", timing.tick)
+
+_decode_envelope = msgspec.msgpack.Decoder(Envelope).decode
+_decode_restoration = msgspec.msgpack.Decoder(Restoration).decode
+
+
+def decode_envelope(data: bytes) -> Envelope:
+    """Decode an envelope.
+
+    Raises:
+        UndecodableMessage: The data is no envelope.
+    """
+    try:
+        return _decode_envelope(data)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise UndecodableMessage(f"envelope of {len(data)} bytes: {error}") from None
+
+
+@dataclass(slots=True)
+class WaitingQuestion:
+    """A question of the running turn that nobody has answered yet."""
+
+    token: str
+    message_id: bytes
+    """Id of the message that the turn handles."""
+    ordinal: int
+    question: bytes
+    """msgpack."""
+    deadline: int | None
+    """Instant at which it expires."""
+    answer: Schema | None
+    """The type that an answer must have; None: the turn has not asked again since a restore."""
+    at: int
+    """Instant at which it was asked."""
+    unsure: bool = False
+    """It comes from a cut, and the effect ledger has not said yet whether it was answered since."""
+    asked_at: int = 0
+    """`at` by the wall clock, as the effect ledger has it; 0: not known."""
+
+
+class AgentHost:
+    """One agent's mailbox, timers and turns.
+
+    Args:
+        agent: It belongs to this host from now on.
+        registry: The participant's message types.
+        clock: Counts the participant's cuts. All its hosts share it.
+
+    Raises:
+        Unsavable: First values of saved fields cannot be saved.
+        LocalProtocolError: The agent already has a host.
+    """
+
+    __slots__ = (
+        "_dispatch",
+        "_timer_ordinal",
+        "_wants_restored",
+        "agent",
+        "asked",
+        "away",
+        "caller",
+        "carried",
+        "check_target",
+        "dead",
+        "emits_refused",
+        "failure",
+        "files",
+        "fixtures",
+        "forgotten",
+        "hasher",
+        "held",
+        "history",
+        "id",
+        "id_bytes",
+        "in_thread",
+        "journals",
+        "letters",
+        "lineage",
+        "mailbox",
+        "may_carry",
+        "may_step",
+        "on_demand",
+        "outputs",
+        "parked",
+        "past",
+        "questions",
+        "registry",
+        "replies",
+        "retries",
+        "sinks",
+        "slept_in",
+        "state",
+        "state_is_logged",
+        "steps",
+        "stop_cause",
+        "stored",
+        "targets",
+        "timer_keys",
+        "timers",
+        "turn",
+        "turns",
+        "undo",
+        "undone",
+        "unheard",
+        "unmigrated",
+        "wait_until",
+        "whole",
+    )
+
+    def __init__(self, agent: Agent, registry: MessageRegistry, clock: CutClock) -> None:
+        if not hasattr(agent, "id"):
+            raise LocalProtocolError(f"{type(agent).__qualname__}.__init__ must call super().__init__(name)")
+        self.agent = agent
+        self.id: AgentId = agent.id
+        self.on_demand = False
+        """It is placed by its shard, and not by its name."""
+        self.stored: AgentSnapshot | None = None
+        """Set while it wakes: its state is still in the store (`participant.snapshots.sleepers`)."""
+        self.away: SleepingTurn | None = None
+        """Set while the turn of the message at the head is put away. No turn begins meanwhile."""
+        self.slept_in: SleepingTurn | None = None
+        """The last value of `away`. It describes the open questions until their turn has asked them again."""
+        self.forgotten = False
+        """It only holds outputs (`participant.agents.persistence.forgetting`)."""
+        self.state = agent._cc_state  # noqa: SLF001 - the agent's state is ours
+        self.state.adopt(clock)
+        self.state.known_defaults = registry.state_defaults
+        self.state_is_logged = False
+        """A replay of the log of turns finds this state without this code (`participant.agents.persistence.logged_state`)."""
+        self.unmigrated: OldState | None = None
+        """Only during a replay: its saved state, if that has another version than its class."""
+        self.may_carry = isinstance(agent, MissingKind)
+        """Whether state of a newer version than the class is carried. Otherwise loading it fails."""
+        self.carried: CarriedState | None = None
+        """The agent's real state, if its class cannot read it (`participant.agents.persistence.carried`)."""
+        self.whole = self.state.cells.get("capture") if agent.__cleancut_captures__ else None
+        self.mailbox: deque[tuple[Envelope, bytes]] = deque()
+        """The next message to handle comes first. That of a running turn stays the first until the turn commits."""
+        self.timers: list[timing.Pending] = []
+        """Sorted: the next to fire comes first."""
+        self.timer_keys: timing.Keys | None = None
+        self.turn: Turn | None = None
+        self.dead = False
+        """Stopped by its failure policy."""
+        self.stop_cause: StopCause | None = None
+        self.letters = Letters()
+        """Its dead letters. The driver adds them, since it knows the time of day (`participant.agents.failures.dead_letters`)."""
+        self.wait_until = 0
+        """Instant before which no turn begins: the message at the head has failed, and all others wait behind it."""
+        self.failure: RetryAfter | None = None
+        """How the message failed for which `wait_until` is set."""
+        self.retries = Retries()
+        """Messages that have stepped aside until their next attempt, while others go on."""
+        self.turns = 0
+        """Committed turns."""
+        self.registry = registry
+        self.hasher = registry.hasher
+        """Makes the ids of messages. An agent with blocking handlers has its own, since threads cannot share one."""
+        self.in_thread: InThread | None = None
+        """Runs blocking handlers; the participant sets it."""
+        self.lineage: str = self.id
+        """The id from which positions and tokens are derived: its own, or the one that it had before a restore renamed
+        it."""
+        self.id_bytes = self.id.encode()
+        self.unheard: dict[str, None] = {}
+        """Names of effect ledgers that may know of steps of this agent, and that cannot be asked here
+        (`effects.reach`)."""
+        self.undone: UndoneEffects | None = None
+        """Steps that the agent did in turns that were undone, and has not come to again; None: there are none."""
+        self.outputs: dict[int, Output] = {}
+        """Outputs that may not have reached their sink yet, by the number that the outbox gave them, ascending."""
+        self.sinks: Container[str] = ()
+        """Names of the participant's sinks."""
+        self.emits_refused = ""
+        """Why nothing can be emitted now; "": it can."""
+        self.steps: Steps | None = None
+        """Makes the steps of turns; the participant sets it."""
+        self.caller: Caller | None = None
+        """Makes the calls of turns; the participant sets it."""
+        self.history: Historian | None = None
+        """Keeps a record of each turn; the participant sets it. None: there is no history."""
+        self.replies: KeptReplies | None = None
+        """Its answers to calls from outside; None: it has had none."""
+        self.parked: Parked | None = None
+        """Set while the message at the head waits for a decision from outside."""
+        self.held: Hold | None = None
+        """The message that was last held for another version of the code. It counts while it is at the head."""
+        self.asked = "", 0
+        """Token of the step for which a turn was parked last, and how often in a row its resolver has raised."""
+        self.journals: dict[bytes, dict[Position, FinishedStep]] = {}
+        """By message id: finished steps of messages whose turn has not committed, in the order in which they ended."""
+        self.questions: dict[str, WaitingQuestion] = {}
+        """By token: open questions of messages whose turn has not committed."""
+        self.targets: dict[str, AgentId] = {}
+        """Agent ids to which messages were sent. They were checked and need no second check."""
+        self.check_target: Callable[[AgentId, AgentId, object], bool] | None = None
+        """See `ContextHost.check_target`; the participant sets it."""
+        self.past = 0
+        """See `participant.agents.replay.history.past_after`."""
+        self.may_step = any(each.may_await or each.blocking for each in agent.__cleancut_handlers__.values())
+        """Only then `past` is kept."""
+        self.fixtures: Fixtures | None = None
+        """Noted before its first message, if it may take steps."""
+        self.files: AgentFiles | None = None
+        """None: it has no workspace."""
+        if hasattr(agent, "__cleancut_files__") or self.lacks_code:
+            self.track_files()
+        self.undo: Keeper | None = None
+        """None: its kind has no ``undo=``."""
+        if agent.__cleancut_undo__:
+            from participant.agents.undo import keeper
+
+            self.undo, self.may_step = keeper.Keeper(self), True
+        self._timer_ordinal = 0
+        self._dispatch: dict[tuple[str, int], tuple[Callable[..., Any], Handler]] = dict(
+            _hooks(type(agent).on_start, type(agent).on_restored)
+        )
+        self._wants_restored = type(agent).on_restored is not Agent.on_restored
+        for cls, entry in agent.__cleancut_handlers__.items():
+            self._handle(registry.type_of(cls), entry)
+
+    def _handle(self, registered: MessageType, entry: Handler) -> None:
+        if entry.blocking:
+            entry, self.hasher = _thread_handler(self, entry), blake3()
+        for name in (registered.name, *registered.old_names):
+            self._dispatch[name, registered.version] = (registered.schema.read, entry)
+
+    def _first_of_type(self, envelope: Envelope) -> tuple[Callable[[bytes], Any], Handler] | None:
+        """Find decoder and handler for a subclass, or for a call. None: the agent has no handler."""
+        name, version = envelope.type, abs(envelope.version)
+        if name.startswith(UNDO_PREFIX):
+            from participant.agents.undo.handlers import handler_of
+
+            if (order := handler_of(name)) is not None:
+                self._dispatch[name, 1] = order
+        if (name, version) not in self._dispatch and not self._handles_base_of(name, version):
+            return None
+        if envelope.is_call:
+            decode, entry = self._dispatch[name, version]
+            self._dispatch[name, envelope.version] = decode, answering(entry, self.agent)
+        return self._dispatch[name, envelope.version]
+
+    def only_reads(self, message: Envelope) -> bool:
+        """Whether a message is known to go to a read-only handler."""
+        entry = self._dispatch.get((message.type, abs(message.version)))
+        return entry is not None and entry[1].read_only
+
+    def _handles_base_of(self, name: str, version: int) -> bool:
+        """Let the handler of the nearest base take messages of this type. Returns False if there is no such handler."""
+        registered = self.registry.find(name, version)
+        handlers = self.agent.__cleancut_handlers__
+        base = None if registered is None else nearest(registered.cls, handlers)
+        if registered is not None and base is not None:
+            self._handle(registered, handlers[base])
+            return True
+        generic = self.registry.generic_among(handlers, name, version)
+        if generic is not None:
+            self._dispatch[name, version] = (generic.schema.read, handlers[generic.cls])
+        return generic is not None
+
+    def start_fresh(self, cluster: ClusterIdentity, session: int = 0) -> None:
+        """Have `on_start` called as the first turn. For an agent that was not restored.
+
+        Args:
+            cluster: The cluster's identity.
+            session: The session in which the agent begins. Message ids depend on it. An agent may begin anew while
+                others go on. With its former ids, they would take its new messages for repeated ones.
+        """
+        self.state_is_logged = False
+        text = f"{START_TYPE}\0{cluster}\0{self.lineage}\0{session}"
+        identity = blake3(text.encode()).digest(length=MESSAGE_ID_BYTES)
+        envelope = Envelope(identity, self.id, self.id, START_TYPE, 1, b"\xc0")
+        self.mailbox.appendleft((envelope, encode_envelope(envelope)))
+
+    def come_back(
+        self, cluster: ClusterIdentity, what: Restoration, flying: Iterable[tuple[Envelope, bytes]], *, number: int = 0
+    ) -> None:
+        """Finish a restore after `load`: add messages in flight behind the mailbox, and have `on_restored` called first.
+
+        Args:
+            cluster: The cluster's identity.
+            what: What the agent is told.
+            flying: Messages that were in flight to the agent, each channel in its order.
+            number: See `restored_message`.
+        """
+        # A message of an earlier restore, which was not handled before the cut, is out of date.
+        kept = (delivery for delivery in self.mailbox if delivery[0].type != RESTORED_TYPE)
+        self.mailbox = deque(map(as_timer, kept) if self._keeps_order else kept)
+        self.mailbox.extend(flying)
+        if self.stored is not None or self.lacks_code:
+            return
+        self.tell_of_schedules()
+        if self._wants_restored or class_schedules.is_behind(self) or (self.files is not None and not self.mailbox):
+            # It needs the agent's state, so a migration or an `on_start` that has not succeeded yet comes before it.
+            before = sum(envelope.type in {MIGRATION_TYPE, START_TYPE} for envelope, _ in islice(self.mailbox, 2))
+            self.mailbox.insert(before, restored_message(self.id, cluster, what, number))
+
+    def tell_of_schedules(self) -> None:
+        """Warn if `on_start` would now set other schedules than this agent has."""
+        if self.lacks_code:
+            return
+        cls: type = type(self.agent)
+        if starts_schedules(cls) or any(timer.set_by.startswith(BY_START) for _, timer in timing.ticks(self)):
+            from participant.agents.scheduling.kept_schedules import warn_of_kept
+
+            warn_of_kept(self)
+
+    def forget_refused(self) -> str:
+        if not self.on_demand:
+            return "the program has declared it by its name; only agents of hosts=[...] can be"
+        if self.mailbox[0][0].type == START_TYPE:
+            return "its first message would begin it again for ever; call ctx.forget() in a handler, not in on_start"
+        return ""
+
+    def descend(self, lineage: str) -> None:
+        """Derive positions and tokens from this agent id from now on."""
+        self.lineage = lineage
+        self.id_bytes = lineage.encode()
+
+    def has_done(self, ledgers: Iterable[str]) -> None:
+        """Note effect ledgers that may know of steps of this agent, and that cannot be asked here."""
+        self.unheard = added(self.unheard, ledgers)
+        self.touch()
+
+    def touch(self) -> None:
+        """Have the next cut look at this agent. The scheduler does that for each agent that gets a message."""
+        self.state.clock.touched[self.id] = None
+
+    def deliver(self, envelope: Envelope, data: bytes) -> None:
+        """Put a message at the end of the mailbox. Drivers may append to `mailbox` themselves."""
+        self.mailbox.append((envelope, data))
+
+    def ready(self, now: int) -> bool:
+        """Whether a turn can begin."""
+        if self.retries and self.turn is None:
+            self.retries.keep_order(self.mailbox, now)
+        return (
+            bool(self.mailbox)
+            and self.turn is None
+            and not self.dead
+            and self.parked is None
+            and self.away is None
+            and self.carried is None
+            and self.wait_until <= now
+        )
+
+    def next_wake(self) -> int | None:
+        """Instant of the next timer or the next attempt, whichever comes first; None: there is neither."""
+        due = self.timers[0][0] if self.timers else None
+        retry = None if self.turn is not None else self.next_retry()
+        if self.away is not None:
+            retry = self.away.until
+        if retry is None or due is None:
+            return due if retry is None else retry
+        return min(due, retry)
+
+    def next_retry(self) -> int | None:
+        """Instant of the next attempt at a message that has failed; None: no message waits for time alone."""
+        if self.dead:
+            return None
+        if self.parked is not None:
+            return self.parked.again_at or None
+        if self.wait_until and self.mailbox:
+            return self.wait_until
+        return self.retries.next_at
+
+    def unhandled(self) -> Sequence[tuple[Envelope, bytes]]:
+        """All messages that are here, that of a running turn first. Each sender's are in their order."""
+        if not self.retries:
+            return self.mailbox
+        found = list(self.mailbox)
+        running = 1 if self.turn is not None or (found and found[0][0].commits) else 0
+        return [*found[:running], *self.retries, *found[running:]]
+
+    def retrying(self) -> Iterator[Retrying]:
+        """Messages that wait for their next attempt, because their handler or the resolver of a step raised."""
+        if self.next_retry() is None:
+            return
+        if self.parked is not None:
+            yield Retrying(
+                agent=self.id, message=self.parked.message, reason=self.parked.reason, at=self.parked.again_at
+            )
+            return
+        failed = [*self.retries.failed()]
+        if self.wait_until and self.failure is not None:
+            failed.append((self.mailbox[0][0], self.failure))
+        for envelope, failure in failed:
+            yield Retrying(agent=self.id, message=envelope, reason=failure.reason, at=failure.at)
+
+    def hold(self, failure: RetryAfter) -> None:
+        """Let the message at the head wait for its next attempt, with the messages that must not overtake it."""
+        in_order = self._keeps_order
+        # `on_start` and `on_restored` come before all other messages, and none comes between two turns of one.
+        if self.must_succeed or self.mailbox[0][0].commits or (in_order and type(self.mailbox[0]) is not Fired):
+            self.wait_until = failure.at
+            self.failure = failure
+        else:
+            self.retries.hold(self.mailbox.popleft(), failure, ahead_of_all=in_order)
+
+    @property
+    def _keeps_order(self) -> bool:
+        policy = self.agent.failure
+        return not isinstance(policy, Retry) or policy.order == "agent"
+
+    def retry_now(self, error: type[Exception]) -> None:
+        """End the pauses of the messages that have failed with this kind of error, since its cause is gone."""
+        reason = f"{error.__name__}:"
+        if self.failure is not None and self.failure.reason.startswith(reason):
+            self.wait_until = 0
+        self.retries.end_pauses(reason)
+
+    def ask_again(self, now: int) -> None:
+        """If a turn was put away, or parked because its resolver raised, let it run again when its time has come."""
+        if self.away is not None and self.away.until is not None and self.away.until <= now:
+            self.away = None
+        if self.parked is not None and 0 < self.parked.again_at <= now:
+            self.parked = None
+
+    def set_timer(self, due: int, envelope: Envelope, data: bytes) -> None:
+        """Put a message into the mailbox at this instant."""
+        self._timer_ordinal += 1
+        timing.add(self, (due, self._timer_ordinal, envelope, data))
+
+    fire_timers = timing.fire
+
+    def begin_turn(self, now: int) -> Turn | DeadLettered:
+        """Begin to handle the message at the head of the mailbox.
+
+        Args:
+            now: Driver time, nanoseconds.
+
+        Returns:
+            The turn. If no handler can take the message, its dead letter; the message has then left the mailbox.
+        """
+        assert self.turn is None, "one turn at a time per agent"
+        envelope, data = self.mailbox[0]
+        entry = self._dispatch.get((envelope.type, envelope.version))
+        if envelope.timer is not None and timing.is_tick(envelope):
+            entry = _no_message, _TICK
+        if entry is None and (entry := self._first_of_type(envelope)) is None:
+            reason = self.registry.why_not(envelope.type, abs(envelope.version), self.id)
+            return self._unhandled(reason, envelope, data, now)
+        decode, handler = entry
+        try:
+            body = envelope.body
+            if body.startswith(JSON_PREFIX):
+                body = self.registry.converted(envelope.type, abs(envelope.version), body)
+            if envelope.type in self.registry.fields_elsewhere and handler is not _TICK:
+                message = decode(body, self.registry.fields_elsewhere[envelope.type])
+            else:
+                message = decode(body)
+        except Exception as error:  # noqa: BLE001 - a message class's own __post_init__ or validation may raise anything
+            reason = f"message {envelope.type!r} version {abs(envelope.version)} cannot be decoded: {describe(error)}"
+            return self._unhandled(reason, envelope, data, now)
+        if self.fixtures is None and self.may_step and not self.beginning:
+            self.fixtures = Fixtures(self.agent)
+        self.wait_until = 0
+        self.state.begin()
+        context = Context(self, envelope.id, envelope.source, envelope.attempts + 1, envelope.taken_in, envelope)
+        if envelope.commits:
+            context.turn_id, context.committed = envelope.turn_id, envelope.commits
+        if envelope.headers and (RETRY_OF, envelope.turn_id.hex()) in envelope.headers:
+            from participant.agents.calls import retry_point
+
+            handler = retry_point.resuming(handler, self.state)
+        if self.files is not None:
+            handler = self.files.manager.around(handler, context)
+        self.turn = turn = Turn(self, handler, message, envelope, data, context, 0, None, now)
+        return turn
+
+    def load(
+        self,
+        fields: Mapping[str, SavedField],
+        *,
+        state_version: int | None = None,
+        mailbox: Iterable[bytes] = (),
+        timers: Iterable[tuple[int, bytes]] = (),
+        outputs: Iterable[Output] = (),
+        journal: Iterable[FinishedStep] = (),
+        questions: Iterable[OpenQuestion] = (),
+        unsure: bool = False,
+        dead: bool = False,
+        stop_cause: StopCause | None = None,
+        letters: Iterable[Letter] = (),
+        replies: Sequence[Answer] = (),
+        files: Files | None = None,
+        past: int = 0,
+        now: int = 0,
+        allowed: PickleAllowed | None = None,
+        migrate: bool = True,
+    ) -> None:
+        """Load the agent's part of an epoch.
+
+        Args:
+            fields: Saved fields, by name.
+            state_version: Version of these fields. Older ones go through the class's migrations. None: the class's own
+                version.
+            mailbox: Encoded envelopes, the next to handle first.
+            timers: Of each timer the nanoseconds that were left at the cut, and the encoded envelope.
+            outputs: Outputs that waited at the cut, in order. The caller also gives them to the participant's outbox,
+                which numbers them anew.
+            journal: Finished steps of messages that were not handled yet.
+            questions: Open questions of these messages. They go on with the time that was left.
+            unsure: They may have been answered since the cut, so they are not listed until the ledger has told.
+            dead: The agent had been stopped by its failure policy.
+            stop_cause: Why.
+            letters: Its dead letters, oldest first.
+            replies: Its answers to calls from outside, oldest first.
+            files: Its workspaces.
+            past: See `past`.
+            now: Driver time from which timers run on.
+            allowed: The right to unpickle, where a field was saved with cloudpickle.
+            migrate: False: fields of another version wait in `unmigrated`, since logged turns come first.
+
+        Raises:
+            RecoveryError: A field does not fit this agent's class. Nothing of that field was taken over.
+        """
+        assert self.turn is None, "restored between turns"
+        self.mailbox = deque((decode_envelope(data), data) for data in mailbox)
+        version = self.agent.state_version if state_version is None else state_version
+        self.stop_carrying()
+        if self.must_carry(version):
+            self.carry(CarriedState(version, dict(fields)))
+        elif migrate or version in {NO_STATE, self.agent.state_version} or self.migrating:
+            self._take_or_carry(fields, version, allowed)
+        else:
+            self.unmigrated = OldState(version, dict(fields))
+        self.timers, self.timer_keys = [], None
+        for envelope, _ in self.mailbox:
+            timing.note_fired(self, envelope)
+        for left, data in timers:
+            self.set_timer(now + left, decode_envelope(data), data)
+        self.outputs = dict(enumerate(outputs))
+        self.parked = None
+        self.past = past
+        if self.files is not None:
+            self.files.load(files)
+        self._load_journal(journal, questions, now, unsure=unsure)
+        self.dead = dead
+        self.stop_cause = stop_cause
+        self.letters = Letters(letters)
+        self.replies = KeptReplies(replies) if replies else None
+        self.wait_until = 0
+        self.retries = Retries()
+
+    def _take_or_carry(self, fields: Mapping[str, SavedField], version: int, allowed: PickleAllowed | None) -> None:
+        try:
+            self.take_state(fields, version, allowed)
+        except RecoveryError as error:
+            if not (self.may_carry_own_version and needs_other_code(self.agent, fields, version, allowed)):
+                raise
+            self.carry(CarriedState(version, dict(fields), str(error).removeprefix(f"agent {self.id}: ")))
+
+    def take_state(self, fields: Mapping[str, SavedField], version: int, allowed: PickleAllowed | None) -> None:
+        """Make saved fields the agent's state, now or by a migration as its next turn. Raises as `load`."""
+        self.unmigrated = None
+        if version != NO_STATE and not self.migrating and not load_at_once(self.agent, fields, version, allowed):
+            self.mailbox.appendleft(migration_message(self.id, self.lineage, version, fields))
+        if self.migrating:
+            self._dispatch[MIGRATION_TYPE, 1] = (decode_old_state, migration_handler(allowed))
+            load_fields(self.agent, {}, None, allowed)
+        as_saved = version == self.agent.state_version and fields.keys() == self.state.field_names()
+        self.state_is_logged = as_saved and not self.migrating
+
+    def must_carry(self, version: int) -> bool:
+        """Whether state of this version is carried instead of loaded."""
+        return self.may_carry and version > self.agent.state_version
+
+    @property
+    def may_carry_own_version(self) -> bool:
+        """Whether it may be carried although the version fits. Refusing an agent on demand would refuse whole shards."""
+        return self.may_carry and self.on_demand
+
+    def carry_loaded_state(self, problem: str) -> None:
+        """Carry the state that the fields hold, because the agent turns out to need other code."""
+        from participant.agents.persistence.logged_state import committed_fields
+
+        fields = committed_fields(self.agent)
+        assert fields is not None, "no limit was given"
+        self.carry(CarriedState(self.agent.state_version, fields, problem))
+
+    def carry(self, state: CarriedState) -> None:
+        """Keep state that the class cannot read. The agent runs no turn in this process."""
+        self.carried = state
+        self.state.unknown = ()
+        self.unmigrated = None
+        self.track_files()
+
+    def stop_carrying(self) -> None:
+        """Drop any carried state, because another state replaces it."""
+        if self.carried is not None:
+            self.carried = None
+            if not self.lacks_code and not hasattr(self.agent, "__cleancut_files__"):
+                self.files = None
+
+    def track_files(self) -> None:
+        """Have epochs save the agent's workspaces. Without its class, any agent may have some."""
+        if self.files is None:
+            from participant.agents.hosting import files
+
+            self.files = files.AgentFiles(self)
+
+    @property
+    def lacks_code(self) -> bool:
+        """Whether this process cannot run the agent, because its class is missing or incompatible."""
+        return self.carried is not None or isinstance(self.agent, MissingKind)
+
+    @property
+    def beginning(self) -> bool:
+        """Whether the turn that runs or comes next is `on_start`, `on_restored` or a migration."""
+        return bool(self.mailbox) and self.mailbox[0][0].type.startswith(RESERVED_PREFIX)
+
+    @property
+    def hold_reason(self) -> str:
+        """Why the next message waits for another version of the code; empty if it does not."""
+        if self.held is None or not self.mailbox or self.mailbox[0][0] is not self.held.message:
+            return ""
+        return self.held.mismatch.reason
+
+    @property
+    def must_succeed(self) -> bool:
+        """Whether the message at the head is tried until it succeeds, before any other."""
+        return self.beginning or self.state.would_lose_fields or (self.undo is not None and self.undo.is_bound())
+
+    @property
+    def may_have_slept(self) -> bool:
+        """Whether its open turn may have been put away before, perhaps by another process or by older code."""
+        return self.on_demand and (self.agent.__cleancut_sleeps__ or self.slept_in is not None)
+
+    @property
+    def restoring(self) -> bool:
+        """Whether the turn that runs or comes next is `on_restored`."""
+        return bool(self.mailbox) and self.mailbox[0][0].type == RESTORED_TYPE
+
+    @property
+    def migrating(self) -> bool:
+        """Whether its state still waits for a migration, in the first message of its mailbox."""
+        return bool(self.mailbox) and self.mailbox[0][0].type == MIGRATION_TYPE
+
+    def _load_journal(
+        self, journal: Iterable[FinishedStep], questions: Iterable[OpenQuestion], now: int, *, unsure: bool
+    ) -> None:
+        self.journals = {}
+        for step in journal:
+            self.journals.setdefault(step.message_id, {})[step.position] = step
+        self.questions = {}
+        for saved in questions:
+            self.questions[saved.token] = WaitingQuestion(
+                token=saved.token,
+                message_id=saved.message_id,
+                ordinal=saved.ordinal,
+                question=saved.question,
+                deadline=None if saved.left_ns < 0 else now + saved.left_ns,
+                answer=None,
+                at=now,
+                unsure=unsure,
+            )
+
+    def frozen_journal(self, now: int) -> tuple[tuple[FinishedStep, ...], tuple[OpenQuestion, ...]]:
+        """Finished steps and open questions of messages that are not handled yet, as a cut saves them."""
+        if self.turn is not None and self.turn.context.run is not None:
+            self.turn.context.run.write()
+        if not self.journals and not self.questions:
+            return (), ()
+        steps = tuple(step for journal in self.journals.values() for step in journal.values())
+        questions = tuple(
+            OpenQuestion(
+                message_id=question.message_id,
+                ordinal=question.ordinal,
+                token=question.token,
+                question=question.question,
+                left_ns=-1 if question.deadline is None else max(0, question.deadline - now),
+            )
+            for question in self.questions.values()
+        )
+        return steps, questions
+
+    def end_calls(self, context: Context, *, done: bool) -> None:
+        """End the steps and questions of a turn that is over. `done`: its message will never be handled again."""
+        calls = context.calls
+        if context.run is not None:
+            if done and self.history is not None:
+                self.history.closing(self, context.run)
+            context.run.undone = context.run.undone or not done
+            context.run.close()
+            if not done:
+                context.run.write()
+        if calls is not None and self.steps is not None:
+            self.steps.turn_over(context, calls, done=done)
+        if calls is not None and self.caller is not None:
+            self.caller.turn_over(context, done=done)
+        if done and (self.journals or self.questions):
+            self.forget_journal(context.turn_id)
+
+    def forget_journal(self, message_id: bytes) -> None:
+        """Forget finished steps and open questions of a message that will never be handled again."""
+        self.journals.pop(message_id, None)
+        for token in [token for token, question in self.questions.items() if question.message_id == message_id]:
+            del self.questions[token]
+
+    def refuse(self, reason: str, attempts: int, now: int) -> DeadLettered | Stopped:
+        """Give up the message at the head without a turn. An agent stops if it must not go on without that message."""
+        envelope, data = self.mailbox[0]
+        policy = self.agent.failure
+        if self.beginning or isinstance(policy.then if isinstance(policy, Retry) else policy, Stop):
+            self.dead = True
+            return Stopped(agent=self.id, message=envelope, reason=reason, attempts=attempts, at=now)
+        return msgspec.structs.replace(self._unhandled(reason, envelope, data, now), attempts=attempts)
+
+    def _unhandled(self, reason: str, envelope: Envelope, data: bytes, now: int) -> DeadLettered:
+        self.mailbox.popleft()
+        if self.undone is not None:
+            self.undone.turn_over(envelope.turn_id)
+        steps = tuple(self.journals.get(envelope.turn_id, {}).values())
+        if self.journals or self.questions:
+            self.forget_journal(envelope.turn_id)
+        return DeadLettered(agent=self.id, message=envelope, data=data, reason=reason, attempts=0, at=now, steps=steps)
+
+
+def files_of(context: Context) -> AgentFiles:
+    """The workspaces of the agent whose turn it is, which must have some."""
+    return cast("AgentFiles", context.host.files)
+
+
+def _no_message(_body: bytes) -> None:
+    return None
+
+
+def _thread_handler(host: AgentHost, entry: Handler) -> Handler:
+    """A blocking handler in the shape of one that awaits."""
+
+    async def run(agent: Agent, ctx: Context, message: object) -> object:
+        assert host.in_thread is not None, "blocking handlers need a scheduler"
+        returned: list[object] = []
+        await host.in_thread(host, ctx, lambda blocking: returned.append(entry.function(agent, blocking, message)))
+        return returned[0]
+
+    return Handler(entry.name, run)
+
+
+@lru_cache(1024)
+def _hooks(
+    on_start: Callable[..., Any], on_restored: Callable[..., Any]
+) -> dict[tuple[str, int], tuple[Callable[[bytes], Any], Handler]]:
+    """Decoders and handlers of the hooks. All agents of a class share them."""
+    return {
+        (START_TYPE, 1): (_no_message, _hook("on_start", on_start, lambda agent, ctx, _: on_start(agent, ctx))),
+        (RESTORED_TYPE, 1): (_decode_restoration, _hook("on_restored", on_restored, on_restored)),
+    }
+
+
+def _hook(name: str, method: Callable[..., Any], call: Callable[..., Any]) -> Handler:
+    """A hook in the shape of a handler. Its turn also gives the agent the schedules of its class."""
+
+    def run(agent: Agent, ctx: Context, message: object) -> object:
+        host = cast("AgentHost", ctx.host)
+        if class_schedules.is_behind(host):
+            ctx.timers = class_schedules.changes(host, ctx.wall())
+        return call(agent, ctx, message)
+
+    entry = Handler(name, method)
+    entry.function = run
+    return entry

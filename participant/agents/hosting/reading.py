@@ -1,0 +1,134 @@
+"""Read-only handlers: each runs on a stand-in for its agent, which has the state of the last commit.
+
+The stand-in is of the agent's class, and shares its attributes that are not saved. So the agent's own methods work on it,
+and a turn of the agent may run or wait meanwhile.
+"""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from asyncio import to_thread  # noqa: TID251 - only a driver runs the coroutine that uses it
+from contextlib import contextmanager
+from functools import wraps
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
+
+from participant.agents.context import Context
+from participant.agents.hosting.in_threads import call_hooked, renew_for_async
+from participant.state.committed import CommittedState
+from participant.state.encoding.message_id import PrintedId
+from participant.state.fields import TURN_CONTEXT
+from participant.state.history import MISSING
+from protocol.errors import LocalProtocolError, Unsavable
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from participant.state.cells import WholeCell
+
+
+class Asked(Protocol):
+    """What a read is told of its message. A `Context` has that, too."""
+
+    source: Any
+    origin: str
+
+    @property
+    def headers(self) -> Mapping[str, str]: ...
+
+    @property
+    def message_id(self) -> bytes: ...
+
+    def now(self) -> Any:  # noqa: ANN401 - a datetime
+        """The time."""
+        ...
+
+
+class ReadContext:
+    """What a read-only handler gets as ``ctx``."""
+
+    # As `TURN_CONTEXT`, these keep code that has the agent itself from writing into its running turn.
+    closed, outlived = True, False
+
+    def __init__(self, reader: str, agent: str, asked: Asked) -> None:
+        self._reader = reader
+        self.self_id, self.source, self.now = agent, asked.source, asked.now
+        self.message_id = PrintedId(asked.message_id)
+        self.origin, self.headers = asked.origin, asked.headers
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("_") or not hasattr(Context, name):
+            raise AttributeError(f"a context has no {name}")
+        raise LocalProtocolError(
+            f"{self._reader} is read-only, and cannot use ctx.{name}: a read sends and records nothing. Do that in a "
+            "handler without read_only=True"
+        )
+
+
+def reading(function: Callable[..., Any], *, waits: bool, blocking: bool) -> Callable[..., Any]:
+    """A handler that runs this one as a read. `waits`: it may await, so that turns commit meanwhile."""
+
+    @contextmanager
+    def standing_in(agent: Any, asked: Asked) -> Iterator[tuple[Any, ReadContext]]:  # noqa: ANN401 - an `Agent`
+        reader = f"{type(agent).__name__}.{function.__name__}"
+        state = CommittedState(agent._cc_state, reader, lasting=waits or blocking)  # noqa: SLF001 - the agent's state is ours
+        context = ReadContext(reader, agent.id, asked)
+        before = TURN_CONTEXT.set(context)
+        try:
+            yield _stand_in(agent, state), context
+        finally:
+            TURN_CONTEXT.reset(before)
+        state.check_unchanged()
+
+    @wraps(function, updated=())
+    def at_once(agent: object, asked: Asked, message: object) -> object:
+        with standing_in(agent, asked) as given:
+            result = function(*given, message)
+        if inspect.iscoroutine(result):
+            result.close()
+            raise TypeError(f"{function.__qualname__} is read-only and returns a coroutine: make it an async def")
+        return result
+
+    @wraps(function, updated=())
+    async def awaited(agent: object, asked: Asked, message: object) -> object:
+        with standing_in(agent, asked) as given:
+            if blocking:
+                return await to_thread(call_hooked, "read", "", function, *given, message)
+            renew_for_async()
+            return await function(*given, message)
+
+    return awaited if blocking or inspect.iscoroutinefunction(function) else at_once
+
+
+def _stand_in(agent: Any, state: CommittedState) -> Any:  # noqa: ANN401 - an `Agent`
+    made: Any = object.__new__(type(agent))
+    own = object.__getstate__(agent)
+    plain, slots = own if isinstance(own, tuple) else (own, {})
+    whole: WholeCell | None = agent._cc_cells.get("capture") if agent.__cleancut_captures__ else None  # noqa: SLF001 - ours
+    copies: dict[int, Any] = {id(agent): made}
+    for name, value in (plain | slots).items():
+        if name == "_cc_cells":
+            object.__setattr__(made, name, state.cells)
+        elif whole is None or name == "_cc_state":
+            object.__setattr__(made, name, value)
+        else:
+            _copy_attribute(made, name, value, copies)
+    # A turn has captured the state at its start, and may have changed the attributes since.
+    if whole is not None and whole.stored is not MISSING:
+        if isinstance(whole.stored, Unsavable):
+            raise whole.stored
+        made.restore(whole.form.load(whole.stored))
+    return made
+
+
+def _copy_attribute(made: object, name: str, value: object, copies: dict[int, Any]) -> None:
+    """An agent with `capture` has its state in attributes, and its `restore` may change these in place."""
+    trying = dict(copies)
+    try:
+        object.__setattr__(made, name, copy.deepcopy(value, trying))
+    except Exception:  # noqa: BLE001 - any object
+        # A lock or a connection is shared. What may hold state is left out, for `restore` to set.
+        if not hasattr(value, "__dict__") and not isinstance(value, dict | list | set | tuple):
+            object.__setattr__(made, name, value)
+    else:
+        copies.update(trying)

@@ -1,0 +1,363 @@
+"""One turn of an agent: it starts, and then commits or rolls back. Pure; `participant.agents.hosting.host` shows how a driver uses it.
+
+`Context.commit` ends a turn and begins the next one for the same message, while the handler goes on.
+
+Rules:
+    * The message stays at the head of its mailbox, and counts its commits (`Envelope.commits`). So cuts, the log and dead
+      letters keep the count with the message.
+    * Each turn of a message has an id of its own (`Envelope.turn_id`). The ids of its messages, calls and outputs, and
+      the tokens of its steps, are made of that. So they never collide, and are the same whenever that turn runs.
+    * The next turn begins as it would if the handler started from its top: all that counts within a turn begins at 0.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from participant.agents.agent import Handler
+from participant.agents.context import Context
+from participant.agents.failures.failed_steps import give_up
+from participant.agents.failures.policies import (
+    ASK_AGAIN,
+    DeadLettered,
+    FailureOutcome,
+    RetryAfter,
+    Stopped,
+    decide,
+    until_it_succeeds,
+)
+from participant.agents.failures.retries import Fired
+from participant.agents.messaging.messages import RESERVED_PREFIX, encode_envelope
+from participant.agents.persistence.logged_state import committed_state
+from participant.agents.replay.history import past_after
+from participant.agents.scheduling import timers as timing
+from participant.agents.steps.rules import Parking
+from participant.effects.parked import Parked
+from participant.state.held import commit_and_keep
+from protocol.calls import UNDO_FIELD
+from protocol.envelope import Envelope
+from protocol.epochs.journal import TRAIL, FinishedStep
+from protocol.errors import LocalProtocolError, describe
+from protocol.plain import Plain
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine, Sequence
+
+    from participant.agents.hosting.host import AgentHost  # noqa: TC004 - a turn is never decoded
+    from participant.state.changes import Change
+
+_CAUSES_MAX: Final = 16
+
+
+class TurnResult(Plain, frozen=True):
+    """What a committed turn gives to the rest of the participant."""
+
+    sends: list[tuple[Envelope, bytes]]
+    """Messages in order, each decoded and encoded."""
+    timer_due: int | None
+    """Instant of the agent's earliest timer if the turn set one, else None."""
+    epoch_requests: Sequence[str]
+    """Reasons why the agent wants an epoch."""
+    outputs: Sequence[tuple[bytes, str, bytes]] = ()
+    """Id, sink and encoded payload of each output, in order."""
+    timers: Sequence[tuple[int, Envelope, bytes]] = ()
+    """Timers that the turn set or cancelled: delay in nanoseconds, and the message that comes then."""
+    changes: Sequence[Change] = ()
+    """Changes of the agent's state; empty unless turns are logged."""
+    steps: Sequence[FinishedStep] = ()
+    """Finished steps, in the order in which they ended; empty unless turns are logged or recorded."""
+    past: int = 0
+    """The agent's `AgentHost.past` after the turn; 0 unless turns are logged."""
+    freed: int = 0
+    """Bytes of the messages of cancelled timers that have left the mailbox."""
+    only_sends: bool = False
+    """The turn is not logged, and has at most changed state and sent messages."""
+    version: int = 0
+    state: bytes = b""
+    """See `participant.logs.turns.records.TurnRecord`."""
+
+
+class _OnlySends(TurnResult, frozen=True):
+    """Has other defaults, since each argument costs time."""
+
+    timer_due: int | None = None
+    epoch_requests: Sequence[str] = ()
+    only_sends: bool = True
+
+
+_ONLY_STATE: Final = _OnlySends([])
+
+
+class Turn(msgspec.Struct, eq=False):
+    """The handling of one message. It ends with exactly one `commit`, `rollback` or `abandon`."""
+
+    _host: AgentHost
+    _handler: Handler
+    message: Any
+    envelope: Envelope
+    data: bytes
+    context: Context
+    failed_before: int = 0
+    """Attempts that count although a commit came after them (`participant.agents.hosting.turn`)."""
+    task: Any = None
+    """The task in which the driver awaits the handler."""
+    began: int = 0
+    """Driver time."""
+    unclassified_error: BaseException | None = None
+    """An adapter is about to reject the call for this error, which may pass (`participant.agents.calls.retry_point`)."""
+    stays_awake: bool = False
+    """The turn must not sleep, because a replay would lose or repeat something that it does outside its steps."""
+
+    @property
+    def may_await(self) -> bool:
+        """Whether `start` may return a coroutine."""
+        return self._handler.may_await
+
+    @property
+    def handler_name(self) -> str:
+        """Class and method, for people."""
+        return f"{type(self._host.agent).__name__}.{self._handler.name}"
+
+    def start(self) -> Coroutine[Any, Any, None] | None:
+        """Run the handler, or begin to.
+
+        Returns:
+            None if the handler has run to its end; else a coroutine to await.
+
+        Raises:
+            Exception: Whatever the handler raises. Pass it to `rollback`.
+        """
+        host = self._host
+        if host.whole is not None:
+            host.whole.capture_before_turn()
+        handler = self._handler
+        function = handler.function  # called as an attribute, it would be looked for as a method first
+        result = function(host.agent, self.context, self.message)
+        if result is None:
+            return None
+        if handler.never_awaits:
+            for _ in result.__await__():  # unlike `send`, this ends without an exception
+                raise LocalProtocolError(f"{handler.name} was found never to await, and did")
+            return None
+        if hasattr(result, "__await__"):
+            return result  # type: ignore[no-any-return]  # a handler may also be a plain function that returns an awaitable
+        return None
+
+    def commit(self, now: int, *, so_far: bool = False) -> TurnResult:
+        """Make state, sends and timers take effect together. Pass any error to `rollback`.
+
+        Args:
+            now: Driver time, nanoseconds. Timers run from here.
+            so_far: The handler goes on (`participant.agents.hosting.turn`), and its message stays at the head.
+
+        Raises:
+            Unsavable: A value was changed in place into something that cannot be saved.
+            Parking: The turn is to be parked, though its handler returned.
+            LocalProtocolError: Steps that the turn began still run.
+        """
+        host = self._host
+        assert host.turn is self, "a turn ends once"
+        context = self.context
+        calls, state = context.calls, host.state
+        if calls is None and not (so_far or state.logged or host.may_step or context.committed or context.timers):
+            # What follows below, without the rare cases.
+            state.commit()
+            context.closed, host.turn = True, None
+            host.mailbox.popleft()
+            if host.undone is not None:
+                host.undone.turn_over(context.turn_id)
+            host.turns += 1
+            if context.outputs or context.epoch_requests or context.forgets:
+                return TurnResult(context.sends, None, context.epoch_requests, context.outputs)
+            return _OnlySends(context.sends) if context.sends else _ONLY_STATE
+        if calls is not None:
+            run = context.run
+            if run is not None and run.too_early:
+                raise LocalProtocolError(f"agent {host.id}: the handler has gone on after ctx.now() had cancelled it")
+            calls.check_over(host.id, run.given_up() if run is not None and calls.running else 0)
+        used = (host.may_step and bool(state.touched)) or so_far or context.committed
+        # While a migration runs, the agent's state is still in that turn's message.
+        logs_state = state.logged and not host.state_is_logged and not (so_far and host.migrating)
+        made_on = committed_state(host.agent) if logs_state else b""
+        if host.agent.__cleancut_retry_points__ and state.cells[UNDO_FIELD].data:
+            from participant.agents.calls import retry_point
+
+            retry_point.before_commit(state, self.envelope, context, keeps_undo=host.undo is not None)
+        if host.undo is not None:
+            host.undo.commits(self)
+        if so_far:
+            commit_and_keep(state)
+        else:
+            state.commit()
+            context.closed = True
+        steps: Sequence[FinishedStep] = ()
+        if calls is not None:
+            if state.logged or host.history is not None:
+                steps = self.steps_for_log()
+            host.end_calls(context, done=True)
+        # `on_restored` runs once more after each crash, which must not make the agent another one.
+        if used and not self.envelope.type.startswith(RESERVED_PREFIX):
+            host.past = past_after(host.past, self.envelope)
+        if not so_far:
+            host.turn = None
+            host.mailbox.popleft()
+        if host.undone is not None:
+            host.undone.turn_over(context.turn_id)
+        host.turns += 1
+        timers, freed = timing.commit(host, context, now) if context.timers else ((), 0)
+        if host.undo is not None:
+            host.undo.committed(self)
+        due = host.timers[0][0] if timers and host.timers else None
+        sends, requests, outputs = context.sends, context.epoch_requests, context.outputs
+        if not state.logged:
+            return TurnResult(sends, due, requests, outputs, timers, (), steps, 0, freed)
+        host.state_is_logged |= logs_state
+        changes, version = state.changes, host.agent.state_version
+        return TurnResult(
+            sends, due, requests, outputs, timers, changes, steps, host.past, freed, version=version, state=made_on
+        )
+
+    def steps_for_log(self) -> tuple[FinishedStep, ...]:
+        """See `TurnResult.steps`."""
+        message, run = self.context.turn_id, self.context.run
+        steps = tuple(step for step in self._host.journals.get(message, {}).values() if step.kind != TRAIL)
+        if steps or run is None or not run.in_ledger:
+            return steps
+        # By its steps the log knows that a turn has entries in the effect ledger, which a crash has not undone.
+        return (FinishedStep(message, TRAIL, "", 0, "done", b"", "", b"", ""),)
+
+    def rollback(self, error: BaseException, now: int) -> FailureOutcome | Parked:
+        """Undo the turn. The failure policy decides what becomes of its message.
+
+        Args:
+            error: What the handler, or `commit`, raised.
+            now: Driver time, nanoseconds.
+        """
+        host = self._host
+        assert host.turn is self, "a turn ends once"
+        calls = self.context.calls
+        try:
+            host.state.rollback()
+        except Exception as broken:  # noqa: BLE001 - a user's restore() raised, so the state is unknown
+            self.context.closed = True
+            host.end_calls(self.context, done=False)
+            host.state.abandon()
+            host.turn = None
+            host.dead = True
+            reason = f"{describe(error)}; then its restore() failed: {describe(broken)}"
+            return Stopped(agent=host.id, message=self.envelope, reason=reason, attempts=self.context.attempt, at=now)
+        self.context.closed = True
+        host.turn = None
+        if calls is not None:
+            calls.failed, calls.timed_out = True, _took_too_long(error)
+        parking = calls.parking if calls is not None else None
+        if parking is None and isinstance(error, Parking):
+            parking = error
+        if parking is not None:
+            host.end_calls(self.context, done=False)
+            return self._park(parking, now)
+        policy = host.agent.failure
+        if host.must_succeed:
+            policy = until_it_succeeds(policy, self.context.attempt)
+        outcome = decide(
+            policy,
+            agent=host.id,
+            message=self.envelope,
+            data=self.data,
+            error=error,
+            attempt=self.context.attempt + self.failed_before,
+            now=now,
+        )
+        if (run := self.context.run) is not None:
+            run.failed(error, for_good=type(outcome) is not RetryAfter)
+            run.write()
+        journal = host.journals.get(self.envelope.turn_id)
+        if journal and (type(outcome) is not RetryAfter or host.beginning):
+            give_up(journal, error)
+            if type(outcome) is DeadLettered:
+                outcome = msgspec.structs.replace(outcome, steps=tuple(journal.values()))
+        host.end_calls(self.context, done=type(outcome) is DeadLettered)
+        if type(outcome) is RetryAfter:
+            self._count(outcome.attempt)
+            host.hold(outcome)
+        elif type(outcome) is DeadLettered:
+            host.mailbox.popleft()
+            if host.undone is not None:
+                host.undone.turn_over(self.envelope.turn_id)
+        else:
+            host.dead = True
+            # If somebody starts the agent again, the message has all its attempts again.
+            self._count(0)
+        return outcome
+
+    def _count(self, attempts: int) -> None:
+        """Write into the message at the head how often it has failed."""
+        self.envelope = msgspec.structs.replace(self.envelope, attempts=attempts)
+        self.data = encode_envelope(self.envelope)
+        mailbox, counted = self._host.mailbox, (self.envelope, self.data)
+        mailbox[0] = Fired(*counted) if type(mailbox[0]) is Fired else counted
+
+    def abandon(self) -> None:
+        """End the turn without an outcome, because the participant stops. The message stays at the head."""
+        host = self._host
+        self.context.closed = True
+        host.end_calls(self.context, done=False)
+        host.state.abandon()
+        host.turn = None
+
+    def _park(self, parking: Parking, now: int) -> Parked:
+        host = self._host
+        token, asked = host.asked
+        asked = 0 if not parking.passing else asked + 1 if token == parking.token else 1
+        host.asked = parking.token, asked
+        host.parked = Parked(
+            agent=host.id,
+            message=self.envelope,
+            step=parking.step,
+            token=parking.token,
+            intent=parking.intent,
+            result=parking.result,
+            cause=parking.cause,
+            reason=str(parking),
+            why=parking.why,
+            call=parking.call,
+            at=now,
+            asked=asked,
+            again_at=now + ASK_AGAIN.wait_ns(asked) if parking.passing else 0,
+        )
+        return host.parked
+
+
+def _took_too_long(error: BaseException | None) -> bool:
+    """Whether a turn failed because of a time limit, also if its handler raised another error from that one."""
+    seen = 0
+    while error is not None and not isinstance(error, TimeoutError) and seen < _CAUSES_MAX:
+        error, seen = error.__cause__ or error.__context__, seen + 1
+    return isinstance(error, TimeoutError)
+
+
+def count_commit(host: AgentHost) -> tuple[Envelope, bytes]:
+    """Write into the message at the head that one more of its turns has committed. A replay of the log does the same."""
+    envelope = host.mailbox[0][0]
+    envelope = msgspec.structs.replace(envelope, commits=envelope.commits + 1, attempts=0)
+    counted = host.mailbox[0] = envelope, encode_envelope(envelope)
+    return counted
+
+
+def begin_next(host: AgentHost, turn: Turn, *, progress: bool) -> None:
+    """Begin the next turn, after ``turn.commit(now, so_far=True)``.
+
+    Args:
+        host: The turn's.
+        turn: It goes on as the next one.
+        progress: The turn has come further than earlier attempts. Otherwise their failures still count, or a handler that
+            commits and then fails would be tried for ever.
+    """
+    turn.failed_before = 0 if progress else turn.failed_before + turn.context.attempt - 1
+    turn.envelope, turn.data = count_commit(host)
+    turn.context.begin_after_commit(turn.envelope)
+    if host.whole is not None:
+        host.whole.capture_before_turn()
+    host.touch()

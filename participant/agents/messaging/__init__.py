@@ -1,0 +1,1 @@
+"""Message types: their names, versions and encoding."""

@@ -1,0 +1,454 @@
+"""Which message types a participant knows, under which names and versions, and how messages and outputs are encoded.
+
+Rules:
+    * A message is a dataclass, a msgspec Struct or a pydantic model. It travels with its registered name and version,
+      never with a class path. So a sender can only choose among types that the receiving participant's agents declare.
+    * There is no global registry. Each participant has its own, with the types that its agents handle. Any other
+      type is known from when it is first sent. The decorator `message` only marks the class.
+    * A message is checked when it is sent, like a value of an agent's state. What the receiver could not decode raises
+      in the handler that sends it.
+    * A subclass of a registered type needs no registration. It travels whole, under its own name. A receiver that has
+      the class gives it to the handler of its nearest base. A generic class is registered with its arguments:
+      ``Page[User]``.
+    * A message that arrives with an unknown name or version raises `UndecodableMessage`, and becomes a dead letter,
+      unless another worker can read it (`participant.agents.versions.policy`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, Protocol
+
+import msgspec
+from blake3 import blake3
+
+from participant.agents.messaging.message_types import (
+    NAME_LENGTH_MAX,
+    RESERVED_PREFIX,
+    MessageType,
+    class_of,
+    is_message_type,
+    message,
+    named,
+    nearest,
+    shown_type,
+    subclasses_of,
+)
+from participant.agents.messaging.redefinition import was_replaced
+from participant.agents.messaging.type_arguments import with_arguments
+from participant.state.encoding.canonical import canonical
+from participant.state.encoding.lenient import encode_plain
+from participant.state.encoding.schema import Schema, encode, released_encoding, type_name
+from participant.state.warn_once import warn_once
+from protocol.calls import UNDO_PREFIX
+from protocol.errors import ConfigError, LimitExceeded, UndecodableMessage, Unsavable
+from protocol.ids import MESSAGE_ID_BYTES, MessageId
+from protocol.limits import MESSAGE_BYTES_MAX
+from protocol.values.arrays import holds_array
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+
+_OPTIONAL: Final = "__cleancut_optional__"
+"""Names a tuple in a message class that is left out while it is empty."""
+_ENCODERS_MAX: Final = 4_096
+"""A handler may define a new class each time it runs. They are not all remembered."""
+
+encode_envelope = msgspec.msgpack.Encoder().encode
+
+JSON_PREFIX: Final = b"\x81" + msgspec.msgpack.encode("cleancut.json")
+"""Begins a body that is a map with this one key. No message type is encoded like that."""
+
+
+def json_body(text: bytes) -> bytes:
+    """A body that keeps posted JSON unconverted, for a worker that has the right class."""
+    return JSON_PREFIX + msgspec.msgpack.encode(text)
+
+
+def json_in(body: bytes) -> bytes | None:
+    """The JSON in a `json_body`; None for any other body."""
+    if not body.startswith(JSON_PREFIX):
+        return None
+    try:
+        return msgspec.msgpack.decode(body[len(JSON_PREFIX) :], type=bytes)
+    except msgspec.DecodeError:
+        return None
+
+
+@message("Say")
+class _Text(msgspec.Struct):
+    """A `str` travels as this, which its receiver reads as ``cleancut.Say``."""
+
+    text: str
+
+
+class _Handling(Protocol):
+    __cleancut_handlers__: ClassVar[Mapping[type, Any]]
+
+
+class MessageRegistry:
+    """The message types of one participant.
+
+    Raises:
+        ConfigError: Two types have the same name and version, or one is no message type.
+    """
+
+    def __init__(self, types: Iterable[type] = ()) -> None:
+        self._by_type: dict[Any, MessageType] = {}
+        self._by_name: dict[tuple[str, int], MessageType] = {}
+        self._newest: dict[str, int] = {}
+        """The highest version under each name."""
+        self._shortcuts: dict[type, tuple[str, int, Callable[[Any], bool], Callable[[Any], bytes]]] = {}
+        """Name, version and `Schema.shortcut` of those `_encoders` that have one."""
+        self._encoders: dict[type, MessageType] = {}
+        """Classes that were sent and are not generic. An instance of a generic one does not always tell its arguments."""
+        self.sent: dict[tuple[str, int], MessageType] = {}
+        """Types that are only sent here, by name and version. They never decide what an agent here gets."""
+        self.fields_elsewhere: dict[str, set[str]] = {}
+        """By message name, the fields that other versions of the code have. Ignoring one needs no warning, because a
+        message reaches its handler only if such a field has its default (`participant.agents.versions.policy`)."""
+        self.state_defaults: set[bytes] = set()
+        """Shared by all agents here as their `AgentState.known_defaults`."""
+        self.hasher: Final = blake3()
+        """Used again for the id of each message, since making one is slow. Only the participant's event loop may use
+        it."""
+        for cls in types:
+            self.add(cls)
+
+    @classmethod
+    def of_agents(cls, agents: Iterable[_Handling | type[_Handling]], messages: Iterable[type] = ()) -> MessageRegistry:
+        """A registry of the types that these agents handle, and of `messages`, which they only send."""
+        registry = cls()
+        for agent in agents:
+            for handled in agent.__cleancut_handlers__:
+                registry.add(handled)
+        for sent in messages:
+            registry.add(sent)
+        return registry
+
+    def add(self, cls: Any) -> None:  # noqa: ANN401 - a class, or a generic one with its arguments
+        """Register a type. It may be registered already."""
+        if cls in self._by_type:
+            return
+        entry = MessageType(cls)
+        names = (entry.name, *entry.old_names)
+        for name in names:
+            self._demand_free(name, entry)
+        if was_replaced(class_of(cls)):
+            _warn_of_old_definition(cls)
+        self._by_type[cls] = entry
+        self._by_name.update(dict.fromkeys(((name, entry.version) for name in names), entry))
+        self._newest.update({name: max(entry.version, self._newest.get(name, 0)) for name in names})
+
+    def _demand_free(self, name: str, entry: MessageType) -> None:
+        other = self._by_name.get((name, entry.version))
+        if other is not None and _path(other.cls) == _path(entry.cls):
+            raise ConfigError(
+                "messages",
+                f"two definitions of {_path(entry.cls)} are both registered as {name!r} version {entry.version}. In a "
+                f"notebook, define all agents that handle it again; else give one another name with @message",
+            )
+        if other is not None:
+            raise ConfigError(
+                "messages",
+                f"{_path(entry.cls)} and {_path(other.cls)} are both registered as {name!r} version {entry.version}; "
+                f"give one another name with @message",
+            )
+
+    def encode(self, value: Any, agent: str = "") -> tuple[str, int, bytes]:  # noqa: ANN401 - a registered type
+        """Registered name, version and encoded body.
+
+        Args:
+            value: A message.
+            agent: The sender, for the error.
+
+        Raises:
+            Unsavable: It is no message, or a part of it cannot be saved.
+            LimitExceeded: Longer than `MESSAGE_BYTES_MAX`.
+        """
+        cls = type(value)
+        if (known := self._shortcuts.get(cls)) is not None:
+            name, version, sure, encode = known
+            try:
+                if sure(value) and len(body := encode(value)) <= MESSAGE_BYTES_MAX:
+                    return name, version, body
+            except Exception:  # noqa: BLE001, S110 - a value's own code may raise anything; the long way explains
+                pass
+        entry = self._encoders.get(cls)
+        if entry is None:
+            if cls is str:
+                entry, value = MessageType(_Text), _Text(value)
+            else:
+                entry = self._type_of(value, agent)
+                if not getattr(cls, "__parameters__", ()):
+                    if len(self._encoders) >= _ENCODERS_MAX:
+                        self._encoders.clear()
+                        self._shortcuts.clear()
+                    self._encoders[cls] = entry
+                    if not hasattr(cls, _OPTIONAL) and (shortcut := entry.schema.shortcut()) is not None:
+                        self._shortcuts[cls] = entry.name, entry.version, *shortcut
+        body = _without_empty(entry, entry.schema.encode(value, agent, entry.shown))
+        return entry.name, entry.version, body if len(body) <= MESSAGE_BYTES_MAX else _too_long(entry, body)
+
+    def _type_of(self, value: Any, agent: str) -> MessageType:  # noqa: ANN401 - any value
+        cls = type(value)
+        said = self._by_type.get(getattr(value, "__orig_class__", cls))
+        if said is not None and (said.cls is not cls or not self._with_arguments(cls)):
+            return said
+        fitting = [entry for entry in self._with_arguments(cls) if _fits(entry, value)]
+        if len(fitting) == 1:
+            return fitting[0]
+        if fitting:
+            options = " or ".join(entry.name for entry in fitting)
+            raise Unsavable(agent, "message", type_name(value), f"it may be {options}: send a subclass that says which")
+        if said is not None:
+            return said
+        if (again := self._defined_again(value)) is not None:
+            return again
+        if nearest(cls, self._by_type) is not None:
+            self.add(cls)
+            return self._by_type[cls]
+        return self._only_sent(value, agent)
+
+    def _defined_again(self, value: object) -> MessageType | None:
+        """The type of a message whose class has replaced a registered one. It travels under that one's name."""
+        if not is_message_type(type(value)):
+            return None
+        declared = with_arguments(value)
+        earlier = self._by_name.get(named(declared)[:2])
+        if earlier is None or _path(earlier.cls) != _path(declared) or not was_replaced(class_of(earlier.cls)):
+            return None
+        _warn_of_old_definition(earlier.cls)
+        return MessageType(declared)
+
+    def _only_sent(self, value: object, agent: str) -> MessageType:
+        """The type of a message that no agent here handles."""
+        declared = with_arguments(value)
+        try:
+            entry = self._by_type.get(declared)
+            if entry is None:
+                entry = MessageType(declared)
+                self._demand_free(entry.name, entry)
+        except ConfigError as error:
+            problem = f"it is a class; write {value.__name__}(...)" if isinstance(value, type) else error.problem
+            raise Unsavable(agent, "message", type_name(value), problem) from None
+        self.sent[entry.name, entry.version] = entry
+        return entry
+
+    def _with_arguments(self, cls: type) -> list[MessageType]:
+        return [entry for known, entry in self._by_type.items() if known is not cls and class_of(known) is cls]
+
+    def encode_json(
+        self, name: str, version: int, text: bytes, ignored: list[str] | None = None
+    ) -> tuple[str, int, bytes]:
+        """Encode a message that came as JSON. Returns the same as `encode`.
+
+        Args:
+            name: Registered name, or one that the type had before.
+            version: Registered version; 0: the newest.
+            text: JSON of the message: an object with its fields. Bytes are base64 text, times ISO 8601.
+            ignored: Gets the names of fields that the message does not have.
+
+        Raises:
+            UndecodableMessage: Unknown name or version, or JSON that does not fit the registered type.
+            LimitExceeded: Longer than `MESSAGE_BYTES_MAX`.
+        """
+        known = version or self.newest_version(name)
+        entry = self.find(name, known)
+        if entry is None:
+            raise UndecodableMessage(self.why_not(name, version, ""))
+        try:
+            body = _without_empty(entry, entry.schema.encode(entry.schema.decode_json(text, ignored), "", entry.shown))
+            return entry.name, entry.version, body if len(body) <= MESSAGE_BYTES_MAX else _too_long(entry, body)
+        except LimitExceeded:
+            raise
+        except Exception as error:  # noqa: BLE001 - a message class's own __post_init__ or validation may raise anything
+            raise UndecodableMessage(f"message {name!r} version {known} cannot be made of this: {error}") from None
+
+    def newest_version(self, name: str) -> int:
+        """The highest version that is registered under a name; 1 if there is none."""
+        return self._newest.get(name, 1)
+
+    def converted(self, name: str, version: int, body: bytes) -> bytes:
+        """A body in its type's own encoding. Only a `json_body` changes. Raises as `encode_json`."""
+        text = json_in(body)
+        return body if text is None else self.encode_json(name, version, text)[2]
+
+    def decode(self, name: str, version: int, body: bytes) -> Any:  # noqa: ANN401 - a registered type
+        """Decode a message.
+
+        Raises:
+            UndecodableMessage: Unknown name or version, or a body that does not fit the registered type.
+        """
+        entry = self.find(name, version) or self.sent.get((name, version))
+        if entry is None:
+            raise UndecodableMessage(self.why_not(name, version, ""))
+        try:
+            return entry.schema.decode(self.converted(name, version, body))
+        except Exception as error:  # noqa: BLE001 - a message class's own __post_init__ or validation may raise anything
+            raise UndecodableMessage(f"message {name!r} version {version} cannot be decoded: {error}") from None
+
+    def add_subclasses(self) -> None:
+        """Register all subclasses of registered types that this process knows. Two with the same name are both left out."""
+        below = [cls for known in list(self._by_type) for cls in subclasses_of(known) if is_message_type(cls)]
+        for name, version, _ in map(named, below):
+            self.find(name, version)
+
+    def find(self, name: str, version: int) -> MessageType | None:
+        """The type with this name and version: a registered one, or a subclass of one that this process knows."""
+        entry = self._by_name.get((name, version))
+        if entry is not None:
+            return entry
+        found = {
+            (below.__module__, below.__qualname__): below
+            for known in list(self._by_type)
+            for below in subclasses_of(known)
+            if is_message_type(below) and name in (named(below)[0], *named(below)[2]) and named(below)[1] == version
+        }
+        if len(found) != 1:
+            return None
+        self.add(next(iter(found.values())))
+        return self._by_name[name, version]
+
+    def spellings(self, name: str, version: int, body: bytes, *, old: bool = False) -> tuple[bytes, ...]:
+        """Encodings under which the same message may have been remembered. New entries use the first.
+
+        The first does not depend on how the message was written (`participant.state.encoding.canonical`). With `old`, those of
+        older versions follow: the encoding in which the message was sent.
+        """
+        entry = self._by_name.get((name, version)) or self.sent.get((name, version)) or self.find(name, version)
+        try:
+            value = None if entry is None or name.startswith(UNDO_PREFIX) else entry.schema.decode(body)
+            if value is None:
+                return (body,)
+            first = encode(canonical(value))
+            return (first, body, released_encoding(value)) if old else (first,)
+        except Exception:  # noqa: BLE001 - a message class's own code may raise anything; the message is a dead letter then
+            return (body,)
+
+    def type_of(self, cls: type) -> MessageType:
+        """What is registered for a type that an agent handles. The agent may have come from another participant.
+
+        Raises:
+            ConfigError: As for `add`.
+        """
+        self.add(cls)
+        return self._by_type[cls]
+
+    def generic_among(self, handled: Iterable[type], name: str, version: int) -> MessageType | None:
+        """The only handled type that differs from this name in that one of the two has no arguments.
+
+        The sender of an empty ``Page[User]`` cannot know more than that it is a ``Page``.
+        """
+        found = [
+            entry
+            for entry in map(self.type_of, handled)
+            if entry.version == version
+            and (entry.name.partition("[")[0] == name or entry.name == name.partition("[")[0])
+        ]
+        return found[0] if len(found) == 1 else None
+
+    def why_not(self, name: str, version: int, agent: str) -> str:
+        """Why an agent cannot take a message of this name and version. The sentence goes into the dead letter."""
+        if (name, version) in self._by_name:
+            return f"agent {agent} has no handler for {name!r} version {version}"
+        versions = sorted(known for other, known in self._by_name if other == name)
+        if versions:
+            return f"message {ascii(name)[:80]} has version {version}; known here: {', '.join(map(str, versions))}"
+        return f"message type {ascii(name)[:80]} is not registered here"
+
+    def names(self) -> tuple[tuple[str, int], ...]:
+        """All names, old ones too, and versions that are registered here, sorted."""
+        return tuple(sorted(self._by_name))
+
+    def types(self) -> tuple[Any, ...]:
+        """All registered types, in order of registration."""
+        return tuple(self._by_type)
+
+
+def _fits(entry: MessageType, value: Any) -> bool:  # noqa: ANN401 - any value
+    try:
+        entry.schema.encode(value, "", "")
+    except Unsavable:
+        return False
+    return True
+
+
+def _warn_of_old_definition(cls: Any) -> None:  # noqa: ANN401 - a message type
+    warn_once(
+        f"{_path(cls)} was defined again, as in a notebook. Handlers still get the earlier class, so `isinstance` and "
+        "`match` with the new one fail. Define the agents' classes again, too, and start a new participant",
+        cls,
+    )
+
+
+def _path(cls: Any) -> str:  # noqa: ANN401 - a message type
+    return f"{class_of(cls).__module__}.{shown_type(cls)}"
+
+
+__all__ = ["NAME_LENGTH_MAX", "RESERVED_PREFIX", "MessageRegistry", "MessageType", "is_message_type", "message"]
+
+
+def _without_empty(entry: MessageType, body: bytes) -> bytes:
+    """Tokens and records know a message by its bytes. So ``Say("Hi")`` has those of the bare text, without its empty parts."""
+    if (name := getattr(entry.cls, _OPTIONAL, None)) is None:
+        return body
+    fields = msgspec.msgpack.decode(body, type=dict[str, msgspec.Raw])
+    return msgspec.msgpack.encode({key: each for key, each in fields.items() if (key, bytes(each)) != (name, b"\x90")})
+
+
+def _too_long(entry: MessageType, body: bytes) -> NoReturn:
+    raise LimitExceeded(f"message {entry.name!r} of {len(body)} bytes; at most {MESSAGE_BYTES_MAX} are sent")
+
+
+def child_id(parent: bytes, agent: bytes, ordinal: int) -> MessageId:
+    """The id of a turn's n-th message. It depends on these arguments alone, so the same work done again gives the same ids.
+
+    Args:
+        parent: Id of the message that the turn handles.
+        agent: Id of the sending agent, UTF-8.
+        ordinal: From 0, counted over the sends and timers of the turn.
+    """
+    return MessageId(blake3(parent + agent + ordinal.to_bytes(4, "big")).digest(MESSAGE_ID_BYTES))
+
+
+_PLAIN: Final = Schema(Any)
+
+
+_schemas: Final[dict[type, Schema]] = {}
+_SCHEMAS_MAX: Final = 256
+
+
+def encode_payload(payload: object, agent: str = "") -> bytes:
+    """An output's payload as msgpack.
+
+    Raises:
+        Unsavable: A part of it cannot be saved.
+    """
+    schema = _PLAIN
+    if is_message_type(type(payload)):
+        schema = _schemas.get(type(payload)) or _schema_of(type(payload), agent)
+    data = encode_plain(schema, payload, agent, "output")
+    if holds_array(data):
+        raise Unsavable(agent, "output", type(payload).__qualname__, "sinks take no arrays: write .tolist()")
+    return data
+
+
+def _schema_of(cls: type, agent: str) -> Schema:
+    try:
+        schema = Schema(cls)
+    except TypeError as error:
+        raise Unsavable(agent, "output", cls.__qualname__, str(error)) from None
+    if len(_schemas) >= _SCHEMAS_MAX:
+        _schemas.clear()
+    _schemas[cls] = schema
+    return schema
+
+
+def too_long(name: str, size: int) -> LimitExceeded:
+    """The error for a message that is too long for a channel. Its whole envelope counts, with the ids."""
+    return LimitExceeded(
+        f"message {name!r} of {size} bytes, its envelope included; at most {MESSAGE_BYTES_MAX} are sent. Larger things "
+        f"belong into a store, with a reference in the message"
+    )

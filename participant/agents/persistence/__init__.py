@@ -1,0 +1,1 @@
+"""Loading, migrating and deleting the saved state of an agent."""

@@ -1,0 +1,81 @@
+"""Migrations that await, or have raised, run as the agent's first turn. So they may take steps and are tried again. Pure.
+
+The old state travels in the message of that turn, and the agent's fields keep their defaults until it commits. So
+epochs and logs keep the old state like any message that waits, and corrected code finds it after a restart.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from blake3 import blake3
+
+from participant.agents.agent import Handler
+from participant.agents.messaging.messages import encode_envelope
+from participant.agents.persistence.loading import load_fields, needs_turn, stand_in, upgraded_in_turn
+from participant.agents.persistence.migrations import MigrationFailed, SavedField
+from participant.state.cells import WholeCell
+from participant.state.keyed_state import KeyedState
+from protocol.envelope import MIGRATION_TYPE, Envelope
+from protocol.ids import MESSAGE_ID_BYTES
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from participant.agents.agent import Agent
+    from participant.agents.context import Context
+    from participant.state.encoding.serializers import PickleAllowed
+    from protocol.ids import AgentId
+
+
+class OldState(msgspec.Struct, frozen=True):
+    """An agent's fields with their version. It is the body of the message."""
+
+    version: int
+    fields: dict[str, SavedField]
+
+
+decode_old_state: Final = msgspec.msgpack.Decoder(OldState).decode
+
+
+def load_at_once(agent: Agent, fields: Mapping[str, SavedField], version: int, allowed: PickleAllowed | None) -> bool:
+    """As `load_fields`. Returns False, with nothing loaded, if the migrations have to run in a turn."""
+    if version != agent.state_version and needs_turn(agent, version):
+        return False
+    try:
+        load_fields(agent, fields, version, allowed)
+    except MigrationFailed:
+        return False  # the turn tries at once, and reports the error
+    return True
+
+
+def migration_message(
+    agent: AgentId, lineage: str, version: int, fields: Mapping[str, SavedField]
+) -> tuple[Envelope, bytes]:
+    """The message for which an agent migrates this state. The same state gives the same id, so steps are done once."""
+    body = msgspec.msgpack.encode(OldState(version, dict(fields)))
+    identity = blake3(f"{MIGRATION_TYPE}\0{lineage}\0".encode()).update(body).digest(length=MESSAGE_ID_BYTES)
+    envelope = Envelope(identity, agent, agent, MIGRATION_TYPE, 1, body)
+    return envelope, encode_envelope(envelope)
+
+
+def migration_handler(allowed: PickleAllowed | None) -> Handler:
+    """The handler of that message. `allowed` is the right to unpickle the old state."""
+
+    async def migrate(agent: Agent, ctx: Context, old: OldState) -> None:
+        fields = await upgraded_in_turn(agent, old.fields, old.version, allowed, ctx)
+        ctx.check_open()
+        # A stand-in checks and decodes the result. The agent gets it by ordinary writes, which commit or roll back.
+        loaded = stand_in(type(agent), agent.id)
+        load_fields(loaded, fields, None, allowed)
+        for name in fields:
+            cell = loaded._cc_cells[name]  # noqa: SLF001 - the agent's state is ours
+            if isinstance(cell, WholeCell):
+                agent._cc_cells[name].give(cell.stored)  # noqa: SLF001 - as above
+            elif isinstance(cell, KeyedState):
+                getattr(agent, name).update(cell)
+            else:
+                setattr(agent, name, cell.current)
+
+    return Handler("migration", migrate)

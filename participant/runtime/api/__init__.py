@@ -1,0 +1,1 @@
+"""Input, calls and streams from applications: the serving side and the calling side."""

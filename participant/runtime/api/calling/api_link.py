@@ -1,0 +1,448 @@
+"""The way to the HTTP API: straight to an agent's host if that is reached, and else to a coordinator, if possible the leader.
+
+Whatever a client or a participant asks about an agent elsewhere goes through `ApiLink.open`. It asks again where that is safe.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+import logging
+import os
+import time
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from participant.runtime.api.calling.host_finder import HostFinder
+from participant.runtime.api.calling.retry_queue import RetryQueue, new_backoff
+from participant.runtime.api.calling.silent_servers import SilentServers
+from protocol.control.hosts import CLUSTER_HEADER, HOST_HEADER, WORKERS_HEADER, Hosts, is_plain_loopback
+from protocol.errors import ConfigError, Overloaded, Refused, describe
+from protocol.system.slow_links import seconds_for
+
+if TYPE_CHECKING:
+    import socket
+    import ssl
+    from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+
+    import aiohttp
+
+log = logging.getLogger("cleancut.client")
+
+WAIT_SECONDS: Final = 10
+"""One wait. Soon after it a coordinator that has gone silent is given up, and the next one is asked."""
+NOT_REACHED: Final = "not-reached"
+UNKNOWN_OUTCOME: Final = "unknown-outcome"
+_PAUSE_SECONDS: Final = 0.2
+_QUIET_SECONDS: Final = 10.0
+"""A client's trouble goes into the log when it has lasted so long. An election and most restarts take less."""
+_HOSTS_COME_SECONDS: Final = 10.0
+"""A client that has seen a cluster start waits so long after the first participant for the one that it needs."""
+_HOST_SECONDS: Final = 4.0
+"""A host gets so long to answer an input that can be sent again. It may be frozen, and its agents elsewhere by now."""
+_LIST_SECONDS: Final = 3.0
+_PROBE_SECONDS: Final = 10.0
+"""A host loads its routes with the first request."""
+_SHUN_SECONDS: Final = 30.0
+"""A worker that has not answered is passed over for so long, if there are others. The database lists it for a while."""
+_SMALL_BYTES: Final = 64 << 10
+"""A larger body is written in pieces, so that it does not hold the event loop."""
+_OPEN: Final[set[aiohttp.ClientSession]] = set()
+"""Sessions stay here until they are closed. So a link that nobody has any more is closed in order, by its loop."""
+
+
+class Entrance(NamedTuple):
+    """Where the API is, and how to be let in."""
+
+    urls: tuple[str, ...]
+    """``http://host:port`` of each coordinator."""
+    token: str
+    tls: ssl.SSLContext | None = None
+    connect: Callable[[], socket.socket] | None = None
+    """Connects to the socket in a program's folder, in place of TCP."""
+    name: str = ""
+    """What people call the other end of that socket."""
+    workers: bool = False
+    """These are the workers of one database."""
+
+
+class ApiLink:
+    """Any event loop of any process may use it. Each has connections of its own.
+
+    Args:
+        find: Called before the first request, and again after a failure. It may raise `Refused` with `NOT_REACHED`.
+        patient: Also wait while the cluster is overloaded, or its participants are still to come.
+        direct: Go straight to the agents' hosts.
+        hosts: Says who they are, in place of the coordinators. See `hosts_of` for its argument.
+    """
+
+    def __init__(
+        self,
+        find: Callable[[], Entrance | Awaitable[Entrance]],
+        *,
+        patient: bool = False,
+        direct: bool = True,
+        hosts: Callable[[bool], Awaitable[Hosts]] | None = None,
+    ) -> None:
+        self._given = find
+        self._told: tuple[str, ...] = ()
+        """The coordinators, as one of them has named them. The group may have changed since the settings were made."""
+        self._hosts = hosts
+        advice = "" if not patient else ". With direct=False a client does not try"
+        self._finder = HostFinder(self._list_hosts, self._probe, advice) if direct else None
+        self._patient = patient
+        self._entrance: Entrance | None = None
+        self._turn = self._hops = 0
+        self._retries: dict[asyncio.AbstractEventLoop, RetryQueue] = {}
+        self._sessions: dict[tuple[int, asyncio.AbstractEventLoop], tuple[aiohttp.ClientSession, Any]] = {}
+        """By process and loop."""
+        self._workers = False
+        """An answer has said what `Entrance.workers` says."""
+        self._silent: dict[aiohttp.ClientSession, SilentServers] = {}
+        self._shunned: dict[str, float] = {}
+        self.trouble = ""
+        """Why the last request has failed; "": it has not."""
+        self._warn_at: float | None = None
+
+    async def _find(self) -> Entrance:
+        entrance = found if isinstance(found := self._given(), Entrance) else await found
+        plain = all(url.startswith("http://") for url in entrance.urls)
+        told = (url for url in self._told if url.startswith("https://") or (plain and url.startswith("http://")))
+        return entrance._replace(urls=tuple(dict.fromkeys((*entrance.urls, *told))))
+
+    async def ask(
+        self,
+        method: str,
+        path: str,
+        *,
+        agent: str = "",
+        query: Mapping[str, str] | None = None,
+        first_query: Mapping[str, str] | None = None,
+        body: Mapping[str, object] | None = None,
+        repeatable: bool = True,
+        brief: bool = False,
+        seconds: float | None = 0,
+    ) -> dict[str, Any]:
+        """The answer to a request, which is tried for so many seconds. None: without a limit.
+
+        Unless it is `repeatable`, it is sent again only if it cannot have arrived. A `first_query` is for the first
+        attempt only. For `agent` and `brief`, see `open`.
+
+        Raises:
+            Refused: With the API's code, `NOT_REACHED` or `UNKNOWN_OUTCOME`.
+            Overloaded: Nothing has happened.
+        """
+        loop, unsure = asyncio.get_running_loop(), False
+        end = None if seconds is None else loop.time() + seconds
+        hosts_come_until = 0.0
+        backoff = None
+        while True:
+            try:
+                opened = self.open(method, path, agent=agent, query=first_query or query, body=body, brief=brief)
+                async with opened as response:
+                    if backoff is not None:
+                        self.recovered()
+                    return dict(json.loads((await response.read()).decode()))
+            except (Overloaded, Refused) as error:
+                first_query = None
+                code = getattr(error, "code", NOT_REACHED if self._patient else "")
+                unsure |= code == UNKNOWN_OUTCOME
+                if code in {NOT_REACHED, UNKNOWN_OUTCOME}:
+                    hosts_come_until = loop.time() + _HOSTS_COME_SECONDS * self._patient
+                elif code != "no-agent" or loop.time() >= hosts_come_until:
+                    raise
+                if (unsure and not repeatable) or (end is not None and loop.time() >= end):
+                    raise (Refused(UNKNOWN_OUTCOME, str(error)) if unsure else error) from None
+            backoff = backoff or new_backoff()
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(end):
+                    await self.pause(backoff.next())
+
+    async def pause(self, seconds: float = _PAUSE_SECONDS) -> None:
+        """Wait before a retry; see `RetryQueue`."""
+        loop = asyncio.get_running_loop()
+        if loop not in self._retries:
+            for other in list(self._retries):
+                if other.is_closed():
+                    self._retries.pop(other, None)
+            self._retries[loop] = RetryQueue()
+        await self._retries[loop].wait(seconds)
+
+    def recovered(self) -> None:
+        """A retry has succeeded, so the waiting requests of this event loop retry now."""
+        queue = self._retries.get(asyncio.get_running_loop())
+        if queue is not None:
+            queue.release_all()
+
+    @asynccontextmanager
+    async def open(
+        self,
+        method: str,
+        path: str,
+        *,
+        agent: str = "",
+        query: Mapping[str, str] | None,
+        body: Mapping[str, object] | None = None,
+        brief: bool = False,
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """One attempt: at the host of `agent`, or if nothing happens there, at one coordinator.
+
+        It raises as `ask` does, also while the answer is read. If the request is `brief`, a silent host is soon given up.
+        """
+        import aiohttp
+
+        from participant.runtime.api.calling import connectors
+
+        try:
+            entrance = self._entrance = self._entrance or await self._find()
+        except Refused as error:
+            raise self._failed(self._turn, error) from None
+        data, finder = None if body is None else msgspec.json.encode(body), self._finder
+        may_give_up = (brief or method == "GET") and len(data or b"") <= _SMALL_BYTES
+        if agent and finder is not None and entrance.connect is None and (url := await finder.url(agent)):
+            try:
+                silence = _HOST_SECONDS + seconds_for(len(data or b"")) if brief else 0
+                async with (
+                    await self._watching(entrance, url, finder) if may_give_up else nullcontext(),
+                    await self._send(entrance, method, f"{url}/v1/{path}", query, data, finder, silence) as response,
+                ):
+                    if response.status < 300 and HOST_HEADER in response.headers:
+                        self.trouble = ""
+                        yield response
+                        return
+                    await self._refused_by_host(finder, url, response)
+            except (TimeoutError, aiohttp.ClientError, ValueError) as error:
+                finder.directory.failed(url, time.monotonic(), probe=False)
+                if not connectors.was_not_sent(error):
+                    self.trouble = f"the host of {agent} at {url}: {describe(error)}"
+                    raise Refused(UNKNOWN_OUTCOME, self.trouble) from None
+        turn, url = self._turn, self._in_turn(entrance)[0]
+        name = entrance.name or f"coordinator {url.partition('//')[2]}"
+        try:
+            async with (
+                await self._watching(entrance, url) if may_give_up else nullcontext(),
+                await self._send(entrance, method, f"{url}/v1/{path}", query, data) as response,
+            ):
+                if response.status >= 300:
+                    raise self._refusal(turn, name, response.status, await response.read())
+                self._answered(turn, len(entrance.urls), response.headers.get("Cleancut-Leader"))
+                yield response
+        except aiohttp.ClientConnectorCertificateError as error:
+            why = f"{name} has a certificate that is not trusted ({error.certificate_error}): is ca_file the cluster's?"
+            raise self._failed(turn, Refused(NOT_REACHED, why)) from None
+        except (TimeoutError, aiohttp.ClientError, ValueError) as error:
+            self._shun(entrance, url)
+            why = f"{name} {error}" if isinstance(error, connectors.NoProgram) else f"{name}: {describe(error)}"
+            raise self._failed(
+                turn, Refused(NOT_REACHED if connectors.was_not_sent(error) else UNKNOWN_OUTCOME, why)
+            ) from None
+
+    def _in_turn(self, entrance: Entrance) -> tuple[str, ...]:
+        """The coordinators, from the one that is to be asked next."""
+        now = time.monotonic()
+        urls = tuple(url for url in entrance.urls if self._shunned.get(url, now) <= now) or entrance.urls
+        first = self._turn % len(urls)
+        return urls[first:] + urls[:first]
+
+    def _shun(self, entrance: Entrance, url: str) -> None:
+        if entrance.workers or self._workers:
+            listed = {each: until for each, until in self._shunned.items() if each in entrance.urls}
+            self._shunned = listed | {url: time.monotonic() + _SHUN_SECONDS}
+
+    async def _watching(
+        self, entrance: Entrance, url: str, to_host: HostFinder | None = None
+    ) -> AbstractAsyncContextManager[None]:
+        """See `SilentServers`. In other clusters the agents of a lost host wait for longer than a request does."""
+        if not (entrance.workers or self._workers):
+            return nullcontext()
+
+        async def ping() -> None:
+            import aiohttp
+
+            try:
+                async with await self._send(
+                    entrance, "GET", url + ("/" if to_host is None else "/livez"), None, None, to_host
+                ) as response:
+                    await response.read()
+            except (aiohttp.ClientError, ValueError) as error:
+                raise TimeoutError from error
+
+        if (session := await self._session(entrance)) not in self._silent:
+            self._silent[session] = SilentServers()
+        return self._silent[session].watching(url, ping)
+
+    async def _send(
+        self,
+        entrance: Entrance,
+        method: str,
+        url: str,
+        query: Mapping[str, str] | None,
+        data: bytes | None = None,
+        to_host: HostFinder | None = None,
+        silence: float = 0,
+    ) -> aiohttp.ClientResponse:
+        import aiohttp
+
+        token, tls = (entrance.token, entrance.tls) if to_host is None else to_host.credentials(url, entrance.token)
+        headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+        if to_host is not None and to_host.directory.hosts is not None:
+            headers[CLUSTER_HEADER] = to_host.directory.hosts.cluster
+        if to_host is not None and url.endswith("/v1/hosts"):
+            headers["Connection"] = "close"  # a host serves a connection more cheaply if it has brought only posts
+        response = await (await self._session(entrance)).request(
+            method,
+            url,
+            params=query,
+            data=io.BytesIO(data) if data and len(data) > _SMALL_BYTES else data,
+            headers=headers,
+            ssl=tls or True,
+            allow_redirects=False,
+            timeout=aiohttp.ClientTimeout(sock_connect=2, sock_read=silence or WAIT_SECONDS + 5),
+        )
+        self._workers |= WORKERS_HEADER in response.headers
+        if to_host is None and (told := response.headers.get("Cleancut-Coordinators")):
+            self._told = tuple(told.split(","))
+        return response
+
+    async def _refused_by_host(self, finder: HostFinder, url: str, response: aiohttp.ClientResponse) -> None:
+        """Raise what a host has answered. Return if nothing has happened, and the coordinators may know better."""
+        if HOST_HEADER not in response.headers:
+            raise ValueError(f"it answers with HTTP status {response.status}, and not as a participant does")
+        if response.status == 421:
+            finder.directory.misdirected()
+        elif response.status == 401:
+            finder.directory.failed(url, time.monotonic(), probe=False)  # another cluster may have that port by now
+        else:
+            raise self._refusal(-1, url, response.status, await response.read())
+
+    async def _list_hosts(self) -> tuple[Hosts, bool]:
+        try:
+            entrance = self._entrance or await self._find()
+        except ConfigError as error:
+            raise Refused(NOT_REACHED, str(error)) from None
+        plain = all(map(is_plain_loopback, entrance.urls))
+        if self._hosts is not None:
+            return await self._hosts(plain), plain
+        for url in self._in_turn(entrance):
+            with suppress(Refused):
+                return await self._get_hosts(entrance, url, {"tls": str(int(not plain))}, _LIST_SECONDS), plain
+            self._shun(entrance, url)
+        if entrance.workers:
+            self._entrance = None  # a deploy replaces them all
+        raise Refused(NOT_REACHED, "no coordinator says who hosts what")
+
+    async def _probe(self, url: str, agent: str) -> None:
+        await self._get_hosts(self._entrance or await self._find(), url, {"agent": agent}, _PROBE_SECONDS, self._finder)
+
+    async def _get_hosts(
+        self, entrance: Entrance, url: str, query: Mapping[str, str], seconds: float, to_host: HostFinder | None = None
+    ) -> Hosts:
+        import aiohttp
+
+        try:
+            async with (
+                asyncio.timeout(seconds),
+                await self._send(entrance, "GET", f"{url}/v1/hosts", query, None, to_host) as response,
+            ):
+                if response.status == 404 and to_host is not None and HOST_HEADER in response.headers:
+                    return Hosts(cluster="", hosts=())  # the agent has just left, and the host may have others
+                if response.status != 200:
+                    said = response.headers.get("Cleancut-Refusal", "")[:200]
+                    raise Refused(NOT_REACHED, f"{url} answers with HTTP status {response.status} {said}".rstrip())
+                return msgspec.json.decode(await response.read(), type=Hosts)
+        except (TimeoutError, aiohttp.ClientError, ValueError, msgspec.DecodeError) as error:
+            raise Refused(NOT_REACHED, f"{url}: {describe(error)}") from None
+
+    def _refusal(self, turn: int, name: str, status: int, answer: bytes) -> Refused | Overloaded:
+        try:
+            error = msgspec.json.decode(answer)["error"]
+            code, reason = str(error["code"]), str(error["message"])
+        except (msgspec.DecodeError, KeyError, TypeError):
+            error, code = {}, f"http-{status}"
+            reason = f"{name} answers with HTTP status {status}, and not as a coordinator does"
+        if status >= 500:
+            not_sent = status == 503 and code not in {"leader-unreachable", "ledger-unreachable", "http-503"}
+            return self._failed(turn, Refused(NOT_REACHED if not_sent else UNKNOWN_OUTCOME, reason))
+        if self._patient and error.get("starting"):
+            return self._failed(turn, Refused(NOT_REACHED, reason))
+        if status == 401:
+            self._entrance = None  # a folder may have been made anew
+        self.trouble = reason if code == "overloaded" else ""
+        return Overloaded(reason) if code == "overloaded" else Refused(code, reason)
+
+    def _failed(self, turn: int, error: Refused) -> Refused:
+        now = asyncio.get_running_loop().time()
+        if not self.trouble:
+            self._warn_at = now + _QUIET_SECONDS
+        elif self._patient and self._warn_at is not None and now > self._warn_at:
+            self._warn_at = None
+            log.warning("a client has waited for %g s, and goes on trying: %s", _QUIET_SECONDS, error)
+        self.trouble, self._entrance = str(error), None
+        self._turn += self._turn == turn
+        return error
+
+    def _answered(self, turn: int, count: int, leads: str | None) -> None:
+        """The leader saves a hop, so each coordinator is tried once. It may not be among them, as behind a proxy."""
+        self.trouble = ""
+        if leads == "1":
+            self._hops = 0
+        elif self._turn == turn and self._hops < count - 1 and not self._workers:
+            self._turn, self._hops = turn + 1, self._hops + 1
+
+    async def _session(self, entrance: Entrance) -> aiohttp.ClientSession:
+        key = os.getpid(), asyncio.get_running_loop()
+        if key not in self._sessions:
+            for other, (session, _) in list(self._sessions.items()):
+                if other[0] == key[0] and other[1].is_closed():
+                    self._sessions.pop(other, None)
+                    self._silent.pop(session, None)
+                    _OPEN.discard(session)
+            keeper = self._keep(key, entrance)
+            self._sessions[key] = await anext(keeper), keeper
+        return self._sessions[key][0]
+
+    async def _keep(
+        self, key: tuple[int, asyncio.AbstractEventLoop], entrance: Entrance
+    ) -> AsyncGenerator[aiohttp.ClientSession, None]:
+        """``asyncio.run`` closes open generators. So a loop that a web server makes for one request leaves no socket."""
+        import aiohttp
+
+        from participant.runtime.api.calling import connectors
+
+        connect = entrance.connect
+        connector = connectors.NetworkConnector() if connect is None else connectors.FolderConnector(connect)
+        session = aiohttp.ClientSession(
+            connector=connector,
+            cookie_jar=aiohttp.DummyCookieJar(),
+        )
+        _OPEN.add(session)
+        try:
+            yield session
+        finally:
+            _OPEN.discard(session)
+            self._sessions.pop(key, None)
+            if (silent := self._silent.pop(session, None)) is not None:
+                await silent.close()
+            await session.close()
+
+    async def close(self) -> None:
+        """Close the connections of this event loop."""
+        if self._finder is not None:
+            await self._finder.close()
+        if kept := self._sessions.pop((os.getpid(), asyncio.get_running_loop()), None):
+            await kept[1].aclose()
+
+
+def _leave_to_parent() -> None:
+    """A child that freed its parent's sessions, even at its exit, would take their sockets out of the parent's selector."""
+    if _OPEN:
+        import ctypes
+
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(tuple(_OPEN)))
+        _OPEN.clear()
+
+
+os.register_at_fork(after_in_child=_leave_to_parent)

@@ -1,0 +1,111 @@
+"""Decides whether a participant has room for more outside input.
+
+Messages in flight drain by themselves, so input is refused until they have. Messages that are held up do not drain: their
+agent is missing or out of reach, has stopped, or waits, whatever for. They count only against input for that agent, up to a
+limit that protects the memory of the process.
+
+The more is held up for others, the less an agent may add. So it takes dozens of agents with full mailboxes to reach that
+limit, and not three. Source: Choudhury & Hahne 1998, "Dynamic queue length thresholds for shared-memory packet switches".
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from protocol.errors import Overloaded
+from protocol.ids import AgentId
+from protocol.limits import UNROUTED_BYTES_MAX, UNROUTED_MESSAGES_MAX
+
+if TYPE_CHECKING:
+    from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from participant.runtime.shared.core import Core
+
+_RECOUNT_FACTOR: Final = 20
+"""A count of mailboxes is used for this many times as long as it took. So counting takes a twentieth of the time at most."""
+_SHARES: Final = 3
+"""An agent that is held up gets one of so many shares of the room that the others have left."""
+_CHEAP_COUNT: Final = 1_000
+"""With fewer agents and held messages than this, they are counted each time."""
+
+
+class Backpressure:
+    def __init__(self, core: Core, *, scheduler: TurnScheduler, bytes_max: int) -> None:
+        self._core = core
+        self._scheduler = scheduler
+        self._bytes_max = bytes_max
+        self._held: dict[str, int] = {}
+        """Agent -> bytes that are held up for it. A participant that is out of reach stands for all of its agents."""
+        self._held_bytes = 0
+        self._largest = ""
+        self._valid_until = 0
+
+    def demand_room(self, agent: str) -> None:
+        """Check that input for this agent can be taken now.
+
+        Raises:
+            Overloaded: It cannot.
+        """
+        core = self._core
+        router = core.machine.router
+        # The router has no limit for an agent whose participant has left, since turns must not fail because of a deploy.
+        backlog = router.backlogs.get(agent)
+        if backlog is not None and (
+            backlog.size >= UNROUTED_BYTES_MAX or backlog.senders.total() >= UNROUTED_MESSAGES_MAX
+        ):
+            waiting = f"{backlog.senders.total()} messages of {backlog.size} bytes"
+            raise Overloaded(f"nobody hosts {agent}, and {waiting} wait for it already")
+        in_flight = core.machine.outgoing_bytes + router.unrouted_bytes + self._scheduler.mailbox_bytes
+        most = self._bytes_max
+        if in_flight <= most:
+            return
+        self._count()
+        topology = core.machine.topology
+        host = None if topology is None else topology.host_of(AgentId(agent))
+        if host is not None and host in self._held:
+            agent = host
+        own = self._held.get(agent, 0)
+        of_others, for_held = self._held_bytes - own, UNROUTED_BYTES_MAX + 2 * most
+        if in_flight - min(of_others, for_held) <= most and own * _SHARES <= max(0, for_held - of_others):
+            return
+        sentence = f"{in_flight} bytes are in flight at {core.id}; the limit is {most}"
+        cause = agent if agent in self._held else self._largest
+        if cause:
+            sentence += f". {self._held[cause]} of them wait for {cause}, {self._why(cause)}; see `cleancut doctor`"
+        raise Overloaded(sentence)
+
+    def _why(self, agent: str) -> str:
+        if agent in self._core.machine.router.backlogs:
+            return "which nobody hosts"
+        if "/" not in agent:
+            return "a participant that is out of reach"
+        return "which has stopped, or waits in a turn, for a retry or for a decision"
+
+    def _count(self) -> None:
+        core = self._core
+        began = core.clock.stopwatch()
+        if began < self._valid_until:
+            return
+        router = core.machine.router
+        # Without a topology no agent runs here yet: all messages wait, and none of them for long.
+        held = {agent: backlog.size for agent, backlog in router.backlogs.items()} if core.machine.topology else {}
+        held |= {peer.id: peer.outgoing_bytes for peer in router.peers() if peer.outgoing_bytes and not peer.connected}
+        work = len(held) + len(core.roster.hosts)
+        for host in core.roster.hosts:
+            failed_before = host.mailbox and host.mailbox[0][0].attempts
+            waits = host.turn is not None or host.parked is not None or host.stored is not None or host.wait_until
+            if (
+                failed_before
+                or waits
+                or host.dead
+                or host.lacks_code
+                or host.hold_reason
+                or host.retries
+                or host.id in self._scheduler.held
+            ):
+                messages = host.unhandled()
+                held[host.id] = sum(len(data) for _, data in messages)
+                work += len(messages)
+        self._held, self._held_bytes = held, sum(held.values())
+        self._largest = max(held, key=held.__getitem__, default="")
+        if work > _CHEAP_COUNT:
+            self._valid_until = began + _RECOUNT_FACTOR * (core.clock.stopwatch() - began)

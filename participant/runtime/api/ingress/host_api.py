@@ -1,0 +1,258 @@
+"""Answers clients that come straight to this participant: input, replies, reads and streams of the agents here.
+
+The routes and their guards are the coordinators' own. They are loaded with the first request, so a start does not pay for them.
+
+Rules:
+    * Input is taken, and a reply leaves, only for an agent that is here and stays, and only once it is known that no other
+      participant has got it (`LeaseKeeper.confirm`). Whoever is refused goes to the coordinators.
+    * The leader is told of the calls that were answered and that no epoch has. It names them if a takeover undoes them.
+
+`answer_probe` answers the probes of a supervisor on the participant's port: ``/livez`` and ``/healthz``.
+
+They come every few seconds, without a token and without TLS, and tell nothing about the cluster. So they are answered here,
+and a participant that no client calls never loads a web server.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, cast
+from urllib.parse import urlsplit
+
+import msgspec
+
+from participant.runtime.base.part import Part
+from participant.runtime.base.threads import in_thread
+from participant.runtime.network.transports.shared_port import PROBE, Shares
+from protocol.calls import ELSEWHERE
+from protocol.channels.addresses import process_of
+from protocol.control.hosts import NOT_HERE, Hosts, hosts_of, keeps, needs_authority
+from protocol.control.messages import CallsAnswered, Ingested
+from protocol.lazy import import_quickly
+from protocol.measures import Measures
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping, Sequence
+
+    from participant.machine.events import EnterTopology
+    from participant.runtime.api.ingress.input_gate import InputGate
+    from participant.runtime.api.ingress.replies import Replies
+    from participant.runtime.api.ingress.streams import Streams
+    from participant.runtime.network.connection.in_database import WorkerControl
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.lease import LeaseKeeper
+    from participant.runtime.shared.resources import Resources
+    from protocol.audit import AuditEntry
+    from protocol.control.hosts import HostServer
+    from protocol.control.messages import Ingest
+    from protocol.control.operator_requests import Listener, ReadReply
+    from protocol.members import Member
+
+_ROUTES: Final = "coordinator.runtime.api.at_host"
+"""Loaded by name, because the two packages do not import each other."""
+_DOUBT_NS: Final = 1_000_000_000
+"""If it could not be confirmed that the agents are still here, requests are refused at once for so long."""
+_LOOK_SECONDS: Final = 1.0
+"""A listener that waits looks so often whether its agent has left."""
+_TELL_SECONDS: Final = 0.02
+"""At least so long lies between two messages about answered calls."""
+_TELL_AGAIN_SECONDS: Final = 0.5
+_TOLD_AT_ONCE: Final = 1_000
+
+_SECONDS_MAX: Final = 5.0
+_HEAD_BYTES_MAX: Final = 8_192
+
+
+class HostApi(Part):
+    """A `protocol.control.hosts.Hosting`."""
+
+    def __init__(
+        self,
+        core: Core,
+        resources: Resources,
+        lease: LeaseKeeper,
+        gate: InputGate,
+        replies: Replies,
+        streams: Streams,
+        unfit: Callable[[], Awaitable[list[str]]],
+    ) -> None:
+        self.id: str = core.id
+        self.cluster: str = core.cluster
+        self.keys = resources.keys
+        self.measure: Callable[[], Measures] = lambda: Measures({}, {}, {}, {})
+        """See `Hosting`. The participant sets it."""
+        self._core = core
+        self._store = resources.store
+        self._control = resources.control
+        self._log = resources.shared_log
+        self._wire = resources.wire
+        self._lease = lease
+        self._gate = gate
+        self._replies = replies
+        self._streams = streams
+        self._unfit = unfit
+        self._server: HostServer | None = None
+        self._loading = asyncio.Lock()
+        self._authority = ""
+        self._running = False
+        self._doubted_until = 0
+        self._untold: dict[bytes, None] = {}
+        self._telling: asyncio.TimerHandle | None = None
+        self._counts = dict.fromkeys(("direct_inputs", "direct_replies"), 0)
+        if isinstance(self._wire, Shares):
+            self._wire.share_port(self._serve)
+
+    async def _serve(self, connected: socket.socket, *, tls: bool) -> None:
+        if await answer_probe(connected, self._unready):
+            return
+        async with self._loading:
+            if self._server is None:
+                routes = await in_thread(import_quickly, _ROUTES)
+                address = self._wire.address
+                own = (process_of(self.id, address), getattr(self._wire, "tls", None)) if self.keys.separate else ()
+                self._server = routes.AtHost(self, urlsplit(address).hostname, *own)
+        await self._server.serve(connected, tls=tls)
+
+    async def _unready(self) -> list[str]:
+        """The coordinators are not asked: agents work on through an election."""
+        core = self._core
+        if self._gate.closed or core.machine.leaving or core.machine.suspending or core.lifetime.ended.is_set():
+            return ["it is leaving"]
+        if not core.lifetime.member.is_set():
+            return ["it is no member of the cluster yet"]
+        if getattr(self._control, "of_workers", False):
+            if self._log is not None and self._log.space.lacking:
+                return ["it cannot commit to the database"]
+            if reasons := cast("WorkerControl", self._control).unready:
+                return list(reasons)
+        return await self._unfit() if self._running else ["its agents wait for a rollback to end"]
+
+    @property
+    def members(self) -> Sequence[Member]:
+        topology = self._core.machine.topology
+        return () if topology is None else topology.members
+
+    async def hosts(self, *, plain: bool) -> Hosts:
+        """Who hosts what, for this participant's own calls."""
+        hosts = hosts_of(self.members, plain=plain)
+        if needs_authority(hosts) and not self._authority:
+            self._authority = (await in_thread(import_quickly, "protocol.host_certificates")).authority(self.keys)
+        return Hosts(cluster=self.cluster, hosts=hosts, authority=self._authority or None)
+
+    def has(self, agent: str) -> bool:
+        core = self._core
+        running = self._running and core.lifetime.member.is_set() and not core.lifetime.ended.is_set()
+        if not running or core.clock.now() < self._doubted_until:
+            return False
+        topology = core.machine.topology
+        me = None if topology is None else topology.member(core.id)
+        return me is not None and (not agent or (core.machine.router.is_here(agent) and keeps(me, agent)))
+
+    async def _is_current(self) -> bool:
+        if not (current := await self._lease.confirm()):
+            self._doubted_until = self._core.clock.now() + _DOUBT_NS
+        return current
+
+    async def take(self, asked: Ingest) -> Ingested | None:
+        if not (await self._is_current() and self.has(asked.agent)):
+            return Ingested(session=0, request=0, code=NOT_HERE)
+        self._counts["direct_inputs"] += 1
+        return await self._gate.take_asked(asked)
+
+    async def reply(self, what: ReadReply) -> dict[str, Any]:
+        found = await self._replies.document(what)
+        if "data" in found:
+            found["data"] = json.loads(msgspec.json.encode(found["data"]))
+        if not await self._is_current():
+            return {"state": ELSEWHERE}
+        self._counts["direct_replies"] += "reply" in found
+        if "unsaved" in found:
+            self._untold[what.message] = None
+            if self._telling is None:
+                self._tell()
+        return found
+
+    async def events(self, listener: Listener, seconds: float) -> list[dict[str, Any]]:
+        """See `Hosting`. Items promise nothing, so they need no confirmation."""
+        loop = asyncio.get_running_loop()
+        end = loop.time() + seconds
+        while True:
+            left = max(0.0, end - loop.time())
+            events: list[dict[str, Any]] = json.loads(await self._streams.page(listener, min(left, _LOOK_SECONDS)))
+            if events or loop.time() >= end or not self.has(listener.agent):
+                return events
+
+    async def revoked(self) -> Mapping[str, int] | None:
+        return await self._lease.guard.revoked(self._revoked_in_store)
+
+    def _revoked_in_store(self) -> Mapping[str, int]:
+        from protocol.epochs.ledger_copy import read_revoked
+
+        return read_revoked(self._store, self.keys)
+
+    def refused(self, entry: AuditEntry) -> None:
+        self._lease.guard.refused(entry)
+
+    def _tell(self) -> None:
+        self._telling = None
+        unsaved, pause = self._replies.answered.unsaved, _TELL_SECONDS
+        some = list(islice(self._untold, _TOLD_AT_ONCE))
+        if not some or self._core.lifetime.closed:
+            return
+        calls = tuple((each, unsaved[each]) for each in some if each in unsaved)
+        if not calls or self._control.send(CallsAnswered(session=self._core.machine.session, calls=calls)):
+            for each in some:
+                del self._untold[each]
+        else:
+            pause = _TELL_AGAIN_SECONDS
+        self._telling = asyncio.get_running_loop().call_later(pause, self._tell)
+
+    def entered(self, effect: EnterTopology) -> None:
+        self._running, self._doubted_until = True, 0
+
+    def halt(self) -> None:
+        self._running = False
+
+    def statistics(self) -> dict[str, int]:
+        return dict(self._counts)
+
+    async def close(self) -> None:
+        if self._telling is not None:
+            self._telling.cancel()
+        if self._server is not None:
+            await self._server.close()
+
+
+async def answer_probe(connected: socket.socket, unready: Callable[[], Awaitable[list[str]]]) -> bool:
+    """Answer and close the connection if its request is a probe. Otherwise leave it unread, and return False.
+
+    Args:
+        connected: Its first bytes have arrived.
+        unready: Says why the participant cannot work.
+
+    Raises:
+        OSError: The other end has gone, or is too slow.
+    """
+    asked = PROBE.match(connected.recv(16, socket.MSG_PEEK))
+    if asked is None:
+        return False
+    loop, head = asyncio.get_running_loop(), b""
+    with connected:
+        async with asyncio.timeout(_SECONDS_MAX):
+            # Closing a socket with unread bytes resets it, and the answer may be lost.
+            while b"\n\r\n" not in head and b"\n\n" not in head:
+                head += (piece := await loop.sock_recv(connected, _HEAD_BYTES_MAX))
+                if not piece or len(head) > _HEAD_BYTES_MAX:
+                    return True
+            alive = asked[2] == b"livez"
+            reasons = [] if alive else await unready()
+            body = json.dumps({"alive": True} if alive else {"ready": not reasons, "reasons": reasons})
+            answer = (
+                f"HTTP/1.1 {'503 Service Unavailable' if reasons else '200 OK'}\r\nContent-Type: application/json\r\n"
+                f"Content-Length: {len(body)}\r\nCache-Control: no-store\r\nConnection: close\r\n\r\n"
+            )
+            await loop.sock_sendall(connected, (answer + (body if asked[1] == b"GET" else "")).encode())
+    return True

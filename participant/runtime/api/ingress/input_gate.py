@@ -1,0 +1,486 @@
+"""Takes outside input from users of this process and from the coordinators' API, and gives it to the machine.
+
+With a folder for local files, input goes through the `InputLog`, and is durable before it is acknowledged. Without one it
+enters at once, and is lost when its work is rolled back.
+
+`Relay` notes how far the input of a participant without agents has reached the agents' hosts.
+
+Nobody is rolled back when such a participant dies. So its next process sends again whatever may not have arrived
+(`InputLog.restore`). Each of its inputs has an id as if it came with a token, and a host drops those that it has had.
+Hosts remember only their newest ids, so the notes keep what is sent again to the last moments before the crash.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
+
+from participant.agents.hosting.cancelling import Named, WhenBusy, in_the_way, work_of
+from participant.agents.messaging.messages import encode_envelope, too_long
+from participant.logs.inputs import Passed, check_token, process_message_ids, token_hash, token_message_id
+from participant.machine.events import MessageIngested
+from participant.runtime.api.ingress.input_log import InputLog, Taken, TakenInVain, refusal_code
+from participant.runtime.persistence.disk.folder import Life
+from participant.snapshots.takeover import renamed_delivery
+from protocol.calls import CANCEL_TYPE, SIGNAL, UNDO_PREFIX, encode
+from protocol.control.messages import Ingested
+from protocol.envelope import OUTSIDE, Envelope
+from protocol.epochs.course import PROGRAM
+from protocol.errors import RecoveryError, Refused, SnapshotError
+from protocol.headers import BY_NEWER_INPUT, ORDERED_BY
+from protocol.ids import AgentId, Instant, MessageId, agent_id
+from protocol.limits import MESSAGE_BYTES_MAX, RELAY_END_SECONDS, RELAY_NOTE_NS, RELAY_WAITING_NOTE_NS
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping
+
+    from participant.config import ParticipantConfig
+    from participant.machine.events import Delivery
+    from participant.runtime.api.ingress.backpressure import Backpressure
+    from participant.runtime.api.ingress.reads import Reads
+    from participant.runtime.base.clock import Cancellable
+    from participant.runtime.execution.turn_log.log import TurnLog
+    from participant.runtime.persistence.disk.folder import LocalFolder
+    from participant.runtime.persistence.disk.log import Log
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.program import Program
+    from protocol.channels.fifo import SendingEnd
+    from protocol.control.messages import Ingest
+    from protocol.headers import Headers
+    from protocol.snapshot.topology import Topology
+
+log = logging.getLogger("cleancut.participant")
+
+_T = TypeVar("_T")
+
+
+class InputGate:
+    """Takes the outside input of one participant.
+
+    Args:
+        core: See `Core`.
+        program: Knows the types of messages.
+        backpressure: Says whether there is room for more input.
+        turn_log: The log of turns; None: turns are not logged.
+        about: See `Failures.about`.
+        repeated: See `Replies.repeated`.
+        taken: Called when an input does not wait for the log any more.
+        wait_idle: See `Participant.wait_idle`.
+        deliver_here: A shortcut for input without a token to an agent here.
+        config: The participant's settings.
+        folder: The participant's own folder; None: there is none, and input is not kept.
+        log: The log in it.
+        boot_id: Hex digits that name this process.
+        vouched: Waits until the leader is known not to have given this session up; None: the log is not shared.
+    """
+
+    def __init__(
+        self,
+        core: Core,
+        *,
+        program: Program,
+        backpressure: Backpressure,
+        turn_log: TurnLog | None,
+        about: Callable[[str, bytes], str],
+        repeated: Callable[[str, bytes], Awaitable[None]],
+        taken: Callable[[], None],
+        wait_idle: Callable[[], Awaitable[None]],
+        deliver_here: Callable[[Delivery], None],
+        config: ParticipantConfig,
+        folder: LocalFolder | None,
+        log: Log | None,
+        boot_id: str,
+        vouched: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        self._core = core
+        self._vouched = vouched
+        self._program = program
+        self._backpressure = backpressure
+        self._turn_log = turn_log
+        self._about = about
+        self._repeated = repeated
+        self._taken = taken
+        self._wait_idle = wait_idle
+        self._deliver_here = deliver_here
+        self.closed = False
+        """The participant is leaving, and takes no new input."""
+        self.taking = 0
+        """Inputs that were let in, and wait for the log."""
+        self._ids = process_message_ids(boot_id)
+        """For inputs without a token."""
+        self.renames: Mapping[str, str] = {}
+        """Agents that the last rollback has renamed -> their new names."""
+        self.reads: Reads
+        """Answers calls that are no input. The driver sets it."""
+        self.log: InputLog | None = None
+        self.asleep: Callable[[str], tuple[Envelope, ...]] = lambda _: ()
+        """See `Sleepers.messages_of`; the driver sets it."""
+        self.turns = None if log is None or turn_log is None else log.turns
+        """The part of the log that has the turns on this input; None: they are not logged."""
+        self._relay: Relay | None = None
+        if folder is not None and log is not None:
+            self.log = InputLog(
+                folder,
+                log,
+                cluster=config.cluster,
+                identity=core.cluster_identity,
+                participant=config.id,
+                enters=self._enters,
+                mint=self._mint,
+                had=self._had,
+                digests=core.machine.digests,
+                failed=core.end,
+                bytes_max=config.input_log_bytes_max,
+                allow_lost=config.allow_lost_input,
+                relays=program.agentless,
+                turns_logged=turn_log is not None,
+            )
+            if program.agentless:
+                self._relay = Relay(core, self.log)
+                self._ids = map(token_message_id, self._ids)
+
+    # --- from users and coordinators ----------------------------------------------------------------------------------
+
+    async def take(
+        self,
+        agent: str,
+        message: object,
+        token: str,
+        *,
+        call: bool = False,
+        when_busy: WhenBusy = "wait",
+        headers: Headers = (),
+    ) -> Taken:
+        """See `Participant.ingest`. With `call`, the agent keeps its reply."""
+        self._demand_room(agent)
+        name, version, body = self._program.registry.encode(message)
+        return await self._take(agent, name, -version if call else version, body, token, when_busy, headers)
+
+    async def cancel(self, agent: str, token: str, by: Headers = ((ORDERED_BY, PROGRAM),)) -> bytes:
+        """See `Participant.cancel`. Returns the id of the message, if that runs or waits here."""
+        self._demand_staying()
+        core, target, found = self._core, agent_id(agent), b""
+        if token:
+            check_token(token)
+
+        def work() -> dict[bytes, int]:
+            unrouted = [message for message, _ in core.machine.router.unrouted if message.target == target]
+            messages = work_of(core.roster.get(target), (*unrouted, *self._coming(target)), self.asleep(target))
+            return {message.id: message.commits for message in messages if not message.type.startswith(UNDO_PREFIX)}
+
+        def cancels() -> list[Named]:
+            nonlocal found
+            here = work()
+            named = token_message_id(token_hash(core.cluster_identity(), token)) if token else next(iter(here), b"")
+            found = named if named in here else b""
+            # The stop button may overtake its input.
+            return [(named, here.get(named, 0))] if found or (token and self._had(MessageId(named)) is None) else []
+
+        def enters() -> None:
+            nonlocal found
+            if found not in work():
+                found = b""  # its turn has ended while the order was written
+
+        if (refusal := core.machine.refusal(target, 0)) is not None:
+            raise refusal
+        if self.log is None:
+            self._order_volatile(target, cancels(), by)
+        else:
+            await self._logged(self.log.add_order(target, cancels, enters, by))
+        return found
+
+    def _coming(self, target: AgentId) -> list[Envelope]:
+        return [] if self.log is None else self.log.coming(target)
+
+    def _in_the_way(self, target: AgentId, when_busy: WhenBusy) -> list[Named]:
+        return in_the_way(target, self._core.roster.get(target), self._coming(target), when_busy, self.asleep(target))
+
+    def _order_volatile(self, target: AgentId, named: list[Named], by: Headers) -> None:
+        if named:
+            self._enter_volatile(target, CANCEL_TYPE, SIGNAL, encode(named), by)
+
+    def encoded(self, message: object) -> tuple[str, int, bytes]:
+        """Registered name and version of a message's type, and its body."""
+        return self._program.registry.encode(message)
+
+    def take_volatile(self, agent: str, message: object, headers: Headers = ()) -> None:
+        """See `Participant.ingest_nowait`."""
+        self._demand_staying()
+        self._backpressure.demand_room(agent)
+        name, version, body = self._program.registry.encode(message)
+        self._enter_volatile(agent, name, version, body, headers)
+
+    def take_volatile_or_log(self, agent: str, name: str, version: int, body: bytes, headers: Headers = ()) -> None:
+        """`take_volatile` for a thread that has encoded the message, and has not waited."""
+        try:
+            self._demand_room(agent)
+            self._enter_volatile(agent, name, version, body, headers)
+        except SnapshotError as error:
+            log.warning("a message that a thread has given to ingest_nowait for %a is lost: %s", agent, error)
+
+    async def take_asked(self, asked: Ingest) -> Ingested | None:
+        """Take an input that came over the coordinators' API.
+
+        Returns:
+            The answer; None if nobody knows whether the input was taken.
+        """
+        ignored: list[str] = []
+        try:
+            if asked.name == CANCEL_TYPE:
+                found = await self.cancel(asked.agent, asked.token, asked.headers)
+                return Ingested(session=asked.session, request=asked.request, message=found.hex())
+            name, version, body = asked.name, asked.version, asked.body
+            if asked.call or asked.read:
+                await self.reads.wait_for_class(asked.agent)
+            if not asked.encoded:
+                held = self._program.versions.hold_json(asked.agent, name, version, body)
+                name, version, body = held or self._program.registry.encode_json(name, version, body, ignored)
+            if (asked.call or asked.read) and (read := await self.reads.asked(asked, name, version, body)):
+                return Ingested(
+                    session=asked.session, request=asked.request, message=read[0], reply=read[1], ignored=tuple(ignored)
+                )
+            version = -version if asked.call else version
+            taken = await self._take(asked.agent, name, version, body, asked.token, asked.when_busy, asked.headers)
+        except SnapshotError as error:
+            code = refusal_code(error)
+            if not code:
+                return None
+            return Ingested(session=asked.session, request=asked.request, code=code, sentence=str(error))
+        return Ingested(
+            session=asked.session,
+            request=asked.request,
+            message=taken.id.hex(),
+            position=taken.position,
+            duplicate=taken.duplicate,
+            dead_letter=taken.dead_letter,
+            ignored=tuple(ignored),
+        )
+
+    async def _take(
+        self, agent: str, name: str, version: int, body: bytes, token: str, when_busy: WhenBusy, headers: Headers
+    ) -> Taken:
+        self._demand_room(agent)
+        target = agent_id(agent)
+        cancels = None if when_busy == "wait" else partial(self._in_the_way, target, when_busy)
+        if self.log is None:
+            if token:
+                raise Refused(
+                    "no-input-log",
+                    f"{self._core.id} keeps no input: give it a folder for local files (local=...) to use tokens",
+                )
+            if cancels is not None:
+                self._order_volatile(target, cancels(), BY_NEWER_INPUT)
+            return Taken(self._enter_volatile(agent, name, version, body, headers), 0, duplicate=False)
+        refusal = self._core.machine.refusal(target, len(body))
+        if refusal is not None:
+            raise refusal
+        taken = await self._logged(
+            self.log.add(target, name, version, body, token=token, cancels=cancels, headers=headers)
+        )
+        is_call = version < 0
+        if taken.duplicate and is_call and self._program.has_conversations:
+            await self._repeated(target, taken.id)
+        if taken.duplicate and (sentence := self._about(target, taken.id)):
+            log.warning("input with token %a: %s", token, sentence)
+            taken = TakenInVain(*taken)
+            taken.dead_letter = sentence
+        return taken
+
+    async def _logged(self, adding: Awaitable[_T]) -> _T:
+        self.taking += 1
+        try:
+            added = await adding
+        finally:
+            self.taking -= 1
+            self._taken()
+        self._core.lifetime.check()
+        return added
+
+    def _demand_room(self, agent: str) -> None:
+        """Raise if no input can be taken now. This comes first, so that a refused input has had no effect."""
+        self._demand_staying()
+        self._backpressure.demand_room(agent)
+
+    def _demand_staying(self) -> None:
+        core = self._core
+        machine = core.machine
+        if core.lifetime.ended.is_set() or machine.leaving or machine.suspending or self.closed:
+            core.lifetime.check()
+            raise Refused("leaving", f"{core.id} is leaving the cluster and takes no input")
+
+    # --- to the machine -----------------------------------------------------------------------------------------------
+
+    def _enter_volatile(self, agent: str, name: str, version: int, body: bytes, headers: Headers = ()) -> MessageId:
+        core = self._core
+        router = core.machine.router
+        here = router.routes.get(agent, router) is None
+        # The topology has only legal ids. `AgentId(...)` is a call, and each input comes here.
+        target: AgentId = agent if here or agent in router.routes else agent_id(agent)  # type: ignore[assignment]
+        identity = self._mint()
+        envelope = Envelope(
+            identity, OUTSIDE, target, name, version, body, core.machine.incarnation, 0, 0, "", None, "", headers
+        )
+        data = encode_envelope(envelope)
+        if len(data) > MESSAGE_BYTES_MAX:
+            raise too_long(name, len(data))
+        here = here or router.is_here(target)
+        if not here and (refusal := router.refusal(target, len(data))) is not None:
+            raise refusal
+        if self._turn_log is not None:
+            self._turn_log.taken(0, data)
+        if here and not core.lifetime.closed:
+            self._deliver_here((envelope, data))
+        else:
+            core.feed(MessageIngested((envelope, data)))
+        if core.lifetime.closed:
+            core.lifetime.check()
+        return identity
+
+    def _mint(self) -> MessageId:
+        """Make the id of the message for an input without a token."""
+        return next(self._ids)
+
+    def _enters(self, delivery: Delivery, taken_in: int) -> None:
+        """Give a logged input to the machine. If it enters again after a rollback, its agent may have another name by now."""
+        ancestry = self._core.machine.ancestry
+        if not taken_in or ancestry is None:
+            delivery = renamed_delivery(delivery, self.renames)
+        elif ancestry.named and taken_in != ancestry.incarnation:
+            target = delivery[0].target
+            called = ancestry.called(target, taken_in)
+            delivery = renamed_delivery(delivery, {target: called} if called != target else {})
+        if self._turn_log is not None and not self._core.machine.has_had(delivery[0]):
+            self._turn_log.taken(self.position, delivery[1])
+        self._core.feed(MessageIngested(delivery))
+        if self._relay is not None:
+            self._relay.look_soon()
+
+    async def finish(self) -> None:
+        """Give the input of a participant without agents a moment to arrive, before the participant stops."""
+        core = self._core
+        if self._program.agentless and not core.roster.hosts and not core.lifetime.ended.is_set():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(RELAY_END_SECONDS):
+                    await self._wait_idle()
+            if core.machine.outgoing_bytes or core.machine.unrouted_bytes:
+                fate = "is lost" if self.log is None else "is sent when it starts again"
+                log.warning("%s stops without leave() before all its input has arrived; the rest %s", core.id, fate)
+        if self._relay is not None:
+            self._relay.close()
+
+    def _had(self, message: MessageId) -> bytes | None:
+        """Digest of an input that an agent here has received; None: no agent here has received it."""
+        return self._core.machine.inputs.digest(message)
+
+    # --- beginnings ---------------------------------------------------------------------------------------------------
+
+    def begin(self, epoch: int | None, *, position: int | None, began: int | None) -> None:
+        """Let input enter, because the agents start: first the input after the epoch's cut again, then new input.
+
+        Call this in the same step in which the agents start, since a cut may follow before any input has entered.
+
+        Args:
+            epoch: The epoch from which the agents come; None: they are fresh.
+            position: See `Restorer.input_position`.
+            began: See `Restorer.input_from`.
+        """
+        if self.log is None:
+            return
+        machine = self._core.machine
+        if epoch is None:
+            ticket = self.log.hold(epoch=None, ancestry=machine.ancestry)
+        else:
+            ticket = self.log.hold(epoch=epoch, position=position, began=began, ancestry=machine.ancestry)
+        life = Life(machine.incarnation, machine.session)
+        restore = partial(self.log.restore, life, ticket, newest_epoch=machine.newest_epoch)
+        name = "input begins" if epoch is None else "input comes again"
+        self._core.tasks.spawn(self._let_in(restore, joins=epoch is None), name=name)
+
+    async def _let_in(self, restore: Callable[[], Awaitable[int]], *, joins: bool) -> None:
+        if joins and self._vouched is not None and self._turn_log is not None:
+            # If a stand-in finds no log of turns, the cluster goes on as if this process had never joined.
+            await self._turn_log.wait_begun()
+            await self._vouched()
+        try:
+            count = await restore()
+        except RecoveryError as error:
+            log.info("%s", error)
+        except SnapshotError as error:
+            self._core.end(error)
+        else:
+            if count:
+                log.info("%d inputs came again", count)
+        # Callers that wait until the participant is idle waited for this, too.
+        self._core.wake()
+
+    @property
+    def busy(self) -> bool:
+        """Whether input is on its way from the log to the agents."""
+        return self.log is not None and self.log.busy and self._core.lifetime.member.is_set()
+
+    @property
+    def position(self) -> int:
+        """Position in the log of the newest input that has entered; 0: there is none."""
+        return 0 if self.log is None else self.log.position
+
+
+class _Sample(NamedTuple):
+    """What can be noted once each channel has acknowledged so many items."""
+
+    passed: Passed
+    topology: Topology | None
+    sent: list[tuple[SendingEnd, int]]
+
+    @property
+    def arrived(self) -> bool:
+        return all(end.sent - end.unacknowledged >= number for end, number in self.sent)
+
+
+class Relay:
+    """The notes of one participant."""
+
+    def __init__(self, core: Core, log: InputLog) -> None:
+        self._core = core
+        self._log = log
+        self._timer: Cancellable | None = None
+        self._sample: _Sample | None = None
+
+    def look_soon(self, after_ns: int = RELAY_NOTE_NS) -> None:
+        """Input has entered."""
+        if self._timer is None:
+            clock = self._core.clock
+            self._timer = clock.call_at(Instant(clock.now() + after_ns), self._look)
+
+    def _look(self) -> None:
+        self._timer = None
+        if self._core.lifetime.ended.is_set():
+            return
+        self._note()
+        if self._log.passed != Passed(self._log.position):
+            self.look_soon(RELAY_WAITING_NOTE_NS if self._core.machine.unrouted_bytes else RELAY_NOTE_NS)
+
+    def close(self) -> None:
+        """Make the last note."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._note()
+
+    def _note(self) -> None:
+        if not self._log.takes_input:
+            return
+        machine = self._core.machine
+        waiting = tuple(message.id for message, _ in machine.router.unrouted if message.source == OUTSIDE)
+        peers = machine.router.peers()
+        sent = [(peer.sending, peer.sending.sent + len(peer.waiting)) for peer in peers if peer.sending]
+        now, earlier = _Sample(Passed(self._log.position, waiting), machine.topology, sent), self._sample
+        # Under load something is always on its way. Then an earlier sample is noted.
+        if now.arrived:
+            self._log.note_passed(now.passed)
+        elif earlier is not None and earlier.topology is now.topology:
+            if not earlier.arrived:
+                return
+            self._log.note_passed(earlier.passed)
+        self._sample = now

@@ -1,0 +1,818 @@
+"""Writes outside input to the participant's log, gives it to the machine in order, and acknowledges it once it is durable.
+
+::
+
+    inputs = InputLog(folder, log, cluster=..., participant=..., enters=...)
+    await inputs.open()                             # reads the log
+    ticket = inputs.hold(epoch=6, position=9)       # in the step in which an incarnation is entered
+    await inputs.restore(life, ticket, newest_epoch=7)      # what came after the cut enters again
+    await inputs.add(target, type, version, body, token=...)
+
+If turns are logged, an input enters at once: all that its turn lets out of the process waits for later records of the same log.
+Otherwise messages leave without a wait, and so an input enters only when it is durable.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from participant.agents.hosting.host import decode_envelope
+from participant.agents.messaging.messages import encode_envelope, too_long
+from participant.logs.input_summary import SUMMARY_NAME, decode_summary, encode_summary
+from participant.logs.inputs import (
+    MARKS_KEPT,
+    MARKS_KEPT_TIGHT,
+    NO_RELAY,
+    InputIndex,
+    InputRecord,
+    InputsMissing,
+    JoinRecord,
+    Known,
+    MarkRecord,
+    Passed,
+    TokensRecord,
+    check_same,
+    check_token,
+    decode_records,
+    digests_as_sent,
+    encode_record,
+    inputs_of,
+    numbered,
+    token_hash,
+    token_message_id,
+)
+from participant.runtime.base.part import Part
+from protocol.calls import CANCEL_TYPE, SIGNAL
+from protocol.envelope import OUTSIDE, Envelope
+from protocol.errors import (
+    ConfigError,
+    LimitExceeded,
+    Overloaded,
+    RecoveryError,
+    Refused,
+    UnknownAgent,
+    Unsavable,
+    WireError,
+)
+from protocol.headers import BY_NEWER_INPUT
+from protocol.limits import INPUT_LOG_BYTES_MAX, MESSAGE_BYTES_MAX, MIB
+from protocol.system.failpoints import fp
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+
+    from participant.agents.hosting.cancelling import Named
+    from participant.logs.inputs import InputDigests, LogRecord
+    from participant.logs.later_input import Sieve
+    from participant.logs.parts import Extent
+    from participant.machine.events import Delivery
+    from participant.runtime.persistence.disk.folder import Life, LocalFolder
+    from participant.runtime.persistence.disk.log import Log
+    from protocol.errors import FencedError, SnapshotError, StoreError
+    from protocol.headers import Headers
+    from protocol.ids import AgentId, ClusterIdentity, MessageId
+    from protocol.restore.ancestry import Ancestry, LeftOut
+    from protocol.restore.plan import LaterInputs
+
+log = logging.getLogger("cleancut.participant.inputs")
+
+WAITING_BYTES_MAX: Final = MESSAGE_BYTES_MAX + 16 * MIB
+"""Limit for the bytes of inputs that wait for the disk."""
+LONG_BYTES: Final = 1 << 20
+"""A start takes shortcuts through a longer log."""
+_TIDY_BYTES: Final = 16 * MIB
+"""After so much new input at the latest, old input is dropped and the summary is written."""
+REPLAYED_AT_ONCE: Final = 256
+"""So many inputs enter again at once. Then the event loop serves others."""
+
+
+class Taken(NamedTuple):
+    """What became of an input."""
+
+    id: MessageId
+    """Id of the input's message."""
+    position: int
+    """Position in the input log; 0: it is in no log."""
+    duplicate: bool
+    """The token had come before, so nothing was done again."""
+
+    @property
+    def dead_letter(self) -> str:
+        """If the token had come before and that input is a dead letter of an agent here: why, and how to retry it."""
+        return ""
+
+
+class TakenInVain(Taken):
+    """An input that is a dead letter. `Taken` has no field for that, since callers unpack its three."""
+
+    dead_letter: str = ""
+
+    def __repr__(self) -> str:
+        return f"{repr(Taken(*self))[:-1]}, dead_letter={self.dead_letter!r})"
+
+
+class InputLog(Part):
+    """The input log of one participant.
+
+    Args:
+        folder: The participant's own folder, for the summary.
+        log: The participant's log. `restore` takes it over.
+        cluster: The cluster's name.
+        identity: Returns the cluster's identity, once the participant is a member.
+        participant: The participant's id.
+        enters: Gives a message to the machine. Called on the event loop with the message, and the incarnation in which
+            it was taken (0: not known). Meanwhile `position` is the position of this message.
+        mint: Makes the id of the message for an input without a token.
+        had: Digest of an input that an agent here has received, by the id of its message (`HadInputs.digest`).
+        digests: Computes the digests by which a repeated input is recognised.
+        failed: Called once when nothing can be written any more.
+        bytes_max: Limit for the size of the log.
+        allow_lost: Let a restore go on although input is missing that should enter again.
+        relays: The participant declares no agents (`participant.runtime.api.ingress.input_gate`).
+        turns_logged: Input enters before it is durable.
+    """
+
+    def __init__(
+        self,
+        folder: LocalFolder,
+        log: Log,
+        *,
+        cluster: str,
+        identity: Callable[[], ClusterIdentity],
+        participant: str,
+        enters: Callable[[Delivery, int], None],
+        mint: Callable[[], MessageId],
+        had: Callable[[MessageId], bytes | None],
+        digests: InputDigests = digests_as_sent,
+        failed: Callable[[StoreError | FencedError], None],
+        bytes_max: int = INPUT_LOG_BYTES_MAX,
+        allow_lost: bool = False,
+        relays: bool = False,
+        turns_logged: bool = False,
+    ) -> None:
+        self._folder = folder
+        self._cluster = identity
+        self._participant = participant
+        self._name = cluster
+        self._log = log.inputs
+        self._log.on_durable, self._log.on_failure = self._durable, failed
+        self._bytes_max = bytes_max
+        self._turns_logged = turns_logged
+        self._index = InputIndex()
+        self._read: Extent | None = None
+        """The records from which the index was read."""
+        self.begun = False
+        """Whether this process has written to the log."""
+        self.lost = ""
+        """Which acknowledged input this process has found to be lost, in words."""
+        self._enters = enters
+        self._mint = mint
+        self._had = had
+        self._digests = digests
+        self._allow_lost = allow_lost
+        self._relays = relays
+        self._waiting: deque[tuple[int, InputRecord, Delivery]] = deque()
+        """Inputs that were written, and have not entered. They may not be durable yet."""
+        self._sizes: deque[tuple[int, int]] = deque()
+        """Position and bytes of the inputs that are not durable yet."""
+        self._waiting_bytes = 0
+        self._ordering: dict[int, Callable[[], None]] = {}
+        """By position: see `add_order`."""
+        self._held = True
+        """No input enters, because older input may have to enter first."""
+        self._entering = False
+        """True from `hold` until all older input has entered again."""
+        self._writable = asyncio.Event()
+        """Set when the log is ours in this incarnation, so that records can be written."""
+        self._open = asyncio.Event()
+        """Set when all older input has entered, so that new input can be taken."""
+        self._ticket = 0
+        self._left_out: tuple[LeftOut, ...] = ()
+        self._sieve: Sieve | None = None
+        self.position = 0
+        """Position of the newest input that has entered."""
+        self._goes_on = False
+        """A log of turns was replayed. So the log has this membership already, unless the process died before it wrote
+        that."""
+        self._membership_from = 0
+        """Position after which the input of this membership entered."""
+        self._cuts: dict[int, int] = {}
+        self._cut_records: dict[int, int] = {}
+        """Epoch -> number of the record that has its cut."""
+        self._epochs_fail = False
+        """Cuts are then written only after the upload. Else a long outage of the store would push older ones out of the index."""
+        self._truncate_at = 0
+        """When this process has appended so many bytes, it looks for input to drop."""
+        self._truncating: asyncio.Task[None] | None = None
+        self._closed = False
+        self._counts = dict.fromkeys(("taken", "duplicates", "replayed", "refused"), 0)
+
+    # --- life ---------------------------------------------------------------------------------------------------------
+
+    @property
+    def busy(self) -> bool:
+        """Whether the log has input that must still enter."""
+        return not self._closed and (self._entering or (not self._held and bool(self._waiting)))
+
+    @property
+    def orders_ahead(self) -> bool:
+        """Whether an order to cancel is still to enter again. No turn may begin until then, since it may be the one."""
+        return self._entering and self.position < self._index.last_order
+
+    @property
+    def size(self) -> int:
+        """Bytes that `open` would read."""
+        return self._log.extent.size
+
+    @property
+    def durable(self) -> int:
+        """Number of the last record that is durable."""
+        return self._log.durable
+
+    @property
+    def newest_cut(self) -> int:
+        """The newest epoch whose cut the log has; 0: none."""
+        return self._index.newest_cut
+
+    async def open(self) -> None:
+        """Read the log.
+
+        Raises:
+            CorruptLog: The log has damage that no crash can cause.
+            StoreError: The log belongs to somebody else, or cannot be read.
+        """
+        await self._log.log.open()
+        await self._catch_up()
+
+    async def taken_over(self, life: Life | None = None) -> None:
+        """Read what the log's former writer has added since `open`. With a life, first become the writer.
+
+        A supervisor may start this process while the one before still works and acknowledges input.
+
+        Raises:
+            CorruptLog: As `open`.
+            StoreError: As `open`.
+            FencedError: A newer process of this participant has the log.
+        """
+        await (self._log.log.open() if life is None else self._log.log.begin(life))
+        await self._catch_up()
+
+    async def _catch_up(self) -> None:
+        if not self.begun and not self._closed and (found := self._log.extent) != self._read:
+            self._index, self._read = await asyncio.to_thread(self._recover), found
+
+    def _recover(self) -> InputIndex:
+        index, found = InputIndex(), self._log.extent
+        after = found.first - 1
+        stored = self._folder.get(SUMMARY_NAME)
+        if summary := decode_summary(stored, found):
+            after = summary.through
+            index.load(summary.index)
+        elif stored:
+            # If the log has lost records, this summary would seem to fit once it has grown again.
+            self._folder.replace(SUMMARY_NAME, b"")
+        for number, record in self._records(after):
+            if number > after:
+                index.apply(number, record)
+        return index
+
+    def _records(self, after: int | None = None) -> Iterator[tuple[int, LogRecord]]:
+        return numbered(self._log.read(after), self._log.where)
+
+    def halt(self) -> None:
+        """Let nothing enter until `restore`. The agents are halted, so input would belong to neither incarnation."""
+        self._held = True
+        self._entering = False
+        self._writable.clear()
+        self._open.clear()
+        self._ticket += 1
+
+    def hold(
+        self,
+        *,
+        epoch: int | None,
+        position: int | None = None,
+        began: int | None = None,
+        ancestry: Ancestry | None = None,
+    ) -> int:
+        """Let nothing enter until `restore`, and set the position from which the agents begin.
+
+        Call this in the same step in which the machine enters the incarnation, since a cut may follow directly and
+        record the position.
+
+        Args:
+            epoch: The epoch of the rollback; 0: the start of the cluster. None: there was no rollback, and this is a
+                new member.
+            position: Position in this participant's local snapshot of that epoch; None: the epoch does not have this
+                participant.
+            began: Only after a replay of the log of turns: where this membership began. An earlier process may have
+                died before it had written that into this log.
+            ancestry: The incarnation's ancestry; None: not known.
+
+        Returns:
+            A ticket for `restore`. Older tickets are void.
+        """
+        self.halt()
+        self._cuts.clear()
+        self._cut_records.clear()
+        self._index.enter(self._of())
+        self.position = self.enters_after(epoch, position, ancestry) if began is None or position is None else position
+        self._goes_on = began is not None
+        self._left_out, self._sieve = () if ancestry is None else ancestry.left_out, None
+        self._membership_from = self.position if began is None else began
+        self._entering = True
+        return self._ticket
+
+    def enters_after(self, epoch: int | None, position: int | None, ancestry: Ancestry | None) -> int:
+        """The position from which agents begin that come from no log of turns. The arguments are those of `hold`."""
+        if position is None or (epoch is not None and self._index.began_after(epoch)):
+            return self._begins_at(epoch, ancestry)
+        return position
+
+    def _of(self) -> str:
+        identity = self._cluster()
+        return "" if identity == self._name else identity
+
+    def _begins_at(self, epoch: int | None, ancestry: Ancestry | None) -> int:
+        """Position after which input enters, if the epoch does not have this participant."""
+        end = self._log.next - 1
+        since = end if ancestry is None else self._index.position_since(ancestry, end)
+        # Records of older versions do not name the incarnation, so they can only be compared with the rollback's epoch.
+        return since if epoch is None else min(since, self._index.position_at(epoch, end))
+
+    async def check(self, *, epoch: int, position: int | None, ancestry: Ancestry | None) -> None:
+        """Check before a restore that the log has all input that must enter again.
+
+        Raises:
+            InputsMissing: Some input is missing, and `allow_lost` is off.
+        """
+        if position is None:
+            position = self._begins_at(epoch, ancestry)
+        first = self._log.extent.first
+        if first > position + 1 and not self._allow_lost:
+            raise InputsMissing(self._log.where, wanted=position + 1, first=first)
+
+    async def missing(self, epoch: int) -> str:
+        """A sentence about missing input after an epoch, for the check before a restore. "": as far as is known, none is."""
+        position, first = self._index.position_of(epoch), self._log.extent.first
+        if position is None and not self._relays and not self._index.reaches(epoch, first):
+            return f"input behind epoch {epoch} may not be in the log any more: a restore then needs allow_lost_input"
+        if position is None or first <= position + 1:
+            return ""
+        rest = (
+            "it would be lost"
+            if self._allow_lost
+            else "this participant will refuse to go back there (allow_lost_input)"
+        )
+        return f"some of the input that was acknowledged behind epoch {epoch} is not in the log any more: {rest}"
+
+    async def later(self, epoch: int, rules: Sequence[LeftOut]) -> LaterInputs:
+        """The input that came after an epoch, for the preview of a restore. Raises `StoreError`."""
+        from participant.logs.later_input import later_inputs
+
+        return await asyncio.to_thread(later_inputs, self._records, epoch, rules)
+
+    async def restore(self, life: Life, ticket: int, *, newest_epoch: int = 0) -> int:
+        """Let input enter again that came after the position of `hold`, then take new input.
+
+        For a member with fresh agents nothing enters again, unless rollbacks have undone its earlier memberships while
+        it was away.
+
+        If inputs are missing in the log, their tokens are forgotten. `check` tells this before.
+
+        Args:
+            life: This process, in the new incarnation.
+            ticket: The ticket from `hold`.
+            newest_epoch: The highest epoch that was ever started.
+
+        Returns:
+            How many inputs entered again.
+
+        Raises:
+            RecoveryError: The ticket is void.
+            FencedError: A newer process of this participant has the folder.
+            StoreError: The disk does not work.
+        """
+        try:
+            return await self._restore(life, ticket, newest_epoch)
+        finally:
+            self._entered(ticket)
+
+    def _entered(self, ticket: int) -> None:
+        if ticket == self._ticket:
+            self._entering = False
+
+    async def _restore(self, life: Life, ticket: int, newest_epoch: int) -> int:
+        await self._begin(life, ticket)
+        position = self.position
+        first = self._log.extent.first
+        if position >= self._log.next:
+            # The disk was lost, or is an older copy. Positions that were used before must not be used again.
+            lost = f"the log ends at {self._log.next - 1} and the epoch holds inputs up to {position}"
+            self.lost = self.lost or f"{lost}: what was acknowledged after it is lost"
+            log.warning("%s: %s: what was acknowledged after it is lost", self._log.where, lost)
+            carried = self._index.carried(self._log.next)
+            self._log.start_anew([encode_record(carried)], first=position + 1)
+            await self._log.wait_durable(position + 1)
+            self._demand(ticket)
+        elif first > position + 1:
+            log.warning("%s", InputsMissing(self._log.where, wanted=position + 1, first=first))
+            self.lost = f"the restore has gone on without the inputs from {position + 1} to {first - 1}"
+            self._index.forget(position + 1, first)
+            self.position = first - 1
+        if not (self._goes_on and self._index.joined_from(self._membership_from, life.incarnation)):
+            if self._relays and not 0 <= self.passed.position <= self.position:
+                # After the record below, only this note tells the next process what has still to be passed on.
+                self.note_passed(Passed(self.position, self.passed.waiting))
+            # If a rollback undoes this incarnation and goes to an epoch without this participant, its input begins at
+            # this record.
+            record = JoinRecord(newest_epoch, self._membership_from, life.incarnation, self._of())
+            number = self._log.append(encode_record(record))
+            self._index.apply(number, record)
+            await self._log.wait_durable(number)
+            self._demand(ticket)
+        await self._write_unpassed(first, ticket)
+        self._writable.set()
+        if self._left_out:
+            await self._make_sieve(ticket)
+        count = await self._replay(ticket)
+        self._let_go(ticket)
+        return count
+
+    async def _make_sieve(self, ticket: int) -> None:
+        from participant.logs.later_input import Sieve, cuts_in
+
+        oldest = self._index.taken_in(self.position + 1)
+        epochs = {rule.epoch for rule in self._left_out if not rule.named and rule.incarnation > oldest}
+        cuts = await asyncio.to_thread(cuts_in, self._records, epochs)
+        self._demand(ticket)
+        self._sieve = Sieve(self._left_out, cuts)
+
+    async def _write_unpassed(self, first: int, ticket: int) -> None:
+        """Write input again that an earlier process without agents may not have passed on. It then enters like any other."""
+        passed, end = self.passed, self.position
+        if passed != NO_RELAY and (passed.waiting or passed.position < end):
+            waiting, written = set(passed.waiting), set[bytes]()
+            after = first - 1 if waiting else max(passed.position, first - 1)
+            batches = self._log.read(after)
+            again = []
+            while (batch := await asyncio.to_thread(next, batches, None)) is not None:
+                for number, record in inputs_of(batch.first, decode_records(bytes(batch.body), self._log.where)):
+                    message = decode_envelope(record.envelope).id
+                    if (number > passed.position or message in waiting) and message not in written:
+                        written.add(message)
+                        if number <= end:
+                            again.append(record)
+            self._demand(ticket)
+            for record in again:
+                self._log.append(encode_record(InputRecord(b"", record.digest, record.envelope)))
+            if gone := len(waiting - written):
+                log.warning("%s: %d inputs that waited for a host had to make room in the log", self._log.where, gone)
+        self.note_passed(Passed(end) if self._relays else NO_RELAY)
+        if self.passed != passed:
+            await self._log.wait_durable(self._log.next - 1)
+            self._demand(ticket)
+
+    @property
+    def passed(self) -> Passed:
+        """The newest note of `note_passed`."""
+        return self._index.passed
+
+    @property
+    def takes_input(self) -> bool:
+        """Whether all older input has entered, and records can be written."""
+        return not self._held and self._log.log.failure is None
+
+    def note_passed(self, passed: Passed) -> None:
+        """Note how far input has reached its agents' hosts. If a crash loses the note, more is sent again."""
+        if passed != self.passed:
+            record = TokensRecord((), passed=passed)
+            self._index.apply(self._log.append(encode_record(record)), record)
+
+    async def _begin(self, life: Life, ticket: int) -> None:
+        """Wait for the disk, then write as this process in the new incarnation."""
+        self._demand(ticket)
+        if self._truncating is not None:
+            await asyncio.wait({self._truncating})
+        await self._log.wait_durable()
+        self._demand(ticket)
+        await self.taken_over(life)
+        self._demand(ticket)
+        self._index.enter(self._of())
+        self.begun = True
+        # Inputs that were written and have not entered are in the log, so they enter from there.
+        self._waiting.clear()
+
+    def _demand(self, ticket: int) -> None:
+        if self._ticket != ticket or self._closed:
+            raise RecoveryError(f"{self._participant}: another incarnation has begun meanwhile")
+
+    async def _replay(self, ticket: int) -> int:
+        position, end = self.position, self._log.next - 1
+        if position >= end:
+            return 0
+        # Read batch by batch, since all inputs together may be as large as the log.
+        batches = self._log.read(position)
+        count = 0
+        while (batch := await asyncio.to_thread(next, batches, None)) is not None:
+            self._demand(ticket)
+            records = decode_records(bytes(batch.body), self._log.where)
+            for number, record in inputs_of(batch.first, records):
+                if position < number <= end:
+                    self._enter(number, record, (decode_envelope(record.envelope), record.envelope))
+                    count += 1
+                    if count % REPLAYED_AT_ONCE == 0:
+                        await asyncio.sleep(0)
+                        self._demand(ticket)
+        self._demand(ticket)
+        self._counts["replayed"] += count
+        return count
+
+    def _let_go(self, ticket: int) -> None:
+        self._demand(ticket)
+        self._held = False
+        self._open.set()
+        self._let_enter()
+
+    def stop(self) -> None:
+        """Take no more input, and let none enter, because the participant ends."""
+        self._closed = True
+        self._held = True
+        self._writable.set()
+        self._open.set()
+
+    async def close(self) -> None:
+        """Take no more input, and wait until writing has ended."""
+        self.stop()
+        if self._truncating is not None:
+            await asyncio.wait({self._truncating})
+        await self._log.wait_settled()
+
+    # --- input --------------------------------------------------------------------------------------------------------
+
+    async def add(
+        self,
+        target: AgentId,
+        type_name: str,
+        version: int,
+        body: bytes,
+        *,
+        token: str = "",
+        cancels: Callable[[], list[Named]] | None = None,
+        headers: Headers = (),
+    ) -> Taken:
+        """Take an input. When this returns, the input is durable and has entered.
+
+        Args:
+            target: An agent anywhere in the cluster.
+            type_name: Registered name of the message's type.
+            version: Registered version.
+            body: Encoded message.
+            token: The client's token; "": none.
+            cancels: Names the messages that are cancelled for this input, or raises. It is not asked for a repetition.
+            headers: A repetition may have others; the first ones stay.
+
+        Raises:
+            Refused: ``token-conflict``: the token came before with something else. ``ended``: the log was closed
+                meanwhile.
+            Overloaded: The log is full, or the disk is too slow.
+            LimitExceeded: The message or the token is too long.
+            StoreError: The input cannot be written. The participant ends.
+        """
+        if token:
+            check_token(token)
+        if self._closed or not self._open.is_set():
+            await self._wait_open()
+        hashed = token_hash(self._cluster(), token) if token else b""
+        identity = token_message_id(hashed) if hashed else None
+        again = identity is not None and (self._index.has(hashed) or self._had(identity) is not None)
+        digests = (self._digests if token else digests_as_sent)(target, type_name, version, body, old=again)
+        if identity is not None and again:
+            known = self._index.look_up(hashed, *digests) or self._known_here(identity, digests)
+            if known is not None:
+                await self._log.wait_durable(known.position)
+                self._counts["duplicates"] += 1
+                return Taken(identity, known.position, duplicate=True)
+        identity = identity or self._mint()
+        taken_in = self._index.taken_in(self._log.next)
+        envelope = Envelope(identity, OUTSIDE, target, type_name, version, body, taken_in, token=token, headers=headers)
+        data = encode_envelope(envelope)
+        if len(data) > MESSAGE_BYTES_MAX:
+            raise too_long(type_name, len(data))
+        self._check_room(len(data))
+        if cancels is not None and (named := cancels()):
+            self._append_order(target, named, BY_NEWER_INPUT)
+        number = self._append(InputRecord(hashed, digests[0], data), envelope)
+        self._let_enter()
+        await self._log.wait_durable(number)
+        self._counts["taken"] += 1
+        return Taken(identity, number, duplicate=False)
+
+    async def add_order(
+        self, target: AgentId, cancels: Callable[[], list[Named]], enters: Callable[[], None], by: Headers = ()
+    ) -> None:
+        """As `add`, for an order to cancel. `cancels` is asked when it can be written, and `enters` just before it enters."""
+        await self._wait_open()
+        if named := cancels():
+            self._check_room(0)
+            number = self._append_order(target, named, by)
+            self._ordering[number] = enters
+            try:
+                self._let_enter()
+                await self._log.wait_durable(number)
+            finally:
+                del self._ordering[number]
+
+    def coming(self, target: AgentId) -> list[Envelope]:
+        """The inputs for an agent that have not entered."""
+        return [message for _, _, (message, _) in self._waiting if message.target == target]
+
+    async def _wait_open(self) -> None:
+        await self._open.wait()
+        if self._closed:
+            raise Refused("ended", f"{self._participant} has ended")
+
+    def _append_order(self, target: AgentId, named: list[Named], by: Headers) -> int:
+        order = Envelope(self._mint(), OUTSIDE, target, CANCEL_TYPE, SIGNAL, encode_record(named), headers=by)
+        return self._append(InputRecord(b"", b"", encode_envelope(order)), order)
+
+    def _append(self, record: InputRecord, message: Envelope) -> int:
+        number = self._log.append(encode_record(record))
+        self._index.apply(number, record)
+        self._waiting.append((number, record, (message, record.envelope)))
+        self._sizes.append((number, len(record.envelope)))
+        self._waiting_bytes += len(record.envelope)
+        return number
+
+    def _known_here(self, identity: MessageId, digests: tuple[bytes, ...]) -> Known | None:
+        had = self._had(identity)
+        if had is None:
+            return None
+        check_same(had, *digests)
+        return Known(digests[0], 0)
+
+    def _check_room(self, size: int) -> None:
+        used = self.size + self._waiting_bytes
+        if self._waiting_bytes + size > WAITING_BYTES_MAX:
+            self._counts["refused"] += 1
+            raise Overloaded(f"{self._waiting_bytes} bytes of input wait for the disk of {self._participant}")
+        if used + size > self._bytes_max:
+            self._counts["refused"] += 1
+            self._truncate(full=True)
+            raise Overloaded(
+                f"the input log of {self._participant} holds {used} bytes that no committed epoch has; the limit is "
+                f"{self._bytes_max}: see why no epoch commits"
+            )
+
+    def _durable(self, number: int) -> None:
+        while self._sizes and self._sizes[0][0] <= number:
+            self._waiting_bytes -= self._sizes.popleft()[1]
+        if not self._held:
+            fp("input.durable")
+            self._let_enter()
+
+    def _let_enter(self) -> None:
+        waiting = self._waiting
+        while waiting and not self._held and (self._turns_logged or waiting[0][0] <= self._log.durable):
+            self._enter(*waiting.popleft())
+
+    def _enter(self, position: int, record: InputRecord, delivery: Delivery) -> None:
+        self.position = position
+        if position in self._ordering:
+            self._ordering[position]()
+        if self._sieve is not None:
+            delivery = self._sieve.marked(position, delivery)
+        self._enters(delivery, self._index.taken_in(position))
+
+    # --- epochs -------------------------------------------------------------------------------------------------------
+
+    def cut(self, epoch: int) -> None:
+        """The local state is being frozen for this epoch. Its local snapshot has the current `position`."""
+        self._cuts[epoch] = self.position
+        if self._writable.is_set() and self._log.log.failure is None and not (self._closed or self._epochs_fail):
+            self._append_cut(epoch)  # now, so that the disk works while the epoch is uploaded
+
+    def _append_cut(self, epoch: int) -> None:
+        record = TokensRecord((), (epoch, self._cuts[epoch]))
+        number = self._cut_records[epoch] = self._log.append(encode_record(record))
+        self._index.apply(number, record)
+
+    async def noted(self, epoch: int) -> None:
+        """Wait until the log says which inputs an epoch holds. The participant reports its part only after that.
+
+        After a rollback, input that came after the cut must be replayed. A participant that is in the epoch finds the
+        position of the cut there. One that is away at the rollback finds it in its own log when it comes back, even if
+        the epoch was deleted meanwhile.
+
+        Raises:
+            RecoveryError: The epoch has ended.
+            StoreError: The log cannot be written.
+            FencedError: A newer process of this participant has the folder.
+        """
+        await self._writable.wait()
+        if epoch not in self._cuts or self._closed:
+            raise RecoveryError(f"epoch {epoch} is over")
+        if self._log.log.failure is not None:
+            raise self._log.log.failure
+        if epoch not in self._cut_records:
+            self._append_cut(epoch)
+        await self._log.wait_durable(self._cut_records[epoch])
+
+    def dropped(self, epoch: int) -> None:
+        """The epoch has ended without being committed."""
+        self._epochs_fail = True
+        self._cut_records.pop(epoch, None)
+        self._cuts.pop(epoch, None)
+
+    def keeps(self, savepoints: Iterable[int], horizon: int | None = None) -> None:
+        """Set the savepoints and the oldest kept epoch. Input that came after them is kept while there is room."""
+        self._index.keep(savepoints, horizon)
+
+    def committed(self, epoch: int) -> None:
+        """The epoch is committed. Input that it holds can be deleted when room is needed."""
+        self._cut_records.pop(epoch, None)
+        self._epochs_fail = False
+        position = self._cuts.pop(epoch, None)
+        if position is None or self._log.log.failure is not None or not self._open.is_set() or self._closed:
+            return
+        record = MarkRecord(epoch, position)
+        self._index.apply(self._log.append(encode_record(record), start=False), record)
+        self._log.log.start(sync=False)  # nobody waits for it, and the next call would have to wait behind its sync
+        if self._log.appended_bytes >= self._truncate_at or self.size > self._bytes_max // 2:
+            self._truncate()
+
+    def _truncate(self, *, full: bool = False) -> None:
+        if self._truncating is None and not self._closed:
+            work = self._tidy(full=full)
+            self._truncating = asyncio.get_running_loop().create_task(work, name="delete old input")
+            self._truncating.add_done_callback(self._truncated)
+
+    async def _tidy(self, *, full: bool) -> None:
+        grown = self._log.appended_bytes >= self._truncate_at
+        await self._delete(full=full)
+        if grown and self.size > LONG_BYTES:
+            # Input stays for old epochs. Neither memory nor the next start must pay for that.
+            self._index.forget_old_tokens(self._index.deletable())
+            through, index = self._log.next - 1, self._index.state()
+            await self._log.wait_durable(through)
+            await asyncio.to_thread(lambda: self._folder.replace(SUMMARY_NAME, encode_summary(through, index)))
+
+    async def _delete(self, *, full: bool) -> None:
+        self._truncate_at = self._log.appended_bytes + min(_TIDY_BYTES, self._bytes_max // 32)
+        tight = self.size > self._bytes_max // 2
+        keep = 1 if full else MARKS_KEPT_TIGHT if tight else MARKS_KEPT
+        first = self._log.extent.first
+        # New input is more important than input for a restore to an old savepoint.
+        before = self._index.deletable(keep=keep, first=None if full or tight else first)
+        retained = self._index.retained_from(first)
+        if retained is not None and retained < before and not (tight or full):
+            # Old epochs give way before the room is tight, so that the newest ones and savepoints keep their input.
+            crowded = self.size > self._bytes_max * 3 // 8
+            before = max(retained, first + (before - first) // 3) if crowded else retained
+            if before > retained:
+                log.warning("%s: little room is left: the oldest kept epochs lose their input", self._log.where)
+        if self._relays:
+            before = first if self.passed.waiting and not tight else min(before, self.passed.position + 1)
+        if before <= first:
+            return
+        if before > self._index.deletable(keep=keep, first=first):
+            log.warning("%s: little room is left: what came behind savepoints is not kept any more", self._log.where)
+        # First write the tokens of these records again, then delete the records.
+        carried = self._index.carried(before)
+        if carried.tokens:
+            await self._log.wait_durable(self._log.append(encode_record(carried)))
+        await self._log.drop(before)
+
+    def _truncated(self, task: asyncio.Task[None]) -> None:
+        self._truncating = None
+        if not task.cancelled() and (error := task.exception()) is not None:
+            log.warning("%s: old input is not deleted: %s", self._log.where, error)
+
+    def statistics(self) -> dict[str, int]:
+        """Counts since the start, and what is held now."""
+        return {
+            **{f"inputs_{name}": value for name, value in self._counts.items()},
+            "inputs_log_bytes": self.size,
+            "inputs_tokens": self._index.tokens,
+            "inputs_syncs": self._log.log.syncs,
+        }
+
+
+def refusal_code(error: SnapshotError) -> str:
+    """The code with which the coordinators' API says why an input was not taken; "": it may have been taken."""
+    match error:
+        case Overloaded():
+            return "overloaded"
+        case LimitExceeded():
+            return "too-large"
+        case Refused():
+            return error.code
+        case WireError() | Unsavable() | ConfigError():
+            return "bad-message"
+        case UnknownAgent():
+            return "no-agent"
+        case _:
+            return ""

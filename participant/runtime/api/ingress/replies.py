@@ -1,0 +1,537 @@
+"""Gives the replies of the agents here to callers outside.
+
+A reply leaves only when no crash can undo its turn, as an output does. Otherwise the turn could run again with another
+result, and the same token would get two replies. The log of turns does not outlast a takeover, so the calls that only it
+has are noted (`protocol.control.answered`).
+
+`StoredReplies` finds the sleeping agent that has a reply, for a caller who knows only its token.
+
+Few callers ask so late. So replies are read from the store only when one does, once for each time that an agent has slept.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import OrderedDict
+from contextlib import suppress
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from participant.agents.calls.answers import FORGOTTEN, failure_sentence
+from participant.logs.inputs import came_with_token, token_hash, token_message_id
+from participant.machine.events import EpochWanted
+from participant.runtime.api.ingress.reply_json import document_of
+from participant.runtime.base.part import Part
+from participant.runtime.base.threads import in_thread
+from participant.snapshots.filed import local
+from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, REJECTED
+from protocol.control.answered import AnsweredCall, AnsweredCalls, undone_lines
+from protocol.control.messages import CALLER_WAITS, Consulted
+from protocol.envelope import OUTSIDE
+from protocol.epochs.contents import decode_replies
+from protocol.epochs.packs import ChunkReader
+from protocol.errors import SnapshotError
+from protocol.headers import LEFT_OUT
+from protocol.limits import ANSWERED_CALLS_MAX, FORGOTTEN_REPLY_NS, REPLIES_BYTES_MAX, REPLIES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from participant.agents.agent import Agent
+    from participant.agents.hosting.host import AgentHost
+    from participant.machine.events import Delivery, EnterTopology
+    from participant.runtime.api.ingress.input_gate import InputGate
+    from participant.runtime.execution.sleep.sleepers import Sleepers
+    from participant.runtime.execution.sleep.sleeping_turns import SleepingTurns
+    from participant.runtime.execution.turn_log.log import TurnLog
+    from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from participant.runtime.shared.core import Core
+    from protocol.calls import Answer
+    from protocol.control.alerts import Alert
+    from protocol.control.messages import Consult
+    from protocol.control.operator_requests import ReadReply
+    from protocol.epochs.manifest import AgentSnapshot
+    from protocol.epochs.sleeper_files import View
+    from protocol.ports import ObjectStore
+
+log = logging.getLogger("cleancut.participant")
+
+_ASK_AGAIN_SECONDS: Final = 1.0
+"""A wish for an epoch is lost with a connection or a leader."""
+_STORE_SECONDS: Final = 1.0
+"""The store gets so long for the replies of sleeping agents, however short the caller's time is."""
+_LOG_SECONDS: Final = 2.0
+"""The log of turns gets so long for a reply that is there, however short the caller's time is."""
+
+_BATCH: Final = 256
+
+
+class Outcome(NamedTuple):
+    """How a call from outside stands."""
+
+    state: str
+    """See `protocol.calls`."""
+    answer: Answer | None = None
+    reason: str = ""
+
+
+class _Left(NamedTuple):
+    """How a call has ended whose agent is forgotten, or does not keep its reply any more. No epoch has this."""
+
+    agent: str
+    cls: type[Agent]
+    outcome: Outcome
+    until: int
+    size: int = 0
+    """Of a reply that has arrived once."""
+
+
+class Replies(Part):
+    def __init__(
+        self,
+        core: Core,
+        *,
+        scheduler: TurnScheduler,
+        sleepers: Sleepers,
+        sleeping: SleepingTurns,
+        gate: InputGate,
+        turn_log: TurnLog | None,
+        store: ObjectStore,
+    ) -> None:
+        self._core = core
+        self._scheduler = scheduler
+        self._sleepers = sleepers
+        self._sleeping = sleeping
+        self._gate = gate
+        self._turn_log = turn_log
+        self._running = False
+        self._halts = 0
+        self._waiting: dict[bytes, list[asyncio.Event]] = {}
+        self._ended = 0
+        self._unsaved: dict[bytes, int] = {}
+        """Calls whose end no committed epoch has, each with its number among those that have ended."""
+        self._cuts: dict[int, int] = {}
+        """Open epoch -> number of calls that had ended at its cut."""
+        self._ask_at = 0.0
+        self._cut = 0
+        self._logged: dict[bytes, tuple[int, int]] = {}
+        """Calls whose end only the log of turns has: the newest cut before it, and a record that is written with it or later."""
+        self.answered = AnsweredCalls()
+        self.after_recover = False
+        """See `Ancestry.replies_unknown`. Only then `delivered` need be called."""
+        self._again: dict[bytes, AnsweredCall] = {}
+        self._named = 0
+        """How many of `_again` are named."""
+        self._stored = StoredReplies(core, sleepers, store)
+        self._left: OrderedDict[bytes, _Left] = OrderedDict()
+        self._left_bytes = 0
+        self._failing: dict[bytes, str] = {}
+        """Calls that are tried again -> the error of their last attempt."""
+        self._waking: dict[str, dict[bytes, None]] = {}
+        """Agent -> calls whose callers wait until it is awake."""
+        self._retried: dict[bytes, None] = {}
+        """Rejected calls that were retried, and whose new outcome no caller has seen yet."""
+
+    async def repeated(self, agent: str, request: bytes, retry: Callable[[AgentHost, bytes], bool]) -> None:
+        """Handle the repetition of a call's token: call `retry` if its rejection is retryable."""
+        # A client that polls by repeating its request would otherwise retry for ever, and never see a rejection.
+        if request in self._retried:
+            return
+        outcome = self._look(agent, request, new=True)
+        host = self._core.roster.get(agent)
+        if host is None or not host.agent.__cleancut_retry_points__:
+            return
+        if agent in self._waking:
+            await self.wait(agent, request, 0)
+            outcome = self._look(agent, request, new=True)
+            host = self._core.roster.get(agent)
+        if host is not None and outcome.answer is not None and outcome.answer.retryable and retry(host, request):
+            self._logged.pop(request, None)
+            self._retried[request] = None
+            if len(self._retried) > REPLIES_MAX:
+                del self._retried[next(iter(self._retried))]
+
+    async def wait(self, agent: str, request: bytes, seconds: float, *, new: bool = False, token: str = "") -> Outcome:
+        """Wait for the end of a call.
+
+        Args:
+            agent: Its target.
+            request: The id of its message.
+            seconds: After so long it is `PENDING`.
+            new: It was taken just now, so there is no need to search the mailbox for it.
+            token: Its token, for an alert.
+
+        Raises:
+            SnapshotError: The log of turns does not work.
+        """
+        if self._is_logged(request) and (outcome := self._look(agent, request, new=new)).state == ANSWERED:
+            self._note_answered(agent, request, token)
+            return outcome
+        loop, news = asyncio.get_running_loop(), asyncio.Event()
+        began = loop.time()
+        end = began + seconds
+        self._expire()
+        self._waiting.setdefault(request, []).append(news)
+        try:
+            while True:
+                news.clear()
+                outcome, until = self._look(agent, request, new=new), end
+                if outcome.state in {ELSEWHERE, NO_REPLY}:
+                    return outcome
+                if outcome.state != PENDING:
+                    if await self._is_safe(request):
+                        self._note_answered(agent, request, token)
+                        return outcome
+                    until = min(end, loop.time() + _ASK_AGAIN_SECONDS)
+                elif agent in self._waking:
+                    until = max(end, began + _STORE_SECONDS)
+                if loop.time() >= max(end, until) or self._core.lifetime.ended.is_set():
+                    return Outcome(PENDING, reason=self.last_error(agent, request))
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(until):
+                        await news.wait()
+        finally:
+            self._waiting[request].remove(news)
+            if not self._waiting[request]:
+                del self._waiting[request]
+
+    def last_error(self, agent: str, request: bytes) -> str:
+        """The error that keeps an agent here from answering a call; "": there is none."""
+        host = self._core.roster.get(agent)
+        if host is not None and host.parked is not None:
+            return f"a turn is parked: {host.parked.reason.removeprefix(f'agent {agent}: ')}"
+        if host is not None and host.hold_reason:
+            return host.hold_reason
+        if request in self._failing:
+            return f"its last attempt has failed with {self._failing[request]}"
+        if host is None:
+            return ""
+        if host.dead and host.stop_cause is not None:
+            return f"the agent has stopped after {host.stop_cause.reason}"
+        ahead = (each for each in host.retrying() if host.wait_until or each.message.source == OUTSIDE)
+        return next((f"an earlier {each.message.type} has failed with {each.reason}" for each in ahead), "")
+
+    def arrived(self, agent: str, answer: Answer, *, surely: bool) -> None:
+        """The reply to a call without a token has left. Unless it has `surely` arrived, it stays in memory for a while."""
+        host = self._core.roster.get(agent)
+        if host is None or host.replies is None or host.replies.get(answer.request) is None:
+            return
+        host.replies.remove(answer.request)
+        host.replies = host.replies or None
+        host.touch()
+        if not surely:
+            until, size = self._core.clock.now() + FORGOTTEN_REPLY_NS, len(answer.value) + len(answer.error)
+            self._left[answer.request] = _Left(agent, type(host.agent), Outcome(ANSWERED, answer), until, size)
+            self._left_bytes += size
+
+    def _look(self, agent: str, request: bytes, *, new: bool) -> Outcome:
+        core = self._core
+        if not self._running:
+            return Outcome(PENDING)
+        if (left := self._left_of(request)) is not None and left.agent == agent:
+            return left.outcome
+        host = core.roster.get(agent)
+        if host is None and self._scheduler.running:
+            if any(message.id == request for message in self._sleepers.messages_of(agent)):
+                return Outcome(PENDING)
+            host = self._sleepers.wake(agent)
+            if host is None and core.machine.router.is_here(agent) and core.machine.inputs.digest(request) is not None:
+                return Outcome(NO_REPLY, reason=NO_REPLY_REASON)
+        if host is None:
+            return Outcome(PENDING if agent in core.machine.router.shards else ELSEWHERE)
+        if host.stored is not None:
+            self._waking.setdefault(agent, {})[request] = None
+            return Outcome(PENDING)
+        answer = None if host.replies is None else host.replies.get(request)
+        if answer is not None:
+            return _outcome(agent, answer)
+        if letter := host.letters.get(request):
+            return Outcome(FAILED, reason=failure_sentence(agent, request, letter.reason))
+        if new or core.machine.inputs.digest(request) is None or _waits_at(host, request):
+            return Outcome(PENDING)
+        return Outcome(NO_REPLY, reason=NO_REPLY_REASON)
+
+    def _is_logged(self, request: bytes) -> bool:
+        """Whether the log has this call's reply durably. Later turns of others need not be durable for that."""
+        logged, turns = self._logged.get(request), self._gate.turns
+        return bool(logged and turns and logged[1] <= turns.durable and not self._core.lifetime.ended.is_set())
+
+    async def _is_safe(self, request: bytes) -> bool:
+        """Whether no crash undoes the end of this call. If an epoch is needed for that, it is asked for."""
+        halts = self._halts
+        if self._turn_log is not None:
+            if self._core.lifetime.ended.is_set():
+                return False
+            if self._turn_log.is_covered():
+                return True
+            try:
+                async with asyncio.timeout(_LOG_SECONDS):
+                    await self._turn_log.covered()
+            except TimeoutError:
+                return False
+            return halts == self._halts
+        number, now = self._unsaved.get(request, 0), asyncio.get_running_loop().time()
+        if number > max(self._cuts.values(), default=0) and now >= self._ask_at:
+            self._ask_at = now + _ASK_AGAIN_SECONDS
+            self._core.feed(EpochWanted(reason=CALLER_WAITS))
+        return not number
+
+    def _note_answered(self, agent: str, request: bytes, token: str) -> None:
+        self._retried.pop(request, None)
+        if (logged := self._logged.get(request)) is not None:
+            core, name = self._core, token or request.hex()
+            call = AnsweredCall(core.id, core.machine.session, core.machine.incarnation, logged[0], agent, name)
+            self.answered.add(request, call)
+
+    # --- over the coordinators' API -----------------------------------------------------------------------------------
+
+    async def read(self, asked: Consult, what: ReadReply) -> Consulted:
+        """Answer a coordinator."""
+        body = msgspec.json.encode(await self.document(what))
+        return Consulted(session=asked.session, request=asked.request, body=body)
+
+    async def document(self, what: ReadReply) -> dict[str, Any]:
+        """How a call stands. The agent's values in it are `msgspec.Raw`."""
+        try:
+            document = await self._find(what.token) if what.token else await self._read(what)
+        except SnapshotError:
+            document = {"state": PENDING}  # the participant ends with this error, and the next one is asked
+        if document["state"] in {ANSWERED, FAILED, REJECTED} and what.message in self.answered.unsaved:
+            document["unsaved"] = self.answered.unsaved[what.message]
+        return document
+
+    async def _find(self, token: str, *, may_read: bool = True) -> dict[str, Any]:
+        """Which agent here has the call with this token."""
+        core = self._core
+        if not self._running or self._gate.busy:
+            return {"state": PENDING}
+        request = token_message_id(token_hash(core.cluster_identity(), token))
+        for host in core.roster.hosts:
+            if (host.replies and host.replies.get(request)) or host.letters.get(request) or _waits_at(host, request):
+                return {"state": PENDING, "agent": host.id, "message": request.hex()}
+        for message, _ in core.machine.router.unrouted:
+            if message.id == request:
+                return {"state": PENDING, "agent": message.target, "message": request.hex()}
+        for each in self._sleeping.find(name=request.hex()):
+            if any(message.id == request for message in each.turn.messages):
+                return {"state": PENDING, "agent": each.agent, "message": request.hex()}
+        if core.machine.inputs.digest(request) is None:
+            return {"state": ELSEWHERE}
+        agent = left.agent if (left := self._left_of(request)) is not None else self._stored.agent_of(request)
+        if agent is None and may_read:
+            await self._stored.read(_STORE_SECONDS)
+            return await self._find(token, may_read=False)
+        if agent:
+            return {"state": PENDING, "agent": agent, "message": request.hex()}
+        return {"state": PENDING if agent is None else NO_REPLY}
+
+    async def _read(self, what: ReadReply) -> dict[str, Any]:
+        state, answer, reason = await self.wait(what.agent, what.message, what.wait_ms / 1000, token=what.called)
+        host, left = self._core.roster.get(what.agent), self._left.get(what.message)
+        cls = type(host.agent) if host is not None else None if left is None else left.cls
+        if answer is None or cls is None:
+            return {"state": state if answer is None else ELSEWHERE, "reason": reason}
+        if what.once or not came_with_token(OUTSIDE, what.message):
+            self.arrived(what.agent, answer, surely=False)
+        return document_of(cls, answer, raw=what.raw)
+
+    # --- what happens -------------------------------------------------------------------------------------------------
+
+    def ended(self, request: bytes) -> None:
+        """A call has its reply, or is a dead letter."""
+        self._failing.pop(request, None)
+        if self._turn_log is None:
+            self._ended += 1
+            self._unsaved[request] = self._ended
+        elif len(self._logged) < ANSWERED_CALLS_MAX or request in self._logged:
+            self._logged[request] = self._cut, self._turn_log.position + 1
+        self._wake((request,))
+
+    def failing(self, request: bytes, reason: str) -> None:
+        """An attempt at a call has failed."""
+        self._failing[request] = reason
+        if len(self._failing) > REPLIES_MAX:
+            del self._failing[next(iter(self._failing))]
+
+    def look_again(self, agent: str) -> None:
+        """An agent does not wake any more."""
+        self._wake(self._waking.pop(agent, ()))
+
+    def forgotten(self, host: AgentHost, dropped: Iterable[bytes], *, awaited_only: bool = False) -> None:
+        """An agent ends, and these calls with it. Callers get some time to fetch its last replies."""
+        answers = () if host.replies is None else host.replies.newest()
+        outcomes = {
+            each.request: _outcome(host.id, each)
+            for each in answers
+            if not awaited_only or each.request in self._waiting
+        }
+        outcomes |= {each: Outcome(FAILED, reason=failure_sentence(host.id, each, FORGOTTEN)) for each in dropped}
+        until = self._core.clock.now() + FORGOTTEN_REPLY_NS
+        self._expire()
+        self._left.update(
+            (request, _Left(host.id, type(host.agent), each, until)) for request, each in outcomes.items()
+        )
+        self.look_again(host.id)
+
+    def _left_of(self, request: bytes) -> _Left | None:
+        self._expire()
+        return self._left.get(request)
+
+    def _expire(self) -> None:
+        while self._left:
+            request, oldest = next(iter(self._left.items()))
+            fits = len(self._left) <= REPLIES_MAX and self._left_bytes - oldest.size <= REPLIES_BYTES_MAX
+            if request in self._waiting or (fits and oldest.until > self._core.clock.now()):
+                return
+            self._left_bytes -= oldest.size
+            del self._left[request]
+
+    def entered(self, effect: EnterTopology) -> None:
+        if effect.first:
+            self._cut, ancestry = self._core.machine.newest_epoch, self._core.machine.ancestry
+            self.after_recover = ancestry is not None and ancestry.replies_unknown
+            self.added(self._core.roster.hosts)
+        self._running = True
+        self._waking.clear()
+        self._wake(self._waiting)
+
+    def added(self, hosts: Sequence[AgentHost]) -> None:
+        if self.after_recover:
+            self.delivered([each for host in hosts for each in host.unhandled()])
+
+    def delivered(self, deliveries: Iterable[Delivery]) -> None:
+        """Name the calls among these messages that were taken before `cleancut recover`, since they may have been answered."""
+        core, had = self._core, len(self._again)
+        for message, _ in deliveries:
+            is_old = message.source == OUTSIDE and message.is_call and message.taken_in < core.machine.incarnation
+            if is_old and len(self._again) < ANSWERED_CALLS_MAX:
+                call = AnsweredCall(core.id, 0, message.taken_in, 0, message.target, message.origin)
+                self._again.setdefault(message.id, call)
+        if self._named == had < len(self._again):
+            asyncio.get_running_loop().call_soon(self._name_undone)
+
+    def _name_undone(self) -> None:
+        calls, self._named = list(self._again.values())[self._named :], len(self._again)
+        self.answered.add_undone(calls, self._core.clock.now())
+        for line in undone_lines(calls):
+            log.warning("%s", line)
+
+    def cut(self, epoch: int) -> None:
+        self._cuts[epoch], self._ask_at = self._ended, 0.0
+        self._cut = epoch
+
+    def committed(self, epoch: int) -> None:
+        self._expire()
+        saved = self._cuts.pop(epoch, 0)
+        self._wake(self._unsaved)
+        self._unsaved = {request: number for request, number in self._unsaved.items() if number > saved}
+        self._logged = {request: logged for request, logged in self._logged.items() if logged[0] >= epoch}
+        self._settle(epoch)
+
+    def _settle(self, committed: int) -> None:
+        if (ancestry := self._core.machine.ancestry) is not None:
+            for line in undone_lines(self.answered.settle(ancestry, committed, self._core.clock.now())):
+                log.warning("%s", line)
+
+    def alerts(self) -> list[Alert]:
+        return self.answered.alerts(self._core.clock.now())
+
+    def dropped(self, epoch: int) -> None:
+        self._cuts.pop(epoch, None)
+
+    def halt(self) -> None:
+        self._running = self.after_recover = False
+        self._halts += 1
+        self._unsaved.clear()
+        self._retried.clear()
+        self._left.clear()
+        self._left_bytes = 0
+        self._cuts.clear()
+        self._logged.clear()
+        self._settle(0)
+
+    def stop(self) -> None:
+        self._wake(self._waiting)
+
+    def _wake(self, requests: Iterable[bytes]) -> None:
+        for request in requests:
+            for news in self._waiting.get(request, ()):
+                news.set()
+
+
+def _outcome(agent: str, answer: Answer) -> Outcome:
+    if answer.reason == CANCELLED:
+        return Outcome(CANCELLED, reason=failure_sentence(agent, answer.request, CANCELLED))
+    if answer.reason.startswith(LEFT_OUT):
+        return Outcome(CANCELLED, reason=f"the call of {agent} was {answer.reason}")
+    return Outcome(ANSWERED, answer)
+
+
+def _waits_at(host: AgentHost, request: bytes) -> bool:
+    return any(message.id == request and message.is_call for message, _ in host.unhandled())
+
+
+class StoredReplies:
+    def __init__(self, core: Core, sleepers: Sleepers, store: ObjectStore) -> None:
+        self._core = core
+        self._sleepers = sleepers
+        self._store = store
+        self._unread = sleepers.unread_replies
+        self._agents: dict[bytes, str] = {}
+        """By request, as long as its token is remembered."""
+        self._task: asyncio.Task[None] | None = None
+
+    def agent_of(self, request: bytes) -> str | None:
+        """The agent that had this reply. "": no sleeping one has it. None: not all are read."""
+        return self._agents.get(request) or (None if self._unread or self._task or self._unread_files() else "")
+
+    async def read(self, seconds: float) -> None:
+        """Read what is not known yet. That goes on when the time is over."""
+        if self._task is None:
+            self._task = self._core.tasks.spawn(self._read(), name="read the replies of sleeping agents")
+        await asyncio.wait({self._task}, timeout=seconds)
+
+    async def _read(self) -> None:
+        reader = ChunkReader(self._store)
+        failed: list[str] = []
+        while self._unread:
+            agents = [self._unread.popitem()[0] for _ in range(min(_BATCH, len(self._unread)))]
+            records = [self._sleepers.record(agent) for agent in agents if agent in self._sleepers.asleep]
+            try:
+                self._agents |= self._remembered(await in_thread(_requests, records, reader))
+            except SnapshotError as error:
+                log.warning("the replies of sleeping agents cannot be read: %s", error)
+                failed += agents
+        self._unread.update(dict.fromkeys(failed))
+        for view in self._unread_files():
+            try:
+                await self._read_file(view, reader)
+            except SnapshotError as error:
+                log.warning("the replies of sleeping agents cannot be read: %s", error)
+        self._agents, self._task = self._remembered(self._agents), None
+
+    def _unread_files(self) -> list[View]:
+        return [view for view in self._sleepers.asleep.filed.views if local(view).unread_replies]
+
+    async def _read_file(self, view: View, reader: ChunkReader) -> None:
+        found = self._sleepers.asleep.filed.records_in(view)
+        while batch := list(islice(found, _BATCH)):
+            records = [record for record in batch if record is not None and record.replies]
+            self._agents |= self._remembered(await in_thread(_requests, records, reader))
+        local(view).unread_replies = False
+
+    def _remembered(self, agents: dict[bytes, str]) -> dict[bytes, str]:
+        inputs = self._core.machine.inputs
+        return {request: agent for request, agent in agents.items() if inputs.digest(request) is not None}
+
+
+def _requests(records: list[AgentSnapshot], reader: ChunkReader) -> dict[bytes, str]:
+    return {
+        answer.request: record.id
+        for record in records
+        for ref in record.replies
+        for answer in decode_replies(reader.read(ref), f"replies of {record.id}")
+    }

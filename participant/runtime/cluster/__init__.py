@@ -1,0 +1,1 @@
+"""Cluster membership: hosting and moving agents, and serving the leader and operators."""

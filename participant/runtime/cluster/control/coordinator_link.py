@@ -1,0 +1,255 @@
+"""Connects a participant's machine with the coordinators: orders and reports, outside input, operators' requests."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from participant.events import EpochPartFailed, Lost
+from participant.machine.events import ControlArrived
+from protocol.control.messages import (
+    AskRule,
+    CatalogsChanged,
+    Consult,
+    Coordinators,
+    EpochCommitted,
+    EpochFailed,
+    GapsChanged,
+    Ingest,
+    Inspect,
+    LeaseRenewed,
+    Left,
+    LocalReport,
+    OutputsCleared,
+    Register,
+    Registered,
+    Revoked,
+    StandIn,
+    StartEpoch,
+)
+from protocol.errors import RecoveryError, Refused
+from protocol.system.failpoints import fp
+from protocol.version import __version__
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from participant.config import ParticipantConfig
+    from participant.machine.events import SendControl
+    from participant.runtime.api.ingress.input_log import InputLog
+    from participant.runtime.cluster.control.activity import ActivityReporter
+    from participant.runtime.cluster.control.heartbeats import Heartbeats
+    from participant.runtime.cluster.control.requests import Requests
+    from participant.runtime.cluster.control.retention import Retention
+    from participant.runtime.cluster.hosting.departure import Departure
+    from participant.runtime.execution.history import Recorder
+    from participant.runtime.execution.outputs import OutputDelivery
+    from participant.runtime.execution.steps.gaps import GapWatch
+    from participant.runtime.execution.turn_log.log import TurnLog
+    from participant.runtime.execution.turns.held_messages import HeldMessages
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.event_stream import EventStream
+    from participant.runtime.shared.lease import LeaseKeeper
+    from participant.runtime.shared.program import Program
+    from participant.runtime.shared.resources import Resources
+    from protocol.control.messages import FromCoordinator, Heartbeat
+    from protocol.errors import SnapshotError
+
+log = logging.getLogger("cleancut.participant")
+
+
+class CoordinatorLink:
+    """The `ControlListener` of one participant."""
+
+    def __init__(
+        self,
+        core: Core,
+        *,
+        config: ParticipantConfig,
+        program: Program,
+        heartbeats: Heartbeats,
+        requests: Requests,
+        retention: Retention,
+        activity: ActivityReporter,
+        history: Recorder,
+        lease: LeaseKeeper,
+        departure: Departure,
+        output_delivery: OutputDelivery,
+        input_log: InputLog | None,
+        held_messages: HeldMessages,
+        gaps: GapWatch | None,
+        turn_log: TurnLog | None,
+        events: EventStream,
+        resources: Resources,
+        boot_id: str,
+    ) -> None:
+        self._core = core
+        self._config = config
+        self._program = program
+        self._heartbeats = heartbeats
+        self._requests = requests
+        self._retention = retention
+        self._activity = activity
+        self._history = history
+        self._lease = lease
+        self._departure = departure
+        self._output_delivery = output_delivery
+        self._rules = {}
+        if program.rules:
+            from participant.runtime.cluster.control.rules import RuleHost
+
+            self._rules = {
+                rule.name: RuleHost(core, rule, program.registry, resources.store, resources.control)
+                for rule in program.rules
+            }
+        self._input_log = input_log
+        self._held_messages = held_messages
+        self._gaps = gaps
+        self._turn_log = turn_log
+        self._events = events
+        self._control = resources.control
+        self._wire = resources.wire
+        self._dry_run = resources.dry_run
+        self._boot_id = boot_id
+        self._shared_log = resources.shared_log
+        self.other_durability: Callable[[], None] | None = None
+        """Called in place of the end, if the cluster has the other durability."""
+        self.stand_in: Callable[[StandIn], None] = lambda _: None
+        """Carries out such an order. Only a participant with a shared log gets one."""
+
+    # --- to them ------------------------------------------------------------------------------------------------------
+
+    def send(self, effect: SendControl) -> None:
+        """Send a message, as the machine orders."""
+        message = effect.message
+        if isinstance(message, LocalReport):
+            fp("report.before_send")
+            message = msgspec.structs.replace(message, base=self._retention.base)
+        self._control.send(message)
+        if isinstance(message, EpochFailed):
+            self._events.tell(EpochPartFailed(epoch=message.epoch, phase=message.phase, cause=message.cause))
+
+    def register_message(self) -> Register:
+        """The message with which this participant registers.
+
+        Raises:
+            RecoveryError: It must not register. There is a log, and registering without it would give the log up.
+        """
+        core = self._core
+        config, machine, program = self._config, core.machine, self._program
+        if self._turn_log is not None and not machine.session and self._turn_log.overtaken:
+            error = RecoveryError(f"{core.id}: another process has begun a log of turns here meanwhile; start again")
+            core.end(error)
+            raise error
+        unfit = None if self._turn_log is None or machine.session else self._turn_log.unfit
+        if self._shared_log is not None and not machine.session and (machine.resumption or unfit):
+            # A stand-in may have gone on meanwhile. What this process has read would then cost a rollback, or its input.
+            self._shared_log.check()
+        return Register(
+            cluster=config.cluster,
+            participant=core.id,
+            boot_id=self._boot_id,
+            build=__version__,
+            address=self._wire.address,
+            agents=program.declared,
+            agent_versions=_versions(program),
+            targets=None if config.targets is None else tuple(config.targets),
+            session=machine.session,
+            incarnation=machine.entered,
+            kinds=tuple(sorted(program.factories)),
+            hosts=program.hosted,
+            dry_run=self._dry_run,
+            durability=config.durability,
+            written=machine.found,
+            resumes=machine.resumption if not machine.session else None,
+            unfit=unfit,
+            shared_log=self._shared_log is not None,
+            stands_in=program.stands_in,
+            catalog=program.versions.catalog,
+            rules={rule.name: rule.otherwise == "hold" for rule in program.rules},
+        )
+
+    def heartbeat_message(self) -> Heartbeat | None:
+        return self._heartbeats.message()
+
+    # --- from them ----------------------------------------------------------------------------------------------------
+
+    def control_received(self, message: FromCoordinator) -> None:
+        """Handle a message: an answer or order, outside input, or a request of an operator."""
+        core = self._core
+        assert not isinstance(message, Coordinators), "the connection keeps those for itself"
+        if isinstance(message, Ingest | Inspect | Consult):
+            if message.session == core.machine.session and not core.lifetime.closed:
+                self._requests.serve(message)
+            return
+        if isinstance(message, StandIn):
+            if message.session == core.machine.session and not core.lifetime.ended.is_set():
+                self.stand_in(message)
+            return
+        if isinstance(message, Registered | GapsChanged) and self._gaps and message.term >= core.machine.term:
+            self._gaps.told(message.gaps)
+        if isinstance(message, Registered | CatalogsChanged) and message.term >= core.machine.term:
+            self._held_messages.update(message.catalogs)
+        if isinstance(message, GapsChanged | CatalogsChanged):
+            return
+        if isinstance(message, AskRule | OutputsCleared):
+            if (message.term, message.session) == (core.machine.term, core.machine.session):
+                if isinstance(message, OutputsCleared):
+                    self._output_delivery.cleared(message.clearance)
+                elif message.rule in self._rules:
+                    self._rules[message.rule].ask(message)
+            return
+        if isinstance(message, Revoked):
+            self._lease.guard.told(message)
+            return
+        if (
+            isinstance(message, EpochCommitted)
+            and message.session == core.machine.session
+            and self._input_log is not None
+        ):
+            self._input_log.keeps(message.kept, message.horizon)
+        self._departure.alone_since = None
+        core.feed(ControlArrived(message=message))
+        if isinstance(message, EpochCommitted) and not core.lifetime.closed:
+            self._retention.told(message)
+        if (
+            isinstance(message, Registered | StartEpoch | LeaseRenewed)
+            and (message.term, message.session) == (core.machine.term, core.machine.session)
+            and not core.lifetime.closed
+        ):
+            if isinstance(message, Registered):
+                self._output_delivery.cleared(message.clearance)
+            if not isinstance(message, StartEpoch):
+                self._lease.told(message)
+            if not isinstance(message, LeaseRenewed):
+                self._activity.watch(message.triggers)
+                self._history.switch(on=message.history)
+
+    def control_disconnected(self, reason: str) -> None:
+        """The connection is lost. It comes back by itself."""
+        self._departure.alone_since = self._core.clock.now()
+        self._lease.lease.disconnected()
+        self._requests.disconnected()
+        log.info("connection to the coordinators lost: %s", reason)
+        self._events.tell(Lost(reason=reason))
+
+    def control_ended(self, error: SnapshotError) -> None:
+        """The connection has ended for good."""
+        core = self._core
+        if isinstance(error, Refused) and error.code == "left":
+            core.feed(ControlArrived(message=Left(term=core.machine.term, session=core.machine.session)))
+        elif isinstance(error, Refused) and error.code == "unfit":
+            core.end(RecoveryError(str(error)))
+        elif isinstance(error, Refused) and error.code == "durability" and self.other_durability is not None:
+            self.other_durability()
+        elif not self._departure.over:
+            core.end(error)
+
+
+def _versions(program: Program) -> dict[str, int]:
+    """See `Register.agent_versions`."""
+    raised = (cls for cls in program.classes if cls.state_version > 1)
+    declared = {agent.id.partition("/")[0]: agent.state_version for agent in program.agents}
+    return {kind: cls.state_version for cls in raised for kind in cls.__cleancut_kinds__} | declared

@@ -1,0 +1,90 @@
+"""Makes a participant's heartbeats. Each renews the lease, and tells the leader who waits and what is wrong."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from participant.runtime.cluster.operators.answers import OperatorAnswers
+from protocol.limits import WAITING_LISTED_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from participant.runtime.api.ingress.replies import Replies
+    from participant.runtime.cluster.control.retention import Retention
+    from participant.runtime.cluster.hosting.folder_check import FolderCheck
+    from participant.runtime.cluster.hosting.scrubber import Scrubber
+    from participant.runtime.execution.sleep.sleeping_turns import SleepingTurns
+    from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from participant.runtime.network.connection.client import Control
+    from participant.runtime.shared.alerts import AlertCollector
+    from participant.runtime.shared.core import Core
+    from protocol.control.alerts import Restart
+    from protocol.control.messages import Heartbeat
+
+
+class Heartbeats:
+    def __init__(
+        self,
+        core: Core,
+        *,
+        folder_check: FolderCheck | None,
+        control: Control,
+        scheduler: TurnScheduler,
+        sleeping: SleepingTurns,
+        alerts: AlertCollector,
+        scrubber: Scrubber,
+        retention: Retention,
+        replies: Replies,
+        restart: Callable[[], Restart] | None,
+    ) -> None:
+        self._core = core
+        self._folder_check = folder_check
+        self._ending = False
+        self._control = control
+        self._scheduler = scheduler
+        self._sleeping = sleeping
+        self._alerts = alerts
+        self._scrubber = scrubber
+        self._retention = retention
+        self._replies = replies
+        self._restart = restart
+
+    def message(self) -> Heartbeat | None:
+        """The message that renews the lease; None: there is no lease."""
+        if self._core.lifetime.closed:
+            return None
+        for progress in self._core.machine.still_recording():
+            self._control.send(progress)
+        self._scrubber.look()
+        beat = self._core.machine.heartbeat()
+        listed, count, questions = OperatorAnswers.waiting(self._scheduler.troubled(), WAITING_LISTED_MAX)
+        if beat is None:
+            return None
+        questions += self._sleeping.count()
+        alerts = self._alerts.collect()
+        if self._folder_check is not None:
+            beat = msgspec.structs.replace(beat, written=self._folder_check.written())
+        if self._core.roster.save_outside_edits is not None:
+            beat = msgspec.structs.replace(beat, workspaces=True)
+        if self._ending:
+            beat = msgspec.structs.replace(beat, ending=True)
+        if self._restart is not None:
+            restart = msgspec.structs.replace(self._restart(), answered=len(self._replies.answered.unsaved))
+            beat = msgspec.structs.replace(beat, restart=restart)
+        return msgspec.structs.replace(
+            beat, waiting=listed, waiting_count=count, questions=questions, alerts=alerts, base=self._retention.base
+        )
+
+    def say_ending(self) -> None:
+        """Report at once, and from now on, that a signal has come. The coordinators may have got one, too."""
+        self._ending = True
+        self.say_who_waits()
+
+    def say_who_waits(self) -> None:
+        """Report at once which agents wait for people. The next heartbeat may come much later."""
+        beat = self.message()
+        if beat is not None:
+            self._control.send(beat)

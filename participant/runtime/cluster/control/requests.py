@@ -1,0 +1,108 @@
+"""Answers what the coordinators ask of a participant: to take input, to inspect an epoch, to serve an operator."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from protocol.control.messages import Consult, Ingest, Inspect, Inspected
+from protocol.control.operator_requests import (
+    AnswerQuestion,
+    DecideLetters,
+    ForgetAgent,
+    ReadReply,
+    ReadStreams,
+    ResumeAgent,
+    SettleEffect,
+)
+from protocol.errors import SnapshotError
+from protocol.restore.plan import LaterInputs
+
+if TYPE_CHECKING:
+    from participant.runtime.api.ingress.input_gate import InputGate
+    from participant.runtime.api.ingress.replies import Replies
+    from participant.runtime.api.ingress.streams import Streams
+    from participant.runtime.cluster.control.heartbeats import Heartbeats
+    from participant.runtime.cluster.operators.answers import OperatorAnswers
+    from participant.runtime.cluster.operators.inspection import Inspection
+    from participant.runtime.network.connection.client import Control
+    from participant.runtime.shared.core import Core
+    from protocol.control.messages import Consulted, Ingested
+
+
+class Requests:
+    def __init__(
+        self,
+        core: Core,
+        *,
+        control: Control,
+        gate: InputGate,
+        inspection: Inspection,
+        replies: Replies,
+        streams: Streams,
+        operator_answers: OperatorAnswers,
+        heartbeats: Heartbeats,
+    ) -> None:
+        self._core = core
+        self._control = control
+        self._gate = gate
+        self._inspection = inspection
+        self._replies = replies
+        self._streams = streams
+        self._operator_answers = operator_answers
+        self._heartbeats = heartbeats
+        self._connection = 0
+        """Counts the connections that were lost."""
+
+    def serve(self, asked: Ingest | Inspect | Consult) -> None:
+        """Answer in a task, since each answer may wait for a disk or the store."""
+        spawn, connection = self._core.tasks.spawn, self._connection
+        if isinstance(asked, Ingest):
+            spawn(self._take_input(asked, connection), name="input of the coordinators' API")
+        elif isinstance(asked, Inspect):
+            spawn(self._inspect(asked, connection), name="inspection")
+        else:
+            spawn(self._consult(asked, connection), name="an operator's look or word")
+
+    def disconnected(self) -> None:
+        """The connection is lost. Its requests are still carried out, and get no answer."""
+        self._connection += 1
+
+    def _send(self, answer: Ingested | Inspected | Consulted, connection: int) -> None:
+        # Each coordinator numbers its requests by itself. The next one would take this for the answer to one of its own.
+        if connection == self._connection:
+            self._control.send(answer)
+
+    async def _take_input(self, asked: Ingest, connection: int) -> None:
+        answer = await self._gate.take_asked(asked)
+        if answer is not None:
+            self._send(answer, connection)
+
+    async def _inspect(self, asked: Inspect, connection: int) -> None:
+        if asked.left_out is not None:
+            inputs: LaterInputs | str
+            try:
+                log = self._gate.log
+                inputs = LaterInputs() if log is None else await log.later(asked.epoch, asked.left_out)
+            except SnapshotError as error:
+                inputs = str(error)
+            self._send(Inspected(session=asked.session, request=asked.request, inputs=inputs), connection)
+            return
+        answer = await self._inspection.inspect(asked)
+        missing = "" if self._gate.log is None else await self._gate.log.missing(asked.epoch)
+        if missing:
+            answer = msgspec.structs.replace(answer, notes=(*answer.notes, missing))
+        self._send(answer, connection)
+
+    async def _consult(self, asked: Consult, connection: int) -> None:
+        if isinstance(asked.what, ReadReply):
+            self._send(await self._replies.read(asked, asked.what), connection)
+            return
+        if isinstance(asked.what, ReadStreams):
+            self._send(await self._streams.serve(asked, asked.what), connection)
+            return
+        answer = await self._operator_answers.answer(asked)
+        if isinstance(asked.what, SettleEffect | AnswerQuestion | DecideLetters | ResumeAgent | ForgetAgent):
+            self._heartbeats.say_who_waits()
+        self._send(answer, connection)

@@ -1,0 +1,77 @@
+"""Asks the program's rules about the epochs that the leader names. Each rule has a thread, so one that hangs holds up no other."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING
+
+from participant.agents.messaging.messages import MessageRegistry
+from participant.rules.rule import Judge, Verdict
+from participant.runtime.base.threads import SerialThread
+from protocol.control.alerts import one_line
+from protocol.control.messages import RuleAnswered
+from protocol.control.rules import HELD, UNKNOWN
+
+if TYPE_CHECKING:
+    from participant.rules.rule import Rule
+    from participant.runtime.network.connection.client import Control
+    from participant.runtime.shared.core import Core
+    from protocol.control.messages import AskRule
+    from protocol.ports import ObjectStore
+
+log = logging.getLogger("cleancut.participant.rules")
+
+
+class RuleHost:
+    """Answers for one rule."""
+
+    def __init__(self, core: Core, rule: Rule, registry: MessageRegistry, store: ObjectStore, control: Control) -> None:
+        self._core, self._rule, self._control = core, rule, control
+        own = MessageRegistry(registry.types())  # the other one belongs to the event loop
+        own.sent = registry.sent
+        self._judge = Judge(rule, store, own)
+        self._asked: asyncio.Queue[AskRule] = asyncio.Queue(1)
+        self._logged: tuple[str, str] = HELD, ""
+        core.tasks.spawn(self._serve(), name=f"rule {rule.name}")
+
+    def ask(self, asked: AskRule) -> None:
+        """Answer soon. Only the newest question counts."""
+        if self._asked.full():
+            self._asked.get_nowait()
+        self._asked.put_nowait(asked)
+
+    async def _serve(self) -> None:
+        rule, thread = self._rule, SerialThread(f"rule-{self._rule.name}")
+        work: asyncio.Future[Verdict] | None = None
+        began, seconds = 0, rule.timeout_ns / 1e9
+        try:
+            while True:
+                asked, verdict = await self._asked.get(), None
+                if work is None or work.done():
+                    began = asked.epoch
+                    work = asyncio.get_running_loop().run_in_executor(
+                        thread, self._judge.verdict, began, asked.manifest
+                    )
+                    if (await asyncio.wait([work], timeout=seconds))[0]:
+                        verdict = work.result()
+                if verdict is None:
+                    says = f"it has not ended within {seconds:g} s, and is still at epoch {began}"
+                    verdict = Verdict(rule.name, asked.epoch, UNKNOWN, says)
+                self._tell(asked, verdict)
+        finally:
+            thread.shutdown(wait=False)
+
+    def _tell(self, asked: AskRule, verdict: Verdict) -> None:
+        name, says, slow = verdict.rule, one_line(verdict.says), self._judge.series.slow
+        error = self._judge.error
+        if verdict.state != self._logged[0]:
+            level = logging.INFO if verdict else logging.WARNING
+            log.log(level, "rule %s: %s in epoch %d. %s", name, verdict.state, verdict.epoch, says, exc_info=error)
+        if slow and not self._logged[1]:
+            log.warning("a sum of rule %s reads all agents in each epoch: %s", name, slow)
+        self._logged = verdict.state, slow or self._logged[1]
+        if not self._core.lifetime.closed:
+            self._control.send(
+                RuleAnswered(session=asked.session, rule=name, epoch=asked.epoch, state=verdict.state, says=says)
+            )

@@ -1,0 +1,352 @@
+"""Lets a participant leave in order: brings its agents to rest, then has the machine hand them over.
+
+Work that is not finished in time is not lost. The last epoch holds it, and it goes on where the agents do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import nullcontext, suppress
+from typing import TYPE_CHECKING, Final
+
+from participant.agents.steps.drain import deadlines
+from participant.effects.reach import is_shared
+from participant.machine.events import EpochWanted, LeaveRequested, SuspendRequested
+from participant.runtime.execution.steps.gate import Drain
+from protocol.shards import NO_SHARDS, Shards
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping
+    from contextlib import AbstractContextManager
+
+    from participant.machine.events import EndSuspended
+    from participant.runtime.api.ingress.input_gate import InputGate
+    from participant.runtime.execution.outputs import OutputDelivery
+    from participant.runtime.execution.sleep.sleepers import Sleepers
+    from participant.runtime.execution.steps.runner import StepRunner
+    from participant.runtime.execution.turn_log.log import TurnLog
+    from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.program import Program
+
+log = logging.getLogger("cleancut.participant")
+
+_FOLLOW_UP_SECONDS: Final = 1.0
+"""Messages that come after the call are handled for so long. Under load they never end."""
+_PASS_ON_SECONDS: Final = 20.0
+"""A stand-in takes at most so long to put many agents to sleep."""
+_ALONE_NS: Final = 5 * 10**9
+"""A process that ends waits so long for coordinators that do not answer. An election or a restart takes less."""
+_LOOK_SECONDS: Final = 0.1
+"""A turn that begins to wait for an answer wakes nobody, so conditions are also looked at this often."""
+
+
+class Departure:
+    """The orderly end of one participant."""
+
+    def __init__(
+        self,
+        core: Core,
+        *,
+        program: Program,
+        scheduler: TurnScheduler,
+        sleepers: Sleepers,
+        gate: InputGate,
+        output_delivery: OutputDelivery,
+        steps: StepRunner | None,
+        turn_log: TurnLog | None,
+        drained: Callable[[], Awaitable[None]],
+        left: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._core = core
+        self._program = program
+        self._scheduler = scheduler
+        self._sleepers = sleepers
+        self._gate = gate
+        self._output_delivery = output_delivery
+        self._steps = steps
+        self._turn_log = turn_log
+        self._drained = drained
+        """Waits until no message is left to handle, and all outputs have reached their sinks."""
+        self._left = left
+        self._news = asyncio.Event()
+        self._one_caller = asyncio.Lock()
+        self.waits = False
+        """Whether `look` is of use."""
+        self.alone_since: int | None = None
+        """When the connection to the coordinators was lost; None: there is one."""
+        self._last = False
+        self._warns_of_suspended = False
+        """A program that leaves without a signal may be a script that has no next process."""
+        self._portable: dict[str, list[str]] = {}
+        """See `StepRunner.portable_entries`."""
+        self.over = False
+        """The coordinators have let the participant go."""
+
+    def look(self) -> None:
+        """Something has happened that the departure may wait for."""
+        self._news.set()
+
+    async def discard(self, *, seconds: float, drain: bool) -> None:
+        """Leave, and take the agents out of the cluster. See `Participant.leave`."""
+        core = self._core
+        async with asyncio.timeout(seconds), self._one_caller:
+            if not core.machine.suspending:
+                if drain:
+                    await self._drained()
+                core.feed(LeaveRequested())
+            await core.lifetime.wait(core.lifetime.ended)
+
+    async def hand_over(self, *, seconds: float, drain: bool, last: bool = False, lead_in: bool = True) -> None:
+        """Leave, and have the agents kept. See `Participant.leave`.
+
+        With `last` the process ends afterwards in any case. It does not wait for coordinators that have gone.
+        `lead_in` is False after a signal, so that no further step starts.
+        """
+        self._last = last
+        self._warns_of_suspended = lead_in
+        until = deadlines(asyncio.get_running_loop().time(), seconds, lead_in=lead_in)
+        step_drain = Drain(None, until, self._scheduler.calls.callees)
+        try:
+            async with asyncio.timeout(seconds), self._one_caller:
+                with self.draining(step_drain):
+                    await self._hand_over(step_drain, handle_messages=drain)
+        except TimeoutError:
+            missing = "it is no member" if self._core.machine.topology is None else "no epoch has taken its agents"
+            why = f" within {seconds:g} s: {missing}; `cleancut doctor` says why"
+            if self._in_vain():
+                self._scheduler.halt()
+                why = ", since no coordinator answers: end them after the participants, or at the same moment"
+            raise TimeoutError(
+                f"{self._core.id} has not left{why}. If it ends now, it is recovered as after a crash"
+            ) from None
+        self._core.lifetime.check()
+
+    def draining(self, drain: Drain) -> AbstractContextManager[None]:
+        """Apply a drain to the steps of this participant, if it can take any."""
+        return nullcontext() if self._steps is None else self._steps.gate.draining(drain)
+
+    async def _hand_over(self, drain: Drain, *, handle_messages: bool) -> None:
+        until = drain.until
+        machine = self._core.machine
+        self._gate.closed = self.waits = True
+        try:
+            # A rollback starts the agents again. Then they are brought to rest once more.
+            while await self._until(lambda: self._settled() and not machine.suspending):
+                incarnation = machine.incarnation
+                if handle_messages and not self._scheduler.paused:
+                    await self._handle_messages(until.messages)
+                await self._finish_steps(drain, until.steps)
+                await self._until(self._strands_no_messages, until.steps)
+                await self.save_outside_edits(None, until.outputs)
+                await self._file_agents(until.steps)
+                await self._release_outputs(until.outputs)
+                need_ledger = await self._need_ledger(until.outputs)
+                if machine.incarnation == incarnation and not self._core.lifetime.ended.is_set():
+                    self._suspend(need_ledger)
+        finally:
+            # Once the agents are suspended, the halted scheduler and the machine keep them so.
+            self._gate.closed = self._scheduler.paused = self.waits = False
+            self._core.wake()
+
+    async def pass_on(self) -> None:
+        """Leave as soon as this is a member, without a turn or an output (`participant.runtime.lifecycle.recovery_worker`)."""
+        machine, loop = self._core.machine, asyncio.get_running_loop()
+        self._gate.closed = self._scheduler.paused = self.waits = True
+        while await self._until(lambda: self._settled() and not machine.suspending):
+            incarnation, end = machine.incarnation, loop.time() + _PASS_ON_SECONDS
+            # The next host must find in the effect ledger which turns the log has lost.
+            await self._until(lambda: self._steps is None or not self._steps.busy)
+            # An epoch collects the workspace files beside this log only for agents that are awake.
+            await self._until(self._agents_with_files_are_awake, end)
+            await self._until(self._strands_no_messages, end)
+            await self._file_agents(end)
+            need_ledger = await self._need_ledger(end)
+            if machine.incarnation == incarnation and not self._core.lifetime.ended.is_set():
+                self._suspend(need_ledger)
+
+    def _strands_no_messages(self) -> bool:
+        """Whether leaving now would keep no message from a kind that the other members host.
+
+        A message for a shard that is between two hosts waits here, and is suspended along with the shards here. If
+        nobody else has their code, as after a canary, it would wait for that code too.
+        """
+        machine = self._core.machine
+        if machine.topology is None or not machine.router.unrouted:
+            return True
+        staying = [member for member in machine.topology.members if member.id != self._core.id and not member.leaving]
+        hosted = {kind for member in staying for kind in member.hosts}
+        if hosted.issuperset(machine.router.shards.kinds):
+            return True
+        return hosted.isdisjoint(message.target.partition("/")[0] for message, _ in machine.router.unrouted)
+
+    def _agents_with_files_are_awake(self) -> bool:
+        # If the class here declares no workspace, only the saved record shows that a waking agent has one.
+        return not any(host.stored and (host.files or host.stored.files) for host in self._core.roster.hosts)
+
+    def _in_vain(self) -> bool:
+        """Whether the process is to end, its turns have ended, and no epoch can be expected."""
+        since = self.alone_since
+        alone = since is not None and self._core.clock.now() - since >= _ALONE_NS
+        return self._last and alone and self._is_quiet()
+
+    def _settled(self) -> bool:
+        """Whether this is a member, and all input that it has accepted has entered."""
+        gate = self._gate
+        return self._core.machine.topology is not None and not gate.taking and not (gate.log and gate.log.busy)
+
+    def _is_quiet(self) -> bool:
+        """Whether all turns are suspended or only wait, and no step is worth waiting for."""
+        if self._scheduler.active:
+            return False
+        if self._steps is None:
+            return True
+        at_risk = self._steps.gate.agents_at_risk()
+        # A step that waits for a person is unlikely to finish within the grace period.
+        return at_risk <= self._steps.agents_asking_in_steps()
+
+    async def _finish_steps(self, drain: Drain, end: float) -> None:
+        scheduler = self._scheduler
+
+        def has_finished() -> bool:
+            # A running step may call an agent here, which needs a turn to reply.
+            if scheduler.paused and drain.awaited:
+                self._core.wake()
+            scheduler.paused = not drain.awaited
+            return self._is_quiet()
+
+        await self._until(has_finished, end)
+        scheduler.paused = True
+        drain.sealed = True
+        suspended = set() if self._steps is None else self._steps.gate.agents_suspended()
+        if suspended and self._warns_of_suspended:
+            log.warning(
+                "%s leaves with unfinished turns, which continue in the next process (%d, such as that of %s). "
+                "To finish them here, await wait_idle() first",
+                self._core.id,
+                len(suspended),
+                min(suspended),
+            )
+
+    async def _handle_messages(self, end: float) -> None:
+        scheduler = self._scheduler
+        goal = scheduler.turns + sum(len(host.mailbox) for host in self._core.roster.hosts)
+        soon = asyncio.get_running_loop().time() + _FOLLOW_UP_SECONDS
+        await self._until(lambda: not scheduler.active or scheduler.turns >= goal, end)
+        await self._until(lambda: not scheduler.active, min(soon, end))
+
+    async def save_outside_edits(self, shards: Shards | None, end: float) -> None:
+        """Save what people have changed in the workspaces of these shards, or of all, so that it moves with them."""
+        if (save := self._core.roster.save_outside_edits) is not None:
+            try:
+                async with asyncio.timeout_at(end):
+                    await save(shards)
+            except TimeoutError:
+                log.warning("%s had no time to save all outside edits; they stay in its folders", self._core.id)
+
+    async def _file_agents(self, end: float) -> None:
+        if self._sleepers.crowded:
+            filing = self._core.tasks.spawn(self._sleepers.file_all(), name="put idle agents to sleep")
+            filing.add_done_callback(lambda _: self.look())
+            try:
+                await self._until(filing.done, end)
+            finally:
+                filing.cancel()
+
+    async def _release_outputs(self, end: float) -> None:
+        """Outputs would otherwise wait until their agents have a host again."""
+        outputs = self._output_delivery
+        if outputs.waiting and self._turn_log is None:
+            self._core.feed(
+                EpochWanted(reason=f"{self._core.id} leaves, and {outputs.waiting} outputs are to be released")
+            )
+        await self._until(lambda: not outputs.waiting or outputs.withheld, end)
+
+    async def _need_ledger(self, end: float) -> tuple[str, ...] | None:
+        """See `SuspendedPart.need_ledger`. Without it, each step at a host with another ledger would be in doubt."""
+        self._portable = {}
+        steps, ancestry = self._steps, self._core.machine.ancestry
+        if steps is None or is_shared(steps.extras.ledger_name) or ancestry is None or ancestry.named:
+            return None
+        if not await self._until(lambda: not steps.busy, end):
+            return None
+        portable = await steps.portable_entries()
+        needing = await self.agents_in_ledger(portable)
+        self._portable = {agent: portable[agent] for agent in sorted(portable.keys() - needing)}
+        return needing
+
+    @property
+    def has_own_ledger(self) -> bool:
+        """Whether the steps here are in an effect ledger that other participants cannot ask."""
+        name = "" if self._steps is None else self._steps.extras.ledger_name
+        return bool(name) and not is_shared(name)
+
+    async def agents_in_ledger(self, portable: Mapping[str, list[str]]) -> tuple[str, ...]:
+        """Agents that may still ask the effect ledger here for a step, if they begin no further turn.
+
+        Args:
+            portable: For agents that can start no further step, see `StepRunner.portable_entries`.
+        """
+        steps = self._steps
+        assert steps is not None, "there is an effect ledger"
+        hosts = self._core.roster.hosts
+        agents = await steps.agents_with_undone()
+        # Only turns that run now can add entries while the ledger is read.
+        agents.update(host.id for host in hosts if host.turn is not None)
+        agents.difference_update(portable)
+        ignored = {token for tokens in portable.values() for token in tokens}
+        agents.update(await steps.search(lambda view: view.unspent_agents(ignored)))
+        agents.update(host.id for host in hosts if host.letters or (host.id in portable and host.questions))
+        return tuple(sorted(agents))
+
+    def _suspend(self, need_ledger: tuple[str, ...] | None) -> None:
+        if self._scheduler.active:
+            running = [host.id for host in self._core.roster.hosts if host.turn is not None]
+            log.warning(
+                "%s leaves, and %d turns have not ended (%s). They run again from their start; a longer timeout lets them end",
+                self._core.id,
+                len(running),
+                ", ".join(running[:5]),
+            )
+        self._scheduler.halt()
+        if self._steps is not None:
+            self._steps.stay(())
+            self._steps.close_entries(self._portable)
+        bound = Shards.all_of(self._program.hosted) if self.has_own_ledger else NO_SHARDS
+        if bound and need_ledger is not None:
+            bound &= Shards.around(need_ledger)
+        self._core.feed(SuspendRequested(need_ledger=need_ledger, bound=bound))
+
+    async def _until(self, condition: Callable[[], bool], end: float = float("inf")) -> bool:
+        """Wait for a condition. Returns False if the loop's time has reached `end` before, or the participant has ended.
+
+        Raises:
+            TimeoutError: All waiting is in vain.
+        """
+        loop = asyncio.get_running_loop()
+        while not self._core.lifetime.ended.is_set():
+            if condition():
+                return True
+            if self._in_vain():
+                raise TimeoutError
+            if loop.time() >= end:
+                break
+            self._news.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_LOOK_SECONDS):
+                    await self._news.wait()
+        return False
+
+    def end(self, _effect: EndSuspended) -> None:
+        """The coordinators have answered, so the participant ends."""
+        self.over = True
+        self._core.tasks.spawn(self._end(), name="end in order")
+
+    async def _end(self) -> None:
+        if self._turn_log is not None:
+            await self._turn_log.left()
+        # The log of a participant without agents may have input that no host has taken yet.
+        if not self._program.agentless:
+            await self._left()
+        self._core.end(None)

@@ -1,0 +1,147 @@
+"""Finds out whether a process has the folder of the one before it, an empty one, or an older copy, such as a backup.
+
+Two things give an older copy away: it does not list the last process (`participant.runtime.persistence.disk.processes`), or it has less
+than that process has written (`protocol.control.written`). Its effect ledger then gets another name. So no agent takes
+it for the ledger that has all its steps (`participant.effects.reach`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Final
+
+from participant.runtime.base.part import Part
+from participant.runtime.persistence.disk.processes import NOTED, FolderProcesses
+from protocol.control.alerts import LOST_INPUT, Alert
+from protocol.control.written import NOTHING_WRITTEN, Written
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from participant.runtime.api.ingress.input_log import InputLog
+    from participant.runtime.persistence.disk.folder import LocalFolder
+    from participant.runtime.persistence.disk.log import LogPart
+    from participant.runtime.persistence.ledgers.backend_extras import BackendExtras
+    from participant.runtime.shared.core import Core
+
+log = logging.getLogger("cleancut.participant")
+
+_NOT_READ: Final = 2**63 - 1
+_ALERT_NS: Final = 86_400 * 10**9
+
+
+class FolderCheck(Part):
+    """The check of one process.
+
+    Args:
+        core: See `Core`.
+        folder: The participant's own folder.
+        steps: The steps in its log.
+        input_log: The log in it that has the cuts.
+        effects: The effect ledger; None: there is none.
+        boot_id: Hex digits that name this process.
+        say_alerts: Sends a heartbeat at once.
+    """
+
+    def __init__(
+        self,
+        core: Core,
+        folder: LocalFolder,
+        steps: LogPart,
+        *,
+        input_log: InputLog,
+        effects: BackendExtras | None,
+        boot_id: str,
+        say_alerts: Callable[[], None],
+    ) -> None:
+        self._core = core
+        self._folder = folder
+        self._in_database = getattr(folder, "in_database", False)  # a simulated folder does not say
+        self._steps = steps
+        self._input_log = input_log
+        self._effects = effects
+        self._say_alerts = say_alerts
+        self.processes = FolderProcesses(folder, boot_id) if boot_id.endswith(NOTED) else None
+        self._checking = asyncio.Lock()
+        self._checked = False
+        self._alert = "", 0
+        """What is lost, and until when that is told."""
+
+    def read(self) -> Written:
+        """What the folder holds, once the input log is open. Blocks.
+
+        Raises:
+            StoreError: The system's error.
+        """
+        life, input_log = self._folder.highest(), self._input_log
+        if life is None:
+            return NOTHING_WRITTEN
+        session = life.session
+        if session == self._core.machine.session:  # an operator's request has opened the effect ledger already
+            session = self._core.machine.found.session
+        # Damage is no sign of a copy, and the ledger names it when it is opened.
+        effects = _NOT_READ if self._steps.extent.damaged else self._steps.extent.next - 1
+        return Written(session=session, epoch=input_log.newest_cut, inputs=input_log.durable, effects=effects)
+
+    def written(self) -> Written:
+        """What this process has made durable, for its heartbeats."""
+        if not self._input_log.begun:
+            return NOTHING_WRITTEN
+        effects = 0 if self._effects is None else self._effects.durable
+        return Written(session=self._core.machine.session, inputs=self._input_log.durable, effects=effects)
+
+    async def check(self, *, late: bool) -> None:
+        """Deal with what the folder lacks. Call this before the folder is taken over, which says that it was dealt with.
+
+        Args:
+            late: Earlier processes of this participant may have run agents.
+
+        Raises:
+            StoreError: The disk does not work.
+        """
+        machine = self._core.machine
+        async with self._checking:
+            if self._checked or not (late or machine.folder_lacks):
+                return
+            found = machine.found
+            if machine.folder_lacks:
+                # The process before may have gone on writing after this one had started.
+                await self._input_log.taken_over()
+                found = await asyncio.to_thread(self.read)
+            instead = await asyncio.to_thread(self._judge, found, late=late)
+            self._checked = True
+        if instead and machine.was_lost:
+            self._input_log.lost = f"it has come back with {instead}, without the input since the newest epoch"
+            log.warning("%s: %s", self._core.id, self._input_log.lost)
+            self._say_alerts()
+
+    def _judge(self, found: Written, *, late: bool) -> str:
+        """What has taken the place of the last process's folder; "": nothing has. Blocks."""
+        machine, processes, effects = self._core.machine, self.processes, self._effects
+        if late and effects is not None:
+            effects.came_late()
+        home = "log in the database" if self._in_database else "folder"
+        before, lacks = machine.process_before, found.lacks(machine.known)
+        missed = late and processes is not None and processes.missed(before)
+        was_here = processes is not None and processes.has(before)
+        # A copy from before the last process had joined has no owner, but it has the name of that one's ledger.
+        if not (missed or (lacks and (found.session or was_here))):
+            return f"an empty {home}" if not found.session and not was_here else ""
+        log.warning(
+            "%s: %s is an older copy. Steps that were done since are found by their resolvers, or are in doubt",
+            self._core.id,
+            self._steps.where if self._in_database else "its local folder",
+        )
+        if effects is not None:
+            effects.is_a_copy()
+        if missed and processes is not None:
+            processes.add(before)
+        return f"an older copy of its {home}"
+
+    def alerts(self) -> list[Alert]:
+        """See `Part`. One for a day after input was found to be lost."""
+        lost, now = self._input_log.lost, self._core.clock.now()
+        if lost != self._alert[0]:
+            self._alert = lost, now + _ALERT_NS
+        return [Alert(kind=LOST_INPUT, detail=lost)] if now < self._alert[1] else []

@@ -1,0 +1,122 @@
+"""Ends agents on demand for good, at their own wish or an operator's."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+from participant.agents.calls.answers import FORGOTTEN
+from participant.agents.failures.policies import DeadLettered
+from participant.agents.persistence.forgetting import forgotten_host, left_to_next, pass_journals
+from participant.agents.persistence.shard_notes import RENEWED
+from participant.runtime.base.part import Part
+from protocol.shards import Shards
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from participant.agents.hosting.host import AgentHost
+    from participant.machine.events import Delivery
+    from participant.runtime.api.ingress.replies import Replies
+    from participant.runtime.execution.history import Recorder
+    from participant.runtime.execution.sleep.sleepers import Sleepers
+    from participant.runtime.execution.steps.runner import StepRunner
+    from participant.runtime.execution.turn_log.log import TurnLog
+    from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.observer import Observer
+
+log = logging.getLogger("cleancut.participant")
+
+
+class Forgetting(Part):
+    def __init__(
+        self,
+        core: Core,
+        *,
+        scheduler: TurnScheduler,
+        sleepers: Sleepers,
+        replies: Replies,
+        steps: StepRunner | None,
+        turn_log: TurnLog | None,
+        history: Recorder,
+        observer: Observer | None,
+    ) -> None:
+        self._core = core
+        self._scheduler = scheduler
+        self._sleepers = sleepers
+        self._replies = replies
+        self._steps = steps
+        self._turn_log = turn_log
+        self._history = history
+        self._observer = observer
+        self.files_forgotten: Callable[[str], None] = lambda _: None
+        self._holders: dict[str, AgentHost] = {}
+        """Hosts that keep the outputs of forgotten agents."""
+
+    def after_turn(self, host: AgentHost) -> None:
+        """A turn with `ctx.forget` has just committed, and its messages have left."""
+        waiting = left_to_next(host)
+        if host.letters:
+            log.warning("agent %s is forgotten with %d dead letters", host.id, len(host.letters))
+        self._replies.forgotten(host, ())
+        self._end(host.id, host, dropped=None)
+        self._scheduler.deliver(waiting)
+        if (new := self._core.roster.get(host.id)) is not None:
+            pass_journals(host, new)
+
+    def at_once(self, agent: str) -> bool:
+        """Forget an agent with all its messages, whatever it is doing. Returns False if there is none."""
+        turn = self._sleepers.turn_of(agent)
+        host = self._core.roster.get(agent) or (None if turn is None else self._sleepers.wake(agent))
+        if host is None and agent not in self._sleepers.asleep:
+            return False
+        dropped = [] if host is None else list(host.unhandled())
+        if host is not None:
+            asleep = [(message, b"") for message in self._sleepers.messages_of(agent)]
+            calls = [each for each in (*asleep, *dropped) if each[0].is_call]
+            if (turn := turn or host.away) is not None and self._steps is not None:
+                self._steps.forgotten(host, turn)
+            for message, data in calls:
+                letter = DeadLettered(agent=host.id, message=message, data=data, reason=FORGOTTEN, attempts=0, at=0)
+                self._scheduler.calls.given_up(host, letter)
+            self._replies.forgotten(host, [message.id for message, _ in calls], awaited_only=True)
+        self._end(agent, host, dropped=dropped)
+        return True
+
+    def _end(self, agent: str, host: AgentHost | None, *, dropped: list[Delivery] | None) -> None:
+        core = self._core
+        if self._observer is not None:
+            self._observer.forgotten(agent)
+        if self._turn_log is not None:
+            self._turn_log.forgotten(agent, dropped)
+        self._history.forgotten(agent)
+        self.files_forgotten(agent)
+        if not core.roster.notes.renewed(agent):
+            core.roster.notes.add(RENEWED, Shards.around((agent,)))
+        self._sleepers.remove(agent)
+        if host is None:
+            return
+        self._scheduler.drop(host)
+        core.roster.remove((host,))
+        if host.outputs:
+            holder = forgotten_host(agent, host.registry, host.state.clock)
+            holder.outputs = host.outputs
+            core.roster.add((holder,))
+
+    def pass_outputs(self, host: AgentHost) -> None:
+        """An agent begins. It holds the outputs that an earlier one of its name has left."""
+        if (holder := self._holders.get(host.id)) is not None:
+            host.outputs = holder.outputs
+            self._core.roster.remove((holder,))
+
+    def cut(self, epoch: int) -> None:
+        del epoch
+        self._core.roster.remove([holder for holder in self._holders.values() if not holder.outputs])
+
+    def added(self, hosts: Sequence[AgentHost]) -> None:
+        self._holders.update((host.id, host) for host in hosts if host.forgotten)
+
+    def removed(self, hosts: Sequence[AgentHost]) -> None:
+        for host in hosts:
+            self._holders.pop(host.id, None)

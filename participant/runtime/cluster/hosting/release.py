@@ -1,0 +1,235 @@
+"""Brings shards to rest that are more than this participant's fair share, and has the machine hand them over.
+
+Idle shards go first. If those are not enough, busy ones are drained (`participant.agents.steps.drain`), and each goes
+once its steps have finished. Nothing forces such a move, so it interrupts no step: a shard stays if one outlasts the
+grace period, or if it needs an effect ledger that only this participant has. Others are tried then, after a pause.
+
+Shards with carried agents (`participant.agents.persistence.carried`) are released too, as soon as a member can run these agents.
+If the state version does not tell that, they are offered once after each change of the hosts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Final
+
+from participant.agents.steps.drain import deadlines
+from participant.machine.events import EpochWanted, ReleaseRequested
+from participant.runtime.base.part import Part
+from participant.runtime.execution.steps.gate import Drain
+from protocol.errors import SnapshotError
+from protocol.limits import LEAVE_SECONDS
+from protocol.shards import NO_SHARDS, Shards, fair_share
+
+if TYPE_CHECKING:
+    from participant.agents.hosting.host import AgentHost
+    from participant.machine.events import EnterTopology
+    from participant.runtime.cluster.hosting.departure import Departure
+    from participant.runtime.execution.steps.runner import StepRunner
+    from participant.runtime.execution.turn_log.log import TurnLog
+    from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.program import Program
+
+log = logging.getLogger("cleancut.participant")
+
+_REST_SECONDS: Final = 2.0
+"""The length of one round of a drain. Shards that are ready wait at most this long for the others."""
+_LOOK_SECONDS: Final = 0.02
+_FIRST_PAUSE_SECONDS: Final = 0.25
+_PAUSE_SECONDS_MAX: Final = 60.0
+_AGAIN_SECONDS_MAX: Final = 3600.0
+
+
+def next_pause(pause: float, *, released: bool) -> float:
+    """The pause after an attempt. Shards that have left come back if nobody can load them, and their agents have waited in vain."""
+    return min(2 * pause or _FIRST_PAUSE_SECONDS, _AGAIN_SECONDS_MAX if released else _PAUSE_SECONDS_MAX)
+
+
+def _delivers(host: AgentHost) -> bool:
+    """Whether an agent has outputs that are delivered here. If a sink is missing, they all move with the agent."""
+    return bool(host.outputs) and all(output.sink in host.sinks for output in host.outputs.values())
+
+
+class ShardRelease(Part):
+    """Gives shards of one participant to hosts that have joined."""
+
+    def __init__(
+        self,
+        core: Core,
+        *,
+        program: Program,
+        scheduler: TurnScheduler,
+        departure: Departure,
+        steps: StepRunner | None,
+        turn_log: TurnLog | None,
+    ) -> None:
+        self._core = core
+        self._program = program
+        self._scheduler = scheduler
+        self._departure = departure
+        self._steps = steps
+        self._turn_log = turn_log
+        self._task: asyncio.Task[None] | None = None
+        self._gone = asyncio.Event()
+        self._hosts: tuple[int, ...] = ()
+        """Sessions of the members that host agents on demand."""
+        self._pause = 0.0
+        """Before the next attempt. It grows until these members change, since shards come back if nobody can load them."""
+        self._offered: set[str] = set()
+        """Carried agents whose shards were offered to these members."""
+        self._warned = False
+
+    def entered(self, effect: EnterTopology) -> None:
+        del effect
+        topology = self._core.machine.topology
+        if not self._program.hosted or topology is None:
+            return
+        hosts = tuple(member.session for member in topology.members if member.hosts)
+        if hosts != self._hosts:
+            self._hosts = hosts
+            self._offered = set()
+            self._end_pause()
+        self._start()
+
+    def woken(self, agent: str) -> None:
+        """An agent has woken. Only now is it known whether the code here can run it."""
+        host = self._core.roster.get(agent)
+        if host is not None and self._runs_elsewhere(host):
+            self._end_pause()
+            self._start()
+
+    def _runs_elsewhere(self, host: AgentHost) -> bool:
+        """Whether an agent on demand is carried here, although another member may be able to run it."""
+        if host.carried is None or not host.on_demand:
+            return False
+        machine = self._core.machine
+        if not host.carried.problem:
+            return machine.router.has_code_for(host.id, host.carried.version)
+        if host.id in self._offered or machine.topology is None:
+            return False
+        kind = host.id.partition("/")[0]
+        return sum(kind in member.hosts and not member.leaving for member in machine.topology.members) > 1
+
+    def _end_pause(self) -> None:
+        self._pause = 0.0
+        if not self._scheduler.held:
+            self._cancel()
+
+    def _start(self) -> None:
+        if (self._task is None or self._task.done()) and self._surplus(self._core.machine.router.shards):
+            self._task = self._core.tasks.spawn(self._run(), name="release shards")
+
+    def done(self) -> None:
+        """The released shards have left."""
+        self._scheduler.hold(NO_SHARDS)
+        self._gone.set()
+
+    def halt(self) -> None:
+        self._cancel()
+        self._scheduler.held, self._pause = NO_SHARDS, 0.0
+
+    def stop(self) -> None:
+        self._cancel()
+
+    def _cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+
+    def _surplus(self, among: Shards) -> Shards:
+        """Those of these shards that need another member's code, or else as many as this participant has too many."""
+        machine, mine = self._core.machine, self._core.machine.router.shards
+        if machine.topology is None or machine.leaving or machine.suspending or self._departure.waits:
+            return NO_SHARDS
+        misplaced = among & Shards.around(host.id for host in self._core.roster.hosts if self._runs_elsewhere(host))
+        if misplaced and mine - misplaced:  # the ledger lets no member release all of its shards
+            return misplaced
+        hosted = [kind for member in machine.topology.members if not member.leaving for kind in member.hosts]
+        return Shards.union(among.first(kind, mine.count(kind) - fair_share(hosted.count(kind))) for kind in mine.kinds)
+
+    async def _run(self) -> None:
+        try:
+            while self._surplus(self._core.machine.router.shards):
+                await asyncio.sleep(self._pause)
+                await self._attempt()
+        except SnapshotError as error:
+            log.info("no shards are released: %s", error)  # the effect ledger has failed, which ends the participant
+
+    async def _attempt(self) -> None:
+        scheduler, pause = self._scheduler, self._pause
+        self._pause = next_pause(pause, released=False)
+        bound = await self._bound()
+        movable = self._core.machine.router.shards - bound
+        chosen = self._surplus(movable - self._busy(movable)) or self._surplus(movable)
+        if not chosen:
+            self._warn(bound)
+            return
+        loop = asyncio.get_running_loop()
+        until = deadlines(loop.time(), LEAVE_SECONDS)
+        drain = Drain(chosen, until, scheduler.calls.callees)
+        with self._departure.draining(drain):
+            while chosen and loop.time() < until.steps:
+                await self._release_ready(chosen - Shards.around(drain.awaited), pause)
+                chosen = self._surplus(chosen & self._core.machine.router.shards & self._still_draining())
+                drain.agents = chosen
+                if chosen:
+                    await asyncio.sleep(_LOOK_SECONDS)
+
+    def _still_draining(self) -> Shards:
+        """Shards with a turn that works or is suspended. Others gain nothing from a longer drain."""
+        if self._steps is None:
+            return NO_SHARDS
+        return Shards.around(self._scheduler.at_work() | self._steps.gate.agents_suspended())
+
+    async def _release_ready(self, chosen: Shards, pause: float) -> None:
+        """Hand over those of the chosen shards that become ready within one round."""
+        scheduler = self._scheduler
+        scheduler.hold(chosen)
+        await self._rest(chosen)
+        await self._departure.save_outside_edits(chosen, asyncio.get_running_loop().time() + LEAVE_SECONDS)
+        chosen -= self._busy(chosen)
+        scheduler.hold(chosen)
+        scheduler.abandon_held()
+        # Turns that have ended meanwhile may have made steps.
+        chosen = self._surplus(chosen - await self._bound())
+        scheduler.hold(chosen)
+        if chosen:
+            log.info("%s hands %s over to other hosts", self._core.id, chosen)
+            self._pause = self._pause and next_pause(pause, released=True)  # 0: the hosts have changed meanwhile
+            self._offered.update(host.id for host in self._core.roster.hosts if host.carried and host.id in chosen)
+            self._gone.clear()
+            self._core.feed(ReleaseRequested(shards=chosen, shared_ledger=not self._departure.has_own_ledger))
+            await self._gone.wait()
+
+    async def _rest(self, shards: Shards) -> None:
+        loop = asyncio.get_running_loop()
+        end = loop.time() + _REST_SECONDS
+        while self._busy(shards) and loop.time() < end:
+            waiting = self._turn_log is None and any(
+                _delivers(host) and host.id in shards for host in self._core.roster.hosts
+            )
+            if waiting and not self._core.machine.open_epochs:
+                self._core.feed(EpochWanted(reason="outputs are to be released before their shards move"))
+            await asyncio.sleep(_LOOK_SECONDS)
+
+    def _busy(self, among: Shards) -> Shards:
+        """Shards with a turn that does more than wait for an answer, or with outputs that no sink has yet."""
+        return among & Shards.around(
+            (*self._scheduler.at_work(), *(host.id for host in self._core.roster.hosts if _delivers(host)))
+        )
+
+    async def _bound(self) -> Shards:
+        departure = self._departure
+        return Shards.around(await departure.agents_in_ledger({})) if departure.has_own_ledger else NO_SHARDS
+
+    def _warn(self, bound: Shards) -> None:
+        if not self._warned and self._surplus(self._core.machine.router.shards):
+            self._warned = True
+            log.warning(
+                "%s keeps more than its share: %s have steps with keys, open questions or dead letters in its own effect "
+                "ledger. With effects=redis://... from the start, all shards can move",
+                self._core.id,
+                self._core.machine.router.shards & bound,
+            )

@@ -1,0 +1,219 @@
+"""Reads again what a participant's last epoch needs, a little at a time, and has damaged objects written anew.
+
+Each epoch names the objects of older ones. So one damaged object would spoil all epochs to come, while the state is still
+whole in memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from bisect import bisect_right
+from itertools import chain
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from participant.machine.events import EpochWanted
+from participant.runtime.base.part import Part
+from participant.runtime.base.threads import in_thread
+from protocol.epochs.digests import pack_key, snapshot_key
+from protocol.epochs.documents import agent_refs, check_bytes
+from protocol.epochs.packs import ChunkReader, is_pack, remember_index
+from protocol.errors import ObjectCorrupt, ObjectMissing, SnapshotError
+from protocol.limits import (
+    PACK_OBJECT_BYTES_MAX,
+    SCRUB_AT_REST,
+    SCRUB_AT_REST_ON_BUCKET,
+    SCRUB_BYTES,
+    SCRUB_NS,
+    SCRUB_REQUEST_BYTES,
+    SNAPSHOT_OBJECT_BYTES_MAX,
+)
+from protocol.ports import distant
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator
+
+    from participant.runtime.execution.sleep.sleepers import Sleepers
+    from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from participant.runtime.persistence.epochs.writer import EpochWriter
+    from participant.runtime.shared.core import Core
+    from participant.snapshots.capture import Capturer
+    from protocol.epochs.manifest import ChunkRef
+    from protocol.ids import Epoch
+    from protocol.ports import ObjectStore
+
+log = logging.getLogger("cleancut.participant.capture")
+
+_DAMAGE: Final = (ObjectCorrupt, ObjectMissing)
+STORE_SECONDS_MAX: Final = 60.0
+"""A read that hangs for ever, as on a mount that is gone, must not be the end of all rounds."""
+
+_T = TypeVar("_T")
+
+
+async def _read(work: Callable[..., _T], *arguments: object) -> _T:
+    async with asyncio.timeout(STORE_SECONDS_MAX):
+        return await in_thread(work, *arguments)
+
+
+class Scrubber(Part):
+    """Works in rounds. A round reads the local snapshot with all its layers, and the next few packs."""
+
+    def __init__(
+        self, core: Core, *, scheduler: TurnScheduler, epoch_writer: EpochWriter, sleepers: Sleepers, store: ObjectStore
+    ) -> None:
+        self._core = core
+        self._scheduler = scheduler
+        self._epoch_writer = epoch_writer
+        self._sleepers = sleepers
+        self._store = store
+        self._due: int | None = core.clock.now() + SCRUB_NS
+        """None: a round is under way."""
+        self._last_pack = ""
+        """Packs are read in the order of their digests."""
+        self._unused: set[str] = set()
+        """Missing or damaged packs that only old records in sleeper files name."""
+        self._alarmed = False
+        """The last round has found damage, or has failed."""
+        self.rounds = 0
+
+    def committed(self, epoch: Epoch) -> None:
+        del epoch
+        self._begin(0)
+
+    def statistics(self) -> dict[str, int]:
+        return {"scrub_rounds": self.rounds}
+
+    def look(self) -> None:
+        """Call this now and then. A cluster at rest takes no epochs, and its objects can be damaged all the same."""
+        if self._scheduler.running:
+            rarely = distant(self._store) is not None and not self._alarmed
+            self._begin((SCRUB_AT_REST_ON_BUCKET if rarely else SCRUB_AT_REST) * SCRUB_NS)
+
+    def _begin(self, delay: int) -> None:
+        if self._due is not None and self._core.clock.now() >= self._due + delay:
+            self._due = None
+            self._core.tasks.spawn(self._round(self._epoch_writer.capturer), name="scrub")
+
+    async def _round(self, capturer: Capturer) -> None:
+        # To list the packs costs time for each record. With many agents, rounds are longer and rarer.
+        spent, self._alarmed = capturer.table_bytes, False
+        try:
+            await self._check_layers(capturer)
+            spent += await self._check_packs(capturer, max(SCRUB_BYTES, spent))
+        except SnapshotError as error:
+            self._alarmed = True
+            log.info("the objects of the last epoch were not checked: %s", error)
+        except TimeoutError:
+            self._alarmed = True
+            log.warning(
+                "the objects of the last epoch were not checked: the store has not answered in %.0f s",
+                STORE_SECONDS_MAX,
+            )
+        self.rounds += 1
+        self._due = self._core.clock.now() + max(SCRUB_NS, SCRUB_NS * spent // SCRUB_BYTES)
+
+    async def _check_layers(self, capturer: Capturer) -> None:
+        for name in capturer.snapshot_objects():
+            try:
+                await _read(self._read_layer, name)
+            except _DAMAGE as error:
+                if name in capturer.snapshot_objects():  # else the collector may have taken it
+                    capturer.doubted = name
+                    self._ask_for_epoch(capturer, error)
+                return
+
+    async def _check_packs(self, capturer: Capturer, budget: int) -> int:
+        """Returns the bytes that were read."""
+        users = await self._epoch_writer.in_slices(capturer.pack_users())
+        capturer.damaged_packs.intersection_update(users)
+        self._unused.intersection_update(users)
+        packs = sorted(pack for pack, agents in users.items() if agents or pack not in self._unused)
+        first, spent = bisect_right(packs, self._last_pack), 0
+        # An epoch cannot be restored without its sleeper files. So each round begins with one of their packs.
+        files = sorted(users.keys() & capturer.file_packs())
+        urgent = [files[self.rounds % len(files)]] if files else []
+        for pack in dict.fromkeys(urgent + packs[first:] + packs[:first]):
+            if spent >= budget:
+                break
+            size = 0
+            if pack not in urgent:
+                self._last_pack = pack
+            try:
+                size = await _read(self._read_pack, pack)
+            except _DAMAGE as error:
+                if needed := capturer.avoid(pack, users[pack]):
+                    self._ask_for_epoch(capturer, error)
+                if not (await self._check_sleepers(capturer, pack, users[pack], error) or needed or users[pack]):
+                    self._unused.add(pack)
+            else:
+                capturer.damaged_packs.discard(pack)
+            spent += SCRUB_REQUEST_BYTES if pack in urgent else max(size, SCRUB_REQUEST_BYTES)
+        return spent
+
+    def _ask_for_epoch(self, capturer: Capturer, error: SnapshotError) -> None:
+        if self._is_current(capturer):
+            self._alarmed = True
+            log.warning(
+                "%s; the next epoch writes its content anew. `cleancut store check` names the epochs that need it",
+                error,
+            )
+            self._core.feed(EpochWanted(reason="an object of the last epoch is damaged"))
+
+    async def _check_sleepers(self, capturer: Capturer, pack: str, agents: list[str], error: SnapshotError) -> bool:
+        """The store has the only copy of their state, so only an operator can help. Returns whether any needs the pack."""
+        refs = await self._epoch_writer.in_slices(self._refs_of_sleepers(pack, agents))
+        hit = await _read(self._unreadable, pack, refs) if refs else []
+        if hit and self._is_current(capturer):
+            log.error(
+                "%s; sleeping agents whose state it holds: %d, such as %s. Put it back: `cleancut store copy BACKUP STORE --repair`",
+                error,
+                len(hit),
+                hit[0],
+            )
+            self._sleepers.show_damaged(hit)
+        return bool(refs)
+
+    def _refs_of_sleepers(self, pack: str, agents: list[str]) -> Generator[None, None, dict[str, list[ChunkRef]]]:
+        sleepers, found = self._sleepers, {}
+        filed = sleepers.asleep.filed
+        for record in chain(
+            (sleepers.record(agent) for agent in agents if agent in sleepers.asleep),
+            *(filed.records_in(view) for view in filed.views if pack in view.file.packs()),
+        ):
+            if record is not None and (refs := [ref for ref in agent_refs(record) if ref.pack == pack]):
+                found[record.id] = refs
+            yield
+        return found
+
+    def _is_current(self, capturer: Capturer) -> bool:
+        """False after a rollback, and while one is under way."""
+        return capturer is self._epoch_writer.capturer and self._scheduler.running
+
+    # --- in a thread --------------------------------------------------------------------------------------------------
+
+    def _read_layer(self, name: str) -> None:
+        key = snapshot_key(name)
+        check_bytes(self._store.get(key, size_max=SNAPSHOT_OBJECT_BYTES_MAX), name, key)
+
+    def _read_pack(self, name: str) -> int:
+        key = pack_key(name)
+        data = self._store.get(key, size_max=PACK_OBJECT_BYTES_MAX)
+        if not is_pack(data, name):
+            raise ObjectCorrupt("get", key, "its bytes are not those that were written")
+        remember_index(self._store, name, data)
+        return len(data)
+
+    def _unreadable(self, pack: str, refs: dict[str, list[ChunkRef]]) -> list[str]:
+        reader, hit = ChunkReader(self._store), []
+        try:
+            reader.pack(pack)
+        except _DAMAGE:
+            return list(refs)
+        for agent, chunks in refs.items():
+            try:
+                for ref in chunks:
+                    reader.read(ref)
+            except _DAMAGE:
+                hit.append(agent)
+        return hit

@@ -1,0 +1,428 @@
+"""Answers operators' requests that come over the coordinators: to list, settle and answer steps and questions.
+
+Each answer has a limited size and comes within a limited time. The first decision on a step or question counts. To send
+the same one again is no error. A different one changes nothing, and is refused.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import json
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, assert_never
+
+import msgspec
+
+from participant.agents.steps.interrupted import resumable_tools, retries_by_itself
+from participant.agents.steps.rules import DidNotHappen, encode_given
+from participant.effects.entries import LEFT_OVER, Kind, State
+from participant.effects.shown import cursor, shown_asleep, shown_effect, shown_question, standing
+from participant.runtime.base.threads import in_thread
+from participant.runtime.cluster.operators.agent_now import agent_now
+from participant.runtime.cluster.operators.failure_answers import answer_failures
+from participant.runtime.execution.steps.interrupted_questions import pending_inputs
+from participant.runtime.execution.steps.settlement import Happened, TakeRecorded, input_token_of, settle
+from participant.state.encoding.json_schema import json_schema, misfit
+from protocol.control.messages import Consulted, WaitingAgent
+from protocol.control.operator_requests import (
+    CLAIMED,
+    DID_NOT_HAPPEN,
+    DIVERGED,
+    HAPPENED,
+    IN_DOUBT,
+    RETRYING,
+    TAKE_RECORDED,
+    AnswerQuestion,
+    Cursor,
+    DecideLetters,
+    ForgetAgent,
+    ListAgents,
+    ListEffects,
+    ListLetters,
+    ListQuestions,
+    ReadAgent,
+    ReadHistory,
+    ReadRecords,
+    ReadReply,
+    ReadStreams,
+    ResumeAgent,
+    SaveOutsideEdits,
+    SettleEffect,
+    cursor_of,
+    page_of,
+)
+from protocol.epochs.turn_index import find_turns
+from protocol.errors import FencedError, LimitExceeded, Refused, SnapshotError, StoreError, Unsavable
+from protocol.limits import CONSULT_BYTES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable, Iterator
+    from pathlib import Path
+
+    from participant.agents.hosting.host import AgentHost
+    from participant.effects.entries import Entry
+    from participant.effects.parked import Parked
+    from participant.runtime.base.clock import Clock
+    from participant.runtime.cluster.operators.failures import Failures
+    from participant.runtime.execution.sleep.sleeping_turns import SleepingTurns
+    from participant.runtime.execution.steps.runner import StepRunner
+    from participant.runtime.execution.steps.settlement import Settlement
+    from participant.state.encoding.schema import Schema
+    from protocol.control.messages import Consult
+    from protocol.control.operator_requests import ConsultRequest
+    from protocol.ids import AgentId
+
+ANSWER_SECONDS_MAX: Final = 8.0
+"""Time limit if the effect ledger or the disk is slow. It is shorter than the time for which the coordinators wait."""
+
+
+class OperatorAnswers:
+    """Answers for one participant.
+
+    Args:
+        hosts: Hosts of the agents that are here. The list changes with them.
+        steps: Runs steps over the effect ledger; None: there is none.
+        participant: Id of this participant.
+        folder: Its own folder for local files; None: it has none.
+        resume: Lets an agent's parked turn begin again.
+        running: Tells whether the agents are loaded and running.
+        sleeping: Has the turns that were put away.
+        failures: Has the dead letters and stopped agents.
+        list_agents: Makes a page of the agents on demand.
+        clock: Tells how much of a question's time is left.
+    """
+
+    def __init__(
+        self,
+        hosts: Iterable[AgentHost],
+        steps: StepRunner | None,
+        *,
+        participant: str,
+        folder: Path | None,
+        resume: Callable[[AgentId], None],
+        running: Callable[[], bool],
+        sleeping: SleepingTurns,
+        failures: Failures,
+        list_agents: Callable[[ListAgents], Awaitable[dict[str, Any]]],
+        clock: Clock,
+    ) -> None:
+        self._hosts = hosts
+        self._steps = steps
+        self._participant = participant
+        self._folder = folder
+        self._resume = resume
+        self._running = running
+        self._sleeping = sleeping
+        self._failures = failures
+        self._list_agents = list_agents
+        self._clock = clock
+        self.records: Callable[[ReadRecords], Awaitable[dict[str, Any]]] | None = None
+        """Gives the records of the history that the store lacks."""
+        self.save_outside_edits: Callable[[], Awaitable[list[str]]] | None = None
+        """Set if agents have workspaces."""
+        self._reading = asyncio.Lock()
+        """Logs are read one at a time, since each reading may need memory for a whole segment."""
+
+    @staticmethod
+    def waiting(hosts: list[AgentHost], most: int) -> tuple[tuple[WaitingAgent, ...], int, int]:
+        """The first agents that wait for a decision, the number of all of them, and the number of open questions."""
+        parked = [host.parked for host in hosts if host.parked is not None]
+        listed = tuple(
+            WaitingAgent(agent=turn.agent, step=turn.step, token=turn.token, cause=turn.cause) for turn in parked[:most]
+        )
+        return listed, len(parked), sum(len(host.questions) for host in hosts)
+
+    async def answer(self, asked: Consult) -> Consulted:
+        """Answer a request. Errors become a part of the answer; only the end of the participant raises."""
+        try:
+            async with asyncio.timeout(ANSWER_SECONDS_MAX):
+                assert not isinstance(asked.what, ReadReply | ReadStreams), "`Requests` gives these to others"
+                document = await self._answer(asked.what)
+        except TimeoutError:
+            return self._refusal(asked, "ledger-unreachable", f"{self._participant} could not do it in time")
+        except Unsavable as error:
+            return self._refusal(asked, "bad-value", str(error))
+        except Refused as error:
+            return self._refusal(asked, error.code, str(error))
+        except LimitExceeded as error:
+            return self._refusal(asked, "limit", str(error))
+        except (StoreError, FencedError) as error:
+            return self._refusal(asked, "ledger-failed", str(error))
+        except SnapshotError as error:
+            return self._refusal(asked, "refused", str(error))
+        body = json.dumps(document, separators=(",", ":")).encode()
+        if len(body) > CONSULT_BYTES_MAX:
+            return self._refusal(
+                asked, "too-large", f"the answer has {len(body)} bytes; at most {CONSULT_BYTES_MAX} are sent"
+            )
+        return Consulted(session=asked.session, request=asked.request, body=body)
+
+    def _refusal(self, asked: Consult, code: str, sentence: str) -> Consulted:
+        return Consulted(session=asked.session, request=asked.request, code=code, sentence=sentence[:2_000])
+
+    async def _answer(self, what: ConsultRequest) -> dict[str, Any]:
+        match what:
+            case ListEffects():
+                return await self._effects(what)
+            case SettleEffect():
+                return await self._settle(what)
+            case ListQuestions():
+                return await self._questions(what)
+            case AnswerQuestion():
+                return await self._take_answer(what)
+            case ReadHistory():
+                return await self._history(what)
+            case ReadRecords():
+                return {} if self.records is None else await self.records(what)
+            case SaveOutsideEdits():
+                return {"failures": await self.save_outside_edits() if self.save_outside_edits else []}
+            case ListAgents():
+                return await self._list_agents(what)
+            case ReadAgent():
+                host = next((each for each in self._hosts if each.id == what.agent), None)
+                return {**await agent_now(host, what, self._clock.now()), "participant": self._participant}
+            case ListLetters() | DecideLetters() | ResumeAgent() | ForgetAgent():
+                return await answer_failures(self._failures, what)
+            case _:
+                assert_never(what)
+
+    # --- looking ------------------------------------------------------------------------------------------------------
+
+    async def _effects(self, what: ListEffects) -> dict[str, Any]:
+        steps = self._steps
+        if steps is None:
+            return {"effects": [], "more": False}
+        parked = self._parked()
+        before = cursor_of(what.before)
+        states = (State.CLAIMED,) if what.in_doubt else tuple(State)
+        if what.token:
+            entries, others = await self._one(steps, what.token), []
+        else:
+            # Diverged steps have an end, so they are not among the entries yet. The same is true for questions that
+            # have diverged.
+            others = [entry for token in parked for entry in await self._one(steps, token)]
+            others = [entry for entry in others if entry.kind is not Kind.STEP or entry.state not in states]
+            others.sort(key=cursor, reverse=True)
+            if what.in_doubt:
+                entries = await steps.entries(states)
+            else:
+                entries = (await steps.search(lambda view: view.newest_steps(before, what.agent, what.limit)))[::-1]
+
+        resumable = resumable_tools(self._steps_begun(entries))
+
+        def rows() -> Iterator[dict[str, Any]]:
+            # Entries come in order, oldest first. So the newest page is made from the end, even of a million.
+            for entry in heapq.merge(reversed(entries), others, key=cursor, reverse=True):
+                if what.agent and entry.agent != what.agent:
+                    continue
+                if entry.kind is not Kind.STEP and not what.token and entry.token not in parked:
+                    continue
+                stands = standing(entry, self._participant, steps.running, parked)
+                stands = "" if entry.token not in parked and steps.needs_no_end(entry) else stands
+                if stands in {IN_DOUBT, CLAIMED} and entry.token not in parked and retries_by_itself(entry, resumable):
+                    stands = RETRYING
+                if what.in_doubt and stands not in {IN_DOUBT, DIVERGED, CLAIMED}:
+                    continue
+                if before is None or cursor(entry) < before:
+                    turn = parked.get(entry.token)
+                    yield shown_effect(entry, stands, turn, None if turn is None else json_schema(turn.result))
+
+        page = page_of(rows(), what.limit)
+        return {"effects": page.rows, "more": page.more}
+
+    def _steps_begun(self, entries: list[Entry]) -> Iterator[str]:
+        """The names of these steps, and of the other steps in the turns of those that have no end."""
+        yield from (entry.name for entry in entries)
+        hosts: dict[str, AgentHost] = {host.id: host for host in self._hosts}
+        for agent, turn in {(entry.agent, entry.message_id) for entry in entries if not entry.ended}:
+            if agent not in hosts:
+                continue
+            host = hosts[agent]
+            yield from (step.name for step in host.journals.get(turn, {}).values())
+            if host.undone is not None:
+                yield from (entry.name for entry in host.undone.of_turn(turn))
+
+    async def _questions(self, what: ListQuestions) -> dict[str, Any]:
+        steps = self._steps
+        if steps is None:
+            return {"questions": [], "more": False}
+        starting = not self._running()
+        asked = {token: question for host in self._hosts for token, question in host.questions.items()}
+        if what.token:
+            entries = [entry for entry in await self._one(steps, what.token) if entry.kind is Kind.QUESTION]
+        else:
+            entries = [
+                entry
+                for entry in await steps.entries((State.CLAIMED,))
+                # If its turn has ended in another way, nobody waits for the answer any more.
+                if entry.kind is Kind.QUESTION and (entry.closed_after < 0 or entry.token in asked)
+            ]
+        before = cursor_of(what.before)
+        entries = [
+            entry
+            for entry in entries
+            if (not what.agent or entry.agent == what.agent) and (before is None or cursor(entry) < before)
+        ]
+        entries.sort(key=cursor, reverse=True)
+        now = self._clock.now()
+        inputs = {token: input_token_of(host, each) for host in self._hosts for token, each in host.questions.items()}
+
+        resuming = pending_inputs(self._hosts, [entry for entry in entries if entry.token not in asked])
+
+        def row(entry: Entry) -> dict[str, Any]:
+            if entry.token in resuming:
+                token = resuming[entry.token]
+                return shown_question(entry, waits=False, expires_in=None, input_token=token, resumes=True)
+            question = asked.get(entry.token)
+            deadline = None if question is None else question.deadline
+            left = None if deadline is None else max(0, deadline - now) / 1e9
+            token = inputs.get(entry.token, "")
+            wanted = None if question is None or question.answer is None else json_schema(question.answer)
+            return shown_question(entry, waits=question is not None, expires_in=left, input_token=token, schema=wanted)
+
+        # Until a turn that was put away asks again, its record knows more than the ledger, which may have no entry.
+        mine = (host for host in self._hosts if what.agent in {"", host.id} and host.stored is None)
+        back = [(host.id, host.slept_in) for host in mine if host.slept_in is not None]
+        unasked = (
+            each
+            for each in find_turns(back, (), bool, name=what.token, before=before)
+            if each.token in asked and (asked[each.token].answer is None or self._sleeping.of(each.agent))
+        )
+        found = self._sleeping.find(agent=what.agent, name=what.token, before=before)
+        asleep = [*islice(unasked, what.limit + 1)]
+        asleep += await in_thread(lambda: [*islice(found, what.limit + 1)]) if self._sleeping.count() else ()
+        rows = {entry.token: (cursor(entry), row(entry)) for entry in entries[: what.limit + 1]}
+        ended = {entry.token for entry in entries if entry.ended}
+        for at, token, agent, turn in asleep:
+            if (question := turn.question(token)) is not None and what.token in {"", token} and token not in ended:
+                rows[token] = Cursor(at, token), shown_asleep(agent, turn, question, self._participant, now)
+        page = page_of((each for _, each in sorted(rows.values(), key=lambda each: each[0], reverse=True)), what.limit)
+        return {"questions": page.rows, "more": page.more, "starting": starting}
+
+    async def _history(self, what: ReadHistory) -> dict[str, Any]:
+        try:
+            from participant.runtime.offline import folder_reader
+        except OSError as error:  # Such as too many open files. A request must not end the participant.
+            raise Refused("refused", f"{self._participant} cannot read its log now: {error}") from None
+        folder = self._folder
+        if folder is None or not await asyncio.to_thread(folder_reader.has_turn_log, folder):
+            raise Refused(
+                "no-turn-log",
+                f"{self._participant} keeps no log of turns on its disk: they are logged with durability turn, "
+                "and cannot be shown from PostgreSQL; `cleancut policy set --keep-history 30d` keeps a history",
+            )
+        async with self._reading:
+            page = await asyncio.to_thread(
+                folder_reader.history_page, folder, what.agent, before=what.before, limit=what.limit
+            )
+        return {"agent": what.agent, "participant": self._participant, "turns": page.rows, "more": page.more}
+
+    async def _one(self, steps: StepRunner, token: str) -> list[Entry]:
+        entry = await steps.entry(token)
+        return [] if entry is None else [entry]
+
+    def _parked(self) -> dict[str, Parked]:
+        return {host.parked.token: host.parked for host in self._hosts if host.parked is not None}
+
+    # --- deciding -----------------------------------------------------------------------------------------------------
+
+    async def _settle(self, what: SettleEffect) -> dict[str, Any]:
+        steps = self._ledger()
+        token = what.token
+        parked = self._parked().get(token)
+        result = None if parked is None else parked.result
+        settlement: Settlement
+        if what.how == HAPPENED:
+            settlement = Happened(_value(result, what.result, "result"))
+        elif what.how == DID_NOT_HAPPEN:
+            settlement = DidNotHappen()
+        elif what.how == TAKE_RECORDED:
+            settlement = TakeRecorded()
+        else:
+            raise Refused("bad-value", f"{what.how[:60]!a} is no way to settle a step")
+        before = await steps.entry(token)
+        if before is None:
+            raise Refused("no-effect", f"{self._participant} knows no effect {token[:64]!a}")
+        entry = await settle(steps, tuple(self._hosts), token, settlement, what.by)
+        if parked is not None and (
+            what.how == TAKE_RECORDED or parked.cause == "in-doubt" or entry.accepted == LEFT_OVER
+        ):
+            # This is also right if the decision came too late: there is one, so the turn can go on.
+            for host in tuple(self._hosts):
+                if host.parked is parked:
+                    self._resume(host.id)
+        # Check this always, since the step may have ended meanwhile.
+        _check_same(entry, settlement, result)
+        return {
+            "participant": self._participant,
+            "duplicate": what.how != TAKE_RECORDED
+            and before.state is not State.CLAIMED
+            and before.accepted == entry.accepted,
+            "effect": shown_effect(entry, standing(entry, self._participant, steps.running, self._parked())),
+        }
+
+    async def _take_answer(self, what: AnswerQuestion) -> dict[str, Any]:
+        steps = self._ledger()
+        token = what.token
+        await self._sleeping.ask_again(token)
+        question = next((host.questions[token] for host in self._hosts if token in host.questions), None)
+        schema = None if question is None else question.answer
+        value = _value(schema, what.answer, "answer")
+        before = await steps.questions.answer(token, value, what.by)
+        if before is not None:
+            if before.state is State.EXPIRED:
+                raise Refused("expired", f"question {token} has expired; its turn went on without an answer")
+            if before.result != encode_given(schema, value, "answer"):
+                raise Refused("answered-before", f"question {token} was answered before: that answer counts")
+        entry = await steps.entry(token)
+        assert entry is not None, "it was there just now"
+        return {
+            "participant": self._participant,
+            "duplicate": before is not None,
+            "question": shown_question(entry, waits=False, expires_in=None),
+        }
+
+    def _ledger(self) -> StepRunner:
+        if self._steps is None:
+            raise Refused("no-effects", f"{self._participant} has no effect ledger: give it local=... or effects=...")
+        return self._steps
+
+
+def _check_same(entry: Entry, settlement: Settlement, result: Schema | None) -> None:
+    """Raise unless this decision is the same as the one that counts."""
+    match settlement:
+        case Happened(result=value):
+            if entry.state is State.DONE and entry.result == encode_given(result, value, "result"):
+                return
+        case DidNotHappen():
+            if entry.state is State.RELEASED or entry.accepted == LEFT_OVER:
+                return
+        case TakeRecorded():
+            return
+        case _:
+            assert_never(settlement)
+    how = "an operator settled it" if entry.settled else "it has ended by itself"
+    raise Refused("settled-before", f"step {entry.token} is {entry.state.value} already: {how}, and that counts")
+
+
+def _value(schema: Schema | None, text: bytes, what: str) -> object:
+    """Decode a value that came as JSON, as the wanted type if that is known.
+
+    Raises:
+        Unsavable: It is not JSON.
+        Refused: The value does not fit the type.
+    """
+    try:
+        plain: object = msgspec.json.decode(text)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError) as error:
+        raise Unsavable("", what, "text", f"it is not JSON: {error}") from None
+    if schema is None:
+        return plain
+    try:
+        value: object = schema.decode_json(text)
+        # Keep the value in the form in which it came. Then it can be compared later, even if the agent that knows its
+        # type has left.
+        return plain if schema.is_encoding_of(msgspec.msgpack.encode(plain), value) else value
+    except Exception as error:  # noqa: BLE001 - a class's own __post_init__ or validation may raise anything
+        raise Refused("bad-value", misfit(error, what, schema)) from None

@@ -1,0 +1,443 @@
+"""Keeps the dead letters and stopped agents of a participant, and carries out what people decide about them.
+
+A retry, a drop and a resume change the agent's state, as a turn does. They take effect at once, and a crash undoes them
+until the log of turns or a committed epoch has them. So their answer waits for that, and says whether it has happened.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shlex
+from typing import TYPE_CHECKING, Final
+
+from participant.agents.failures import dead_letters
+from participant.agents.failures.policies import DeadLettered, Stopped
+from participant.agents.messaging.messages import encode_envelope
+from participant.agents.persistence.code_digest import code_digest
+from participant.events import AgentResumed, DeadLettersDropped, DeadLettersRetried
+from participant.logs.turns.records import DecidedRecord, ResumedRecord, UndeliveredRecord
+from participant.machine.events import EpochWanted, MessageIngested
+from participant.runtime.base.part import Part
+from protocol.control.alerts import DEAD_LETTERS, STOPPED, Alert, one_line
+from protocol.epochs.course import PROGRAM
+from protocol.epochs.dead_letters import Letter
+from protocol.epochs.manifest import StopCause
+from protocol.errors import Refused, describe
+from protocol.history.records import DROPPED, RETRIED
+from protocol.limits import REASON_CHARS_MAX
+from protocol.plain import Plain
+from protocol.system.uptime import read_clocks
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.versions.policy import MessageVersions
+    from participant.machine.events import DeadLetter
+    from participant.runtime.cluster.hosting.forgetting import Forgetting
+    from participant.runtime.cluster.hosting.on_demand import OnDemand
+    from participant.runtime.execution.sleep.sleepers import Sleepers
+    from participant.runtime.execution.turn_log.log import TurnLog
+    from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.event_stream import EventStream
+
+log = logging.getLogger("cleancut.participant")
+
+_REPORT_SECONDS: Final = 0.1
+"""New trouble is reported after this time, so that many agents that fail together cost one heartbeat."""
+
+
+class Decided(Plain, frozen=True, kw_only=True):
+    """What a retry, a drop or a resume has done."""
+
+    count: int
+    """How many dead letters or agents it has changed."""
+    durable: bool
+    """No crash undoes it. False: no epoch has it yet, and a rollback brings back what was before."""
+
+
+class Failures(Part):
+    def __init__(
+        self,
+        core: Core,
+        *,
+        scheduler: TurnScheduler,
+        on_demand: OnDemand,
+        sleepers: Sleepers,
+        forgetting: Forgetting,
+        turn_log: TurnLog | None,
+        events: EventStream,
+        versions: MessageVersions,
+        say_who_waits: Callable[[], None],
+    ) -> None:
+        self._core = core
+        self._scheduler = scheduler
+        self._on_demand = on_demand
+        self._sleepers = sleepers
+        self._forgetting = forgetting
+        self._turn_log = turn_log
+        self._events = events
+        self._versions = versions
+        self._say_who_waits = say_who_waits
+        """Sends a heartbeat at once."""
+        self._running = False
+        self._waiting: dict[asyncio.Future[bool], set[int]] = {}
+        """Decisions that wait to be durable, each with the epochs whose cuts have it."""
+        self._reporting: asyncio.TimerHandle | None = None
+        self.count = 0
+        """Dead letters since this process began."""
+
+    def begin(self) -> None:
+        """The agents start."""
+        self._running = True
+        self.added(self._core.roster.hosts)
+
+    def added(self, hosts: Sequence[AgentHost]) -> None:
+        """See `Part`. Changed code resumes stopped agents, and retries what an undone rollout has set aside."""
+        if not self._running:
+            return  # it is too early to log that, and `begin` comes back here
+        for host in hosts:
+            if host.letters and not host.lacks_code:
+                readable = [letter.message.id for letter in host.letters.all() if self._versions.should_retry(letter)]
+                if readable:
+                    self._apply(host, readable, retry=True, by="")
+            if not host.dead or host.lacks_code:
+                continue
+            cause = host.stop_cause
+            if cause is None or not (cause.full or cause.code == _code_of(host)):
+                self._resume(host, "its code has changed")
+            else:
+                log.warning("agent %s is still stopped: %s", host.id, _way_out(host))
+
+    # --- what fails ---------------------------------------------------------------------------------------------------
+
+    def turn_failed(self, outcome: DeadLettered | Stopped) -> None:
+        """A message has left its mailbox unhandled, or has stopped its agent."""
+        host, turn_log = self._core.roster.by_id[outcome.agent], self._turn_log
+        reason = one_line(outcome.reason, REASON_CHARS_MAX)
+        if host.history is not None:
+            dead = isinstance(outcome, DeadLettered)
+            steps = (
+                outcome.steps
+                if isinstance(outcome, DeadLettered)
+                else host.journals.get(outcome.message.turn_id, {}).values()
+            )
+            host.history.ended(
+                host, outcome.message, "dead-letter" if dead else "stopped", reason, outcome.attempts, steps
+            )
+        if isinstance(outcome, DeadLettered):
+            letter = Letter(
+                outcome.message,
+                reason,
+                outcome.attempts,
+                read_clocks().wall,
+                outcome.at,
+                outcome.steps,
+                outcome.traceback,
+            )
+            if turn_log is not None:
+                turn_log.put_aside(letter)
+            self._keep(host, letter)
+            return
+        cause = StopCause(reason=reason, code=_code_of(host))
+        dead_letters.stop(host, cause)
+        if turn_log is not None:
+            turn_log.stopped(outcome, cause, tuple(host.journals.get(outcome.message.turn_id, {}).values()))
+        self._tell_stopped(host, outcome)
+
+    def undelivered(self, effect: DeadLetter) -> None:
+        """The router cannot deliver a message. Its target keeps it if that is here, and else its sender."""
+        core = self._core
+        message = effect.message[0]
+        host = core.roster.get(message.target)
+        if host is None and core.machine.router.is_here(message.target):
+            host = self._on_demand.begin(message)
+        if host is None:
+            host = core.roster.get(message.source) or self._sleepers.wake(message.source)
+            if host is None:
+                log.error("a %a of %s, which is forgotten, is dropped: %s", message.type, message.source, effect.reason)
+                return
+        else:
+            # Another input with this token has the id, and with it the steps and outputs that are derived from it.
+            message = dead_letters.with_own_id(message)
+        letter = Letter(message, effect.reason, 0, read_clocks().wall, core.clock.now())
+        self._log(UndeliveredRecord(host.id, letter))
+        if host.history is not None:
+            host.history.decided(host, message, "dead-letter", "", effect.reason)
+        self._keep(host, letter)
+
+    def _keep(self, host: AgentHost, letter: Letter) -> None:
+        was_stopped = host.dead
+        dead_letters.put_aside(host, letter)
+        self._scheduler.note(host)
+        self.count += 1
+        event = dead_lettered(host, letter)
+        log.warning(
+            "agent %s: dead letter of type %a: %s. `cleancut dead-letters show %s` has more, and how to try it again",
+            host.id, letter.message.type, letter.reason, event.id,
+        )  # fmt: skip
+        self._events.tell(event)
+        if len(host.letters) == 1:
+            self._report_soon()
+        if host.dead and not was_stopped:
+            reason = stop_reason(host)
+            self._tell_stopped(
+                host, Stopped(agent=host.id, message=event.message, reason=reason, attempts=0, at=event.at)
+            )
+
+    def _tell_stopped(self, host: AgentHost, event: Stopped) -> None:
+        log.error("agent %s has stopped: %s", host.id, _way_out(host))
+        self._events.tell(event)
+        self._report_soon()
+
+    def _report_soon(self) -> None:
+        """Whoever reads the log and then asks `status` must not have to wait for the next heartbeat."""
+        if self._reporting is None:
+            self._reporting = asyncio.get_running_loop().call_later(_REPORT_SECONDS, self._report)
+
+    def _report(self) -> None:
+        self._reporting = None
+        self._say_who_waits()
+
+    # --- looking ------------------------------------------------------------------------------------------------------
+
+    def alerts(self) -> Iterator[Alert]:
+        scheduler = self._scheduler
+        for host in scheduler.troubled() if scheduler.running else self._core.roster.hosts:
+            if host.dead:
+                yield Alert(kind=STOPPED, agent=host.id, detail=stop_reason(host))
+            if host.letters:
+                newest = host.letters.newest
+                detail = f"{newest.message.type} from {newest.message.source}: {newest.reason}"
+                yield Alert(kind=DEAD_LETTERS, agent=host.id, count=len(host.letters), detail=detail)
+
+    def statistics(self) -> dict[str, int]:
+        return {"dead_letters": self.count}
+
+    def about(self, agent: str, message: bytes) -> str:
+        """A sentence for whoever gives an input again that is a dead letter here; "": it is none."""
+        host = self._core.roster.get(agent)
+        letter = None if host is None else host.letters.get(message)
+        if letter is None:
+            return ""
+        return (
+            f"this input is a dead letter of {agent} ({letter.reason}). The same token does not try it again; "
+            f"`cleancut dead-letters retry {message.hex()}` does"
+        )
+
+    def find(self, ids: Iterable[str] | None = None, agent: str = "") -> list[tuple[AgentHost, Letter]]:
+        """Dead letters here, each agent's oldest first. None for `ids`, and "" for `agent`, mean all.
+
+        Raises:
+            Refused: The agents do not run, so their state does not count.
+        """
+        self._demand_running()
+        wanted = None if ids is None else frozenset((ids,) if isinstance(ids, str) else ids)
+        return [
+            (host, letter)
+            for host in self._core.roster.hosts
+            if not agent or host.id == agent
+            for letter in host.letters.all()
+            if wanted is None or letter.message.id.hex() in wanted
+        ]
+
+    # --- deciding -----------------------------------------------------------------------------------------------------
+
+    async def decide(
+        self, found: list[tuple[AgentHost, Letter]], *, retry: bool, seconds: float, by: str = PROGRAM
+    ) -> Decided:
+        """Retry or drop what `find` has just returned, and wait for so long that it is durable."""
+        self._demand_staying()
+        by_host: dict[AgentHost, list[bytes]] = {}
+        for host, letter in found:
+            self._demand_not_moving(host.id)
+            by_host.setdefault(host, []).append(letter.message.id)
+        for host, identities in by_host.items():
+            self._apply(host, identities, retry=retry, by=by)
+        return Decided(count=len(found), durable=not found or await self._durable(seconds))
+
+    def _apply(self, host: AgentHost, identities: list[bytes], *, retry: bool, by: str) -> None:
+        was_stopped = host.dead
+        event = DeadLettersRetried if retry else DeadLettersDropped
+        self._events.tell(event(agent=host.id, ids=tuple(identity.hex() for identity in identities)))
+        log.info("agent %s: %d dead letters are %s", host.id, len(identities), "retried" if retry else "dropped")
+        for identity in identities:
+            self._log(DecidedRecord(host.id, identity, retry))
+            if host.history is not None and (about := host.letters.get(identity)) is not None:
+                host.history.decided(host, about.message, RETRIED if retry else DROPPED, by)
+            if retry:
+                self._retry(host, identity)
+            else:
+                dead_letters.drop(host, identity)
+        if was_stopped and not host.dead:
+            self._goes_on(host, "it has room for dead letters again")
+
+    def _retry(self, host: AgentHost, identity: bytes) -> None:
+        delivery = dead_letters.retry(host, identity)
+        assert delivery is not None, "it was found just now"
+        if delivery[0].target == host.id:
+            # The router would take input with a token for a repetition.
+            self._scheduler.deliver((delivery,))
+        else:
+            self._core.feed(MessageIngested(delivery))
+
+    def retry_rejected(self, host: AgentHost, request: bytes) -> bool:
+        """Run a rejected call again from the agent's retry point. Returns False if it has none for this call."""
+        from participant.agents.calls import retry_point
+
+        point = retry_point.load(host.state)
+        if point is None or point.message.id != request or point.message.target != host.id:
+            return False
+        machine = self._core.machine
+        if not self._running or machine.leaving or machine.suspending or host.id in self._scheduler.held:
+            return False
+        letter = Letter(point.message, reason="", attempts=0, at=0, steps=point.steps)
+        self._log(DecidedRecord(host.id, request, retried=True, rejected=letter))
+        if host.history is not None:
+            host.history.decided(host, point.message, RETRIED, "", "its caller has repeated the token")
+        self._scheduler.deliver((dead_letters.retry_rejected(host, letter),))
+        if self._turn_log is None:
+            self._want_epoch()
+        self._core.wake()
+        return True
+
+    async def resume(self, agent: str, *, seconds: float, by: str = PROGRAM) -> Decided:
+        self._demand_running()
+        self._demand_staying()
+        host = self._core.roster.get(agent)
+        if agent in self._sleepers.asleep:
+            return Decided(count=0, durable=True)
+        if host is None:
+            raise Refused("no-agent", f"{self._core.id} does not host {agent[:200]!a}")
+        self._demand_not_moving(agent)
+        if not host.dead:
+            return Decided(count=0, durable=True)
+        if host.letters.full:
+            raise Refused("cannot-resume", f"{agent} stays stopped: {dead_letters.FULL.reason}")
+        if host.whole is not None:
+            # It may have stopped because its restore() failed. Then it still has the changes of the failed turn.
+            try:
+                host.whole.give_to_agent()
+            except Exception as error:
+                problem = f"{agent} stays stopped: its restore() failed: {one_line(describe(error))}"
+                raise Refused("cannot-resume", problem) from error
+        self._resume(host, "somebody has asked for it", by)
+        return Decided(count=1, durable=await self._durable(seconds))
+
+    async def forget(self, agent: str, *, seconds: float) -> Decided:
+        self._demand_running()
+        self._demand_staying()
+        if agent not in self._core.machine.router.shards:
+            raise Refused("no-agent", f"{self._core.id} does not host {agent[:200]!a} on demand")
+        self._demand_not_moving(agent)
+        # Also wait if there is none: it may have been forgotten a moment ago.
+        return Decided(count=int(self._forgetting.at_once(agent)), durable=await self._durable(seconds))
+
+    def _resume(self, host: AgentHost, reason: str, by: str = "") -> None:
+        if host.history is not None and host.mailbox:
+            host.history.decided(host, host.mailbox[0][0], RETRIED, by, "" if by else reason)
+        self._log(ResumedRecord(host.id))
+        dead_letters.resume(host)
+        self._goes_on(host, reason)
+
+    def _goes_on(self, host: AgentHost, reason: str) -> None:
+        log.warning("agent %s starts again: %s", host.id, reason)
+        self._events.tell(AgentResumed(agent=host.id, reason=reason))
+        self._scheduler.look_at(host.id)
+
+    def _log(self, record: UndeliveredRecord | DecidedRecord | ResumedRecord) -> None:
+        if self._turn_log is not None:
+            self._turn_log.add(record)
+
+    def _demand_running(self) -> None:
+        if not self._running:
+            raise Refused("not-running", f"the agents of {self._core.id} do not run at the moment")
+
+    def _demand_not_moving(self, agent: str) -> None:
+        if agent in self._scheduler.held:
+            raise Refused("not-running", f"{agent} is moving to another host; try again in a moment")
+
+    def _demand_staying(self) -> None:
+        if self._core.machine.leaving or self._core.machine.suspending:
+            raise Refused("not-running", f"{self._core.id} is leaving the cluster")
+
+    # --- until it is durable ------------------------------------------------------------------------------------------
+
+    async def _durable(self, seconds: float) -> bool:
+        """Wait until no crash undoes what was decided so far. False: the time is over, or the agents were halted."""
+        self._core.wake()
+        if seconds <= 0:
+            return False
+        outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._waiting[outcome] = set()
+        try:
+            async with asyncio.timeout(seconds):
+                if self._turn_log is not None:
+                    await self._turn_log.covered()
+                    return not outcome.done() or outcome.result()
+                self._want_epoch()
+                return await outcome
+        except TimeoutError:
+            return False
+        finally:
+            del self._waiting[outcome]
+
+    def _want_epoch(self) -> None:
+        self._core.feed(EpochWanted(reason="to keep a decision about dead letters or an agent"))
+
+    def cut(self, epoch: int) -> None:
+        for epochs in self._waiting.values():
+            epochs.add(epoch)
+
+    def committed(self, epoch: int) -> None:
+        for outcome, epochs in self._waiting.items():
+            if epoch in epochs and not outcome.done():
+                outcome.set_result(True)
+
+    def dropped(self, epoch: int) -> None:
+        if any(epoch in epochs for epochs in self._waiting.values()):
+            # The machine is in the middle of a step.
+            asyncio.get_running_loop().call_soon(self._want_epoch)
+
+    def halt(self) -> None:
+        self._running = False
+        for outcome in self._waiting:
+            if not outcome.done():
+                outcome.set_result(False)
+
+    def stop(self) -> None:
+        self.halt()
+        if self._reporting is not None:
+            self._reporting.cancel()
+
+
+def dead_lettered(host: AgentHost, letter: Letter) -> DeadLettered:
+    """A dead letter as users see it."""
+    return DeadLettered(
+        agent=host.id,
+        message=letter.message,
+        data=encode_envelope(letter.message),
+        reason=letter.reason,
+        attempts=letter.attempts,
+        at=letter.instant,
+        steps=letter.steps,
+        traceback=letter.traceback,
+    )
+
+
+def stop_reason(host: AgentHost) -> str:
+    """Why an agent has stopped."""
+    return "its handler failed" if host.stop_cause is None else host.stop_cause.reason
+
+
+def _code_of(host: AgentHost) -> str:
+    cls: type = type(host.agent)
+    return code_digest(cls)
+
+
+def _way_out(host: AgentHost) -> str:
+    if host.stop_cause is not None and host.stop_cause.full:
+        return stop_reason(host)
+    return f"{stop_reason(host)}. It starts again with changed code, or with `cleancut agent resume {shlex.quote(host.id)}`"

@@ -1,0 +1,48 @@
+"""Tells what a rollback to an epoch would find at this participant: whether the code fits, and what has left since."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from participant.runtime.cluster.operators.restore_check import inspect
+from participant.runtime.cluster.operators.state_check import check_states
+
+if TYPE_CHECKING:
+    from participant.runtime.execution.steps.runner import StepRunner
+    from participant.runtime.shared.program import Program
+    from participant.runtime.shared.resources import Resources
+    from protocol.control.messages import Inspect, Inspected
+
+
+class Inspection:
+    def __init__(
+        self, program: Program, resources: Resources, steps: StepRunner | None, *, allow_cloudpickle: bool
+    ) -> None:
+        self._program = program
+        self._sinks = resources.sinks
+        self._steps = steps
+        self._check_states = partial(
+            check_states,
+            store=resources.store,
+            keys=resources.keys,
+            registry=program.registry,
+            allow_cloudpickle=allow_cloudpickle,
+        )
+
+    @property
+    def has_silent_sink(self) -> bool:
+        """Whether a sink cannot list the outputs that it has taken."""
+        return any(getattr(sink, "outputs_after", None) is None for sink in self._sinks)
+
+    async def inspect(self, asked: Inspect) -> Inspected:
+        """Answer for one epoch."""
+        program = self._program
+        return await inspect(
+            asked,
+            agents=[*program.agents, *(host.agent for host in program.roster.hosts)],
+            factories=program.factories | {kind: cls for cls in program.classes for kind in cls.__cleancut_kinds__},
+            sinks=self._sinks,
+            steps=self._steps,
+            check=partial(self._check_states, asked.epoch, asked.agents, shards=asked.shards, samples=asked.samples),
+        )

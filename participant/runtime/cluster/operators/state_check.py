@@ -1,0 +1,125 @@
+"""Checks whether an epoch fits the agents' code here. It decodes states and messages, and throws them away."""
+
+from __future__ import annotations
+
+from collections import Counter
+from time import monotonic
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from participant.agents.persistence.loading import check_fields
+from participant.snapshots.loading import read_fields
+from participant.state.encoding.serializers import allow_pickle, refuse_foreign_pickles
+from protocol.epochs.digests import manifest_key
+from protocol.errors import RecoveryError, SnapshotError, StoreError, UndecodableMessage
+from protocol.ids import Epoch
+from protocol.limits import MANIFEST_BYTES_MAX
+from protocol.offline.reader import EpochReader
+from protocol.restore.plan import OWN_MESSAGES
+from protocol.shards import NO_SHARDS, Shards
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    from participant.agents.agent import Agent
+    from participant.agents.messaging.messages import MessageRegistry
+    from protocol.envelope import Envelope
+    from protocol.keys import ClusterKeys
+    from protocol.ports import ObjectStore
+
+SECONDS_MAX: Final = 25.0
+"""Time limit of the check. The coordinators wait a little longer for the answer."""
+
+
+class Unfit(NamedTuple):
+    """States and messages that could not be restored."""
+
+    states: tuple[tuple[str, str], ...] = ()
+    """Agents whose state does not fit the code, each with the reason."""
+    messages: tuple[tuple[str, str], ...] = ()
+    """Agents with waiting messages that cannot be decoded, each with a sentence about these."""
+    notes: tuple[str, ...] = ()
+
+
+def check_states(
+    epoch: int,
+    agents: Collection[str],
+    classes: Mapping[str, type[Agent]],
+    *,
+    store: ObjectStore,
+    keys: ClusterKeys,
+    registry: MessageRegistry,
+    allow_cloudpickle: bool,
+    shards: Shards = NO_SHARDS,
+    samples: bool = False,
+) -> Unfit:
+    """Check agents of an epoch. Blocks.
+
+    Args:
+        epoch: A committed epoch.
+        agents: The agents' ids in this epoch.
+        classes: Agent classes by kind, former kinds included.
+        store: The cluster's store.
+        keys: Verify the manifest's signature before anything is unpickled.
+        registry: Message types known here.
+        allow_cloudpickle: The participant's setting.
+        shards: Their agents are checked, too.
+        samples: See `EpochReader`.
+    """
+    if not agents and not shards:
+        return Unfit()
+    end = monotonic() + SECONDS_MAX
+    try:
+        reader = EpochReader.open(store, Epoch(epoch), samples=samples)
+        wanted = {*agents, *(agent for agent in (reader.agents() if shards else ()) if agent in shards)}
+        allowed = None
+        if allow_cloudpickle:
+            allowed = allow_pickle(
+                store.get(manifest_key(Epoch(epoch)), size_max=MANIFEST_BYTES_MAX), keys, allow_cloudpickle=True
+            )
+        messages = [] if not wanted else _undecodable(reader, wanted, registry)
+        states: list[tuple[str, str]] = []
+        for member in reader.manifest.members:
+            for snapshot in (
+                reader.snapshot(member.participant).agents
+                if member.shards or wanted.intersection(member.agents)
+                else ()
+            ):
+                cls = classes.get(snapshot.id.partition("/")[0])
+                if snapshot.id not in wanted or cls is None:
+                    continue
+                if monotonic() > end:
+                    note = f"{len(wanted)} agents' states were not decoded in {SECONDS_MAX:.0f} s: they may not fit"
+                    return Unfit(tuple(states), tuple(messages), (note,))
+                wanted.remove(snapshot.id)
+                try:
+                    refuse_foreign_pickles(keys, member.participant, (snapshot,))
+                    check_fields(cls, snapshot.id, read_fields(snapshot, reader.read), snapshot.state_version, allowed)
+                except RecoveryError as error:
+                    states.append((snapshot.id, str(error).removeprefix(f"agent {snapshot.id}: ")))
+        return Unfit(tuple(states), tuple(messages))
+    except (StoreError, SnapshotError) as error:
+        return Unfit(notes=(f"the epoch's states cannot be read here: {error}",))
+
+
+def _undecodable(reader: EpochReader, agents: set[str], registry: MessageRegistry) -> list[tuple[str, str]]:
+    """Messages that have a handler but cannot be decoded. Those without a handler are named by the restore plan itself."""
+    known = frozenset(registry.names())
+    found: Counter[tuple[str, str]] = Counter()
+
+    def look(envelope: Envelope) -> None:
+        name, version = envelope.type, abs(envelope.version)
+        if envelope.target not in agents or name.startswith(OWN_MESSAGES) or (name, version) not in known:
+            return
+        try:
+            registry.decode(name, version, envelope.body)
+        except UndecodableMessage as error:
+            found[envelope.target, str(error)] += 1
+
+    for agent in agents & set(reader.agents()):
+        for envelope in (*reader.mailbox(agent), *(late for _, late in reader.timers(agent))):
+            look(envelope)
+    for channel in reader.manifest.channels:
+        if channel.messages:
+            for envelope in reader.channel(channel.source, channel.target):
+                look(envelope)
+    return [(agent, f"{count} times: {why}" if count > 1 else why) for (agent, why), count in found.items()]

@@ -1,0 +1,1 @@
+"""Runs turns and steps, logs their results, and replays them after a crash."""

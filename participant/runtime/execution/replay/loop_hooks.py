@@ -1,0 +1,264 @@
+"""Sees the tasks and threads that a handler starts, and the timers that it sets through asyncio's or anyio's own functions.
+
+asyncio has a hook for tasks, and none for the others. So ``call_at`` and ``run_in_executor`` are wrapped, on the loop
+itself. All other timers and threads pass through unchanged: those of libraries, of the participant, and of the program outside of its turns.
+
+It also gives the sets that asyncio makes for a turn the same order in each run.
+
+A set of tasks or coroutines is ordered by their addresses, which differ from run to run. That would decide which task
+``done.pop()`` gives after `asyncio.wait`, and in which order `asyncio.as_completed` starts its coroutines.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import gc
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache, partial
+from threading import get_ident
+from typing import TYPE_CHECKING, Any, Final
+from zlib import crc32
+
+from participant.agents.context import Context
+from participant.agents.replay.history import LIMIT, PAUSE
+from participant.agents.replay.lanes import LANE, NO_LANE, ONE_LANE
+from participant.agents.steps.rules import INNER
+from participant.runtime.execution.replay.order import Wait
+from participant.runtime.execution.replay.run import run_of
+from participant.runtime.execution.replay.strands import ThreadStrand
+from participant.state.fields import TURN_CONTEXT
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from participant.runtime.execution.replay.order import Order
+
+_ANYIO: Final = "anyio._backends._asyncio"
+_KINDS: Final = {"asyncio.futures": PAUSE, "asyncio.tasks": LIMIT, "asyncio.timeouts": LIMIT, _ANYIO: LIMIT}
+"""By the module of a timer's callback."""
+_collecting: Final[list[int]] = []
+"""The thread in which the garbage collector runs now, if any."""
+
+
+def _turn() -> Context | None:
+    """The open turn whose handler's code runs, or the step that may be made of steps whose function does."""
+    context = INNER.get() or TURN_CONTEXT.get()
+    if context is ONE_LANE.get() or (_collecting and get_ident() in _collecting):
+        return None
+    return context if isinstance(context, Context) and not context.closed and LANE.get() is not NO_LANE else None
+
+
+def in_own_lane(make: Callable[..., asyncio.Task[Any]], variables: contextvars.Context | None) -> asyncio.Task[Any]:
+    """Make a task. If a handler's code starts it, it is a lane of that turn.
+
+    Args:
+        make: Makes the task. For a lane it gets the object that is to be that task.
+        variables: Those that the task was given.
+    """
+    context = _turn()
+    if context is None:
+        return make()
+    order, lane = run_of(context).order, context.current_lane().task()
+    lanes = order.strands.lanes
+    # A task from before a commit keeps its name, as it would if the handler had started from its top.
+    while context.committed and (other := lanes.get(lane.name)) is not None and not other.done():
+        lane = context.current_lane().task()
+    if variables is not None:
+        with contextlib.suppress(RuntimeError):  # they are in use, so the task shares its starter's lane
+            variables.run(LANE.set, lane)
+    before = LANE.set(lane)
+    try:
+        task = lanes[lane.name] = make(lane_task(context.message_id, lane.name))
+    finally:
+        LANE.reset(before)
+    if (starter := asyncio.current_task(order.loop)) is not None:
+        order.tasks[starter] = None
+        order.strands.adopt(task, starter)
+    order.add_task(task)
+    return task
+
+
+def watch_timers(loop: asyncio.AbstractEventLoop) -> None:
+    """See the timers and threads of handlers on this loop from now on. A second call costs next to nothing."""
+    if isinstance(loop.call_at, _Setter):
+        return
+    keep_order_of_coroutines(_turn)
+    _see_limits_that_are_over()
+    _see_collections()
+    with contextlib.suppress(AttributeError):  # a loop that takes no attributes: its timers are not seen
+        loop.call_at = _Setter(loop.call_at, loop.time)  # type: ignore[method-assign,assignment]
+        loop.run_in_executor = partial(_in_pool, loop.run_in_executor)  # type: ignore[method-assign,assignment]
+        loop.call_soon_threadsafe = partial(_from_any_thread, loop.call_soon_threadsafe)  # type: ignore[method-assign,assignment]
+        if not isinstance(loop, asyncio.BaseEventLoop):
+            # uvloop's does not go through `call_at`.
+            loop.call_later = _Setter(loop.call_later, float)  # type: ignore[method-assign,assignment]
+
+
+@cache
+def _see_collections() -> None:
+    """The collector runs finalizers in the middle of any code, and that of an HTTP client starts a task.
+
+    As a lane, this task would shift the numbers of all later ones in one run alone. Each would then draw its neighbour's
+    UUIDs, and get its neighbour's answer from a model.
+    """
+
+    def note(phase: str, _: object) -> None:
+        _collecting[:] = [get_ident()] if phase == "start" else []
+
+    gc.callbacks.append(note)
+
+
+def _from_any_thread(real: Callable[..., Any], /, *call: object, **options: object) -> object:
+    """Stands for ``call_soon_threadsafe``, by which asyncio starts the task that closes an abandoned async generator."""
+    if _collecting and get_ident() in _collecting and options.get("context") is None:
+        options["context"] = contextvars.Context()
+    return real(*call, **options)
+
+
+def _in_pool(real: Callable[..., Any], executor: object, func: Callable[..., object], *arguments: object) -> object:
+    """Stands for ``run_in_executor``. A pool of processes gets the function as it is, since it has to pickle that."""
+    if not (executor is None or isinstance(executor, ThreadPoolExecutor)) or (turn := _turn()) is None:
+        return real(executor, func, *arguments)
+    thread = ThreadStrand()
+    run_of(turn).order.strands.adopt(thread, asyncio.current_task())
+    return thread.start(partial(real, executor), func, *arguments)
+
+
+@cache
+def _see_limits_that_are_over() -> None:
+    """`asyncio.timeout` sets no timer if its time has passed, as after a garbage collection. In a turn it gets one."""
+    reschedule = asyncio.Timeout.reschedule
+
+    def with_a_timer(self: Any, when: float | None) -> None:  # noqa: ANN401 - nothing public leads to its timer
+        reschedule(self, when)
+        handle = getattr(self, "_timeout_handler", None)
+        if handle is not None and when is not None and not isinstance(handle, _Timer) and _turn() is not None:
+            handle.cancel()
+            self._timeout_handler = asyncio.get_running_loop().call_at(when, self._on_timeout)
+
+    asyncio.Timeout.reschedule = with_a_timer  # type: ignore[method-assign]
+
+
+class _Setter:
+    """Stands for ``call_at`` or ``call_later``. `now` gives what their first argument would be for no delay."""
+
+    __slots__ = ("_now", "_set")
+
+    def __init__(self, real: Callable[..., asyncio.TimerHandle], now: Callable[[], float]) -> None:
+        self._set = real
+        self._now = now
+
+    def __call__(
+        self,
+        when: float,
+        callback: Callable[..., object],
+        *arguments: object,
+        context: contextvars.Context | None = None,
+    ) -> object:
+        turn = _turn()
+        kind = None if turn is None else _KINDS.get(getattr(callback, "__module__", ""))
+        if turn is None or kind is None:
+            return self._set(when, callback, *arguments, context=context)
+        if callback.__module__ == _ANYIO:
+            callback = partial(_end_scope, callback)
+        lane, run = turn.current_lane(), run_of(turn)
+        order = run.order
+        while (place := (kind, lane.name, lane.count(kind), b"")) in order.timers:
+            pass  # a timer from before a commit keeps its number
+        timer = _Timer(order, Wait(place, when - self._now()), callback, arguments)
+        timer.handle = self._set(when, timer.run_out, context=context)
+        if (task := asyncio.current_task()) is not None:
+            order.add_task(task)
+        if len(order.timers) > 1:
+            run.read()  # the trail may say which of them comes first
+        order.changed()
+        return timer
+
+
+def _end_scope(check: Callable[[], object]) -> None:
+    """The timer of anyio's cancel scope only looks whether its deadline has come. So the deadline is moved."""
+    scope: Any = getattr(check, "__self__", None)
+    if hasattr(scope, "deadline"):
+        scope.deadline = min(scope.deadline, asyncio.get_running_loop().time())
+    else:
+        check()
+
+
+class _Timer:
+    """A handler's timer. asyncio and anyio only ever cancel theirs."""
+
+    __slots__ = ("_arguments", "_callback", "_order", "_wait", "handle")
+    _source_traceback = None
+    """``call_later`` looks at this."""
+
+    def __init__(
+        self, order: Order, wait: Wait, callback: Callable[..., object], arguments: tuple[object, ...]
+    ) -> None:
+        self._order = order
+        self._wait: Wait | None = wait
+        self._callback = callback
+        self._arguments = arguments
+        self.handle: asyncio.TimerHandle
+        wait.give = self._fire
+        order.timers[wait.of] = wait
+
+    def run_out(self) -> None:
+        # Before the turn's first call, a timer can only race against another timer.
+        order = self._order
+        if self._wait is not None and (order.begun or len(order.timers) > 1) and not order.closed:
+            order.ready(self._wait)
+        else:
+            self._fire()
+
+    def cancel(self) -> None:
+        if self._wait is not None:
+            self._order.drop(self._wait)
+            self._wait = None
+            self.handle.cancel()
+
+    def _fire(self) -> None:
+        if self._wait is not None:
+            self.cancel()
+            self._callback(*self._arguments)
+
+
+class LaneTask(asyncio.Task[Any]):
+    """A task whose hash is made of its turn's message and its lane."""
+
+    # The hash is asked for often, and a method in Python would take three times as long as a built-in one in a slot.
+    __slots__ = ("__hash__",)
+
+
+def lane_task(message: bytes, lane: str) -> LaneTask:
+    """A task that is still to be initialised. It needs its hash for that."""
+    task = LaneTask.__new__(LaneTask)
+    task.__hash__ = crc32(lane.encode() + message).__index__  # type: ignore[method-assign]
+    return task
+
+
+class _InOrder(set[Any]):
+    """What `asyncio.as_completed` makes of its argument. It only iterates over it."""
+
+    def __init__(self, items: list[Any]) -> None:
+        super().__init__(items)
+        self._items = dict.fromkeys(items)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._items)
+
+
+def keep_order_of_coroutines(in_turn: Callable[[], object]) -> None:
+    """Have `asyncio.as_completed` start a turn's coroutines in the order in which it gets them.
+
+    A wrapper would miss programs that have imported the function by its name. So its module gets a ``set`` of its own.
+    """
+
+    def make(items: Iterable[Any] = ()) -> set[Any]:
+        if not in_turn():
+            return set(items)
+        listed = list(items)
+        return _InOrder(listed) if any(map(asyncio.iscoroutine, listed)) else set(listed)
+
+    vars(asyncio.tasks).setdefault("set", make)

@@ -1,0 +1,153 @@
+"""Keeps the records of sleeping agents out of memory: moves them into sleeper files, and merges those in the background."""
+
+from __future__ import annotations
+
+import asyncio
+from heapq import merge
+from itertools import chain, islice
+from typing import TYPE_CHECKING
+
+from participant.snapshots.filed import Filed
+from protocol.epochs.sleeper_files import tombstone
+from protocol.limits import SLEEPER_FILES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterator
+
+    from participant.runtime.persistence.epochs.writer import EpochWriter
+    from participant.runtime.shared.core import Core
+    from participant.snapshots.file_writer import NewScratch
+    from protocol.epochs.sleeper_files import View
+    from protocol.epochs.sleeping_turns import SleepingTurn
+
+
+class Asleep:
+    """The ids of a participant's sleeping agents."""
+
+    def __init__(self) -> None:
+        self.recent: dict[str, int | None] = {}
+        """Those whose records are in memory, each with the time at which its first timer is due."""
+        self.turns: dict[str, SleepingTurn] = {}
+        """Those of them that sleep in a turn."""
+        self.filed = Filed()
+
+    def __contains__(self, agent: str) -> bool:
+        return agent in self.recent or agent in self.filed
+
+    def __len__(self) -> int:
+        return len(self.recent) + len(self.filed)
+
+    def __iter__(self) -> Iterator[str]:
+        return chain(self.recent, self.filed.after(""))
+
+    def after(self, start: str) -> Iterator[str]:
+        """Those behind `start`, in order."""
+        return merge(sorted(agent for agent in self.recent if agent > start), self.filed.after(start))
+
+
+class Filing:
+    """Works on one `Asleep`, until `stop`.
+
+    Args:
+        core: See `Core`.
+        asleep: The sleeping agents.
+        epoch_writer: Its capturer has the records that are in memory.
+        unread_replies: See `Sleepers.unread_replies`.
+        new_scratch: Where the files go.
+        running: Whether the agents run.
+        changed: Called when there are other files.
+    """
+
+    def __init__(
+        self,
+        core: Core,
+        asleep: Asleep,
+        *,
+        epoch_writer: EpochWriter,
+        unread_replies: dict[str, None],
+        new_scratch: NewScratch,
+        running: Callable[[], bool],
+        changed: Callable[[], None],
+    ) -> None:
+        self._core = core
+        self._asleep = asleep
+        self._epoch_writer = epoch_writer
+        self._unread_replies = unread_replies
+        self._new_scratch = new_scratch
+        self._agents_run = running
+        self._stopped = False
+        self._changed = changed
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._adding = False
+
+    def look(self) -> None:
+        """Begin the work that is due."""
+        filed, machine = self._asleep.filed, self._core.machine
+        if self._adding or not self._running():
+            return
+        filed.plan_purge(machine.newest_epoch)
+        purge = 0 < filed.purge_at <= machine.newest_epoch and not filed.merging
+        if self._is_full() or (purge and filed.tombstones):
+            self._adding = True
+            self._spawn(self._add())
+        elif views := filed.begin_merge(purge=purge):
+            self._spawn(self._merge(views))
+
+    async def done(self) -> None:
+        """Wait until no work is due."""
+        self.look()
+        while self._tasks:
+            await asyncio.wait(self._tasks)
+
+    def stop(self) -> None:
+        """Give up all work."""
+        self._stopped = True
+        for task in self._tasks:
+            task.cancel()
+
+    def _running(self) -> bool:
+        return self._agents_run() and not self._stopped
+
+    def _spawn(self, work: Coroutine[None, None, None]) -> None:
+        task = self._core.tasks.spawn(work, name="file sleeping agents")
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
+
+    def _is_full(self) -> bool:
+        waiting = len(self._asleep.recent) + self._asleep.filed.tombstones
+        has_room = len(self._asleep.filed.views) < SLEEPER_FILES_MAX
+        return has_room and waiting >= self._epoch_writer.capturer.limits.filed_at
+
+    async def _add(self) -> None:
+        asleep, capturer, here = self._asleep, self._epoch_writer.capturer, self._core.roster.by_id
+        self._adding = False
+        if not self._running():
+            return
+        agents = list(islice(asleep.recent, capturer.limits.filed_at))
+        records = [record for agent in agents if (record := capturer.record(agent))]
+        if asleep.filed.tombstones:
+            gone = (agent for agent in asleep.filed.lifted if agent not in here and agent not in asleep.recent)
+            records += map(tombstone, gone)
+            asleep.filed.tombstones = 0
+        if records:
+            file = capturer.file(records, self._new_scratch)
+            file.unread_replies = not self._unread_replies.keys().isdisjoint(agents)
+            for agent in agents:
+                del asleep.recent[agent]
+                asleep.turns.pop(agent, None)
+                self._unread_replies.pop(agent, None)
+            if len(asleep.recent) < len(agents):
+                asleep.recent, asleep.turns = (
+                    dict(asleep.recent),
+                    dict(asleep.turns),
+                )  # a dict does not shrink by itself
+        self._went_on()
+
+    async def _merge(self, views: tuple[View, ...]) -> None:
+        steps = self._asleep.filed.merge(views, self._new_scratch, self._epoch_writer.capturer.limits.page_bytes)
+        await self._epoch_writer.in_slices(steps)
+        self._went_on()
+
+    def _went_on(self) -> None:
+        self._changed()
+        self.look()

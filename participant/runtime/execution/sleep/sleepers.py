@@ -1,0 +1,398 @@
+"""Puts idle agents to sleep, and knows who sleeps and until when.
+
+An agent falls asleep only when a committed epoch has it as it is. So that writes nothing, and no crash can come in between.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from heapq import heappop, heappush
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from participant.machine.events import EpochWanted
+from participant.runtime.base.part import Part
+from participant.runtime.base.python_gc import collector_off
+from participant.runtime.execution.sleep.filing import Asleep, Filing
+from participant.runtime.execution.sleep.schedules import PAUSE_NS, Behind
+from participant.runtime.execution.turns.only_waiting import may_be_put_away, progress_of
+from participant.snapshots.sleepers import first_timer, is_quiet, turn_at_cut, waking
+from protocol.epochs.turn_index import turn_of
+from protocol.limits import WAKE_READERS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from participant.agents.hosting.host import AgentHost
+    from participant.machine.events import EnterTopology
+    from participant.runtime.base.clock import Cancellable
+    from participant.runtime.execution.sleep.waker import Waker
+    from participant.runtime.execution.steps.runner import StepRunner
+    from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from participant.runtime.persistence.epochs.writer import EpochWriter
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.observer import Observer
+    from participant.runtime.shared.program import Program
+    from participant.snapshots.file_writer import NewScratch
+    from participant.snapshots.filed import Filed
+    from protocol.envelope import Envelope
+    from protocol.epochs.manifest import AgentSnapshot
+    from protocol.epochs.sleeping_turns import SleepingTurn
+    from protocol.shards import Shards
+
+_LOOKS: Final = 4
+"""Agents are looked at so often within `idle_after`. A turn notes no time, so that it costs nothing."""
+_LOOK_NS_MIN: Final = 5_000_000
+_ASK_NS: Final = 1_000_000_000
+"""Between two wishes for an epoch, at least."""
+_FILES_WAIT_NS: Final = 15_000_000_000
+"""New sleeper files wait so long for an epoch that comes anyway. Until one has them, their records stay in memory."""
+_LOOKED_AT_ONCE: Final = 2_000
+_TURNS_AT_ONCE: Final = 128
+"""To put a turn away, or its agent to sleep, takes ten times as long as a look."""
+_PAUSE_NS_PER_TURN: Final = 200_000
+"""Thousands of open turns make the looks rarer. Otherwise these take the time of the epoch that they wait for."""
+_WOKEN_AT_ONCE: Final = 128
+_DAMAGED_SHOWN: Final = 10
+_LAST_EPOCHS: Final = 2
+"""`file_all` waits for so many epochs. The first one may have had its cut before."""
+
+
+class Sleepers(Part):
+    """The sleeping agents of one participant. Their records are with its `Capturer`, in memory or in files."""
+
+    def __init__(
+        self,
+        core: Core,
+        *,
+        program: Program,
+        scheduler: TurnScheduler,
+        epoch_writer: EpochWriter,
+        waker: Waker,
+        steps: StepRunner | None,
+        observer: Observer | None,
+        busy: Callable[[], bool],
+        guarded: Callable[[Callable[[], None]], Callable[[], None]],
+        idle_after: float | None,
+        new_scratch: NewScratch,
+    ) -> None:
+        self._core = core
+        self._program = program
+        self._scheduler = scheduler
+        self._epoch_writer = epoch_writer
+        self._waker = waker
+        self._steps = steps
+        self.chunks = waker.chunks
+        self._observer = observer
+        self._busy = busy
+        """See `Participant.busy`."""
+        self._guarded = guarded
+        """See `Driver.guarded`."""
+        self._idle_ns = round((idle_after or 0) * 1e9)
+        self.new_scratch = new_scratch
+        """Where the copies of the sleeper files go."""
+        self.asleep = Asleep()
+        self.unread_replies: dict[str, None] = {}
+        """Agents that have fallen asleep with replies. `StoredReplies` takes them out when it reads those. Files have a flag for that."""
+        self._filing = self._new_filing()
+        self._behind = Behind(program)
+        self._catch_up: Cancellable | None = None
+        self._epoch_over = asyncio.Event()
+        self._due: list[tuple[int, str]] = []
+        """A heap of `Asleep.recent`. An entry counts only while that says the same."""
+        self._alarm: Cancellable | None = None
+        self._look: Cancellable | None = None
+        self._wish: Cancellable | None = None
+        self._seen: dict[AgentHost, tuple[object, int]] = {}
+        """Agent -> its `progress_of`, and since when that has been the same."""
+        self._open = 0
+        """How many of them have an open turn."""
+        self._ask_at = 0
+        self._turns = 0
+        """Of all agents, at the last look."""
+
+    def _new_filing(self) -> Filing:
+        return Filing(
+            self._core,
+            self.asleep,
+            epoch_writer=self._epoch_writer,
+            unread_replies=self.unread_replies,
+            new_scratch=self.new_scratch,
+            running=lambda: self._scheduler.running,
+            changed=self._files_changed,
+        )
+
+    def adopt(self, records: Iterable[AgentSnapshot], filed: Filed) -> None:
+        """These agents of an epoch sleep here from now on. Call this after the others have got into the roster."""
+        capturer = self._epoch_writer.capturer
+        capturer.filed = self.asleep.filed
+        capturer.filed.extend(filed)
+        self._behind.note_files(filed, self.asleep.filed)
+        with collector_off():
+            for record in records:
+                # The id stays and the decoded record goes. Without a copy, ids would pin all memory between them.
+                agent = record.id.encode().decode()
+                capturer.adopt(replace(record, id=agent))
+                self._add(agent, first_timer(record), turn_of(record), replies=bool(record.replies))
+                self._behind.note(record)
+        for agent in filed.lifted:
+            if agent not in self._core.roster.by_id and agent not in self.asleep.recent:
+                capturer.remove(agent)
+
+    def record(self, agent: str) -> AgentSnapshot:
+        """The record of a sleeping agent."""
+        record = (
+            self._epoch_writer.capturer.record(agent) if agent in self.asleep.recent else self.asleep.filed.get(agent)
+        )
+        assert record is not None, f"{agent} sleeps without a record"
+        return record
+
+    def turn_of(self, agent: str) -> SleepingTurn | None:
+        """The turn of an agent that sleeps or wakes; None: it has none, or is awake."""
+        if agent in self.asleep.recent:
+            return self.asleep.turns.get(agent)
+        host = self._core.roster.get(agent)
+        record = self.asleep.filed.get(agent) if host is None else host.stored
+        return None if record is None else turn_of(record)
+
+    def messages_of(self, agent: str) -> tuple[Envelope, ...]:
+        """The messages of that turn and behind it, which are in no mailbox in memory."""
+        turn = self.turn_of(agent)
+        return () if turn is None else turn.messages
+
+    def wake(self, agent: str) -> AgentHost | None:
+        """Begin to wake an agent, and return its host. None: it does not sleep."""
+        record = self.record(agent) if agent in self.asleep.recent else self.asleep.filed.lift(agent)
+        if record is None:
+            return None
+        host = waking(self._program.make(agent, new=True), record)
+        self.asleep.recent.pop(agent, None)
+        self.asleep.turns.pop(agent, None)
+        self._core.roster.add((host,))
+        self._waker.add(host)
+        return host
+
+    def remove(self, agent: str) -> None:
+        """Leave an agent out of all later epochs, whether it sleeps or not."""
+        self.asleep.recent.pop(agent, None)
+        self.asleep.turns.pop(agent, None)
+        self.unread_replies.pop(agent, None)
+        self._epoch_writer.capturer.remove(agent)
+
+    def drop(self, gone: Shards) -> None:
+        """Leave the sleeping agents of these shards out of all later epochs."""
+        for agent in (*self.asleep.filed.drop(gone), *filter(gone.__contains__, self.asleep.recent)):
+            self.remove(agent)
+
+    def removed(self, hosts: Sequence[AgentHost]) -> None:
+        """See `Part`. A host with the outputs of a forgotten agent has hidden its old record, and now a tombstone must."""
+        for host in hosts:
+            if host.forgotten and host.id in self.asleep.filed.lifted:
+                self.remove(host.id)
+
+    def added(self, hosts: Sequence[AgentHost]) -> None:
+        """See `Part`. After a restore, the looks begin with `entered`."""
+        if self._core.machine.topology is not None and any(host.on_demand for host in hosts):
+            self.watch()
+
+    def entered(self, effect: EnterTopology) -> None:
+        del effect
+        self._set_alarm()
+        self.watch()
+        self._filing.look()
+        self._plan_catch_up()
+
+    def statistics(self) -> dict[str, int]:
+        return {"agents_asleep": len(self.asleep), "agents_filed": len(self.asleep.filed)}
+
+    def show_damaged(self, agents: list[str]) -> None:
+        """Try to wake some agents whose state is damaged. An agent that cannot wake is shown to operators."""
+        for agent in agents[:_DAMAGED_SHOWN]:
+            self.wake(agent)
+
+    def watch(self) -> None:
+        """There may be agents in memory that become idle."""
+        if self._look is None and self._idle_ns and self._program.hosted:
+            at = self._core.clock.now() + max(_LOOK_NS_MIN, self._idle_ns // _LOOKS, self._open * _PAUSE_NS_PER_TURN)
+            self._look = self._core.clock.call_at(at, self._guarded(self._look_at_all))
+
+    def cut(self, epoch: int) -> None:
+        del epoch
+        if self._wish is not None:
+            self._wish.cancel()
+            self._wish = None
+
+    def committed(self, epoch: int) -> None:
+        self.watch()
+        self._filing.look()
+        self.dropped(epoch)
+
+    def dropped(self, epoch: int) -> None:
+        del epoch
+        self._epoch_over.set()
+
+    def halt(self) -> None:
+        self.stop()
+        self.asleep, self._due, self._seen = Asleep(), [], {}
+        self._behind.searches.clear()
+        self._filing = self._new_filing()
+
+    def stop(self) -> None:
+        for timer in (self._alarm, self._look, self._wish, self._catch_up):
+            if timer is not None:
+                timer.cancel()
+        self._alarm = self._look = self._wish = self._catch_up = None
+        self._filing.stop()
+        self._epoch_over.set()
+
+    # --- falling asleep -----------------------------------------------------------------------------------------------
+
+    @property
+    def crowded(self) -> bool:
+        """Whether `file_all` is worth its time."""
+        waiting = sum(map(may_be_put_away, self._core.roster.hosts)) if self._idle_ns else 0
+        return waiting + len(self._quiet()) + len(self.asleep.recent) >= self._epoch_writer.capturer.limits.filed_at
+
+    async def file_all(self) -> None:
+        """Get the records of all quiet agents into files, before a handover. The next host then reads none of them."""
+        if self._idle_ns and self._scheduler.running:
+            self._scheduler.put_away(self._core.roster.hosts)
+        for waited in range(_LAST_EPOCHS + 1):
+            hosts = self._quiet()
+            for start in range(0, len(hosts), _LOOKED_AT_ONCE):
+                self._rest(self._quiet(hosts[start : start + _LOOKED_AT_ONCE]))
+                await asyncio.sleep(0)
+            if waited == _LAST_EPOCHS or len(self._quiet()) < self._epoch_writer.capturer.limits.filed_at:
+                break
+            self._epoch_over.clear()
+            self._core.feed(EpochWanted(reason=f"{self._core.id} leaves, and its idle agents are to sleep"))
+            await self._epoch_over.wait()
+        await self._filing.done()
+
+    def _quiet(self, hosts: list[AgentHost] | None = None) -> list[AgentHost]:
+        """Those that may fall asleep now."""
+        roster, held = self._core.roster, self._scheduler.held
+        if not (self._idle_ns and self._scheduler.running):
+            return []
+        here = roster.hosts if hosts is None else [host for host in hosts if roster.get(host.id) is host]
+        return [host for host in here if host.on_demand and is_quiet(host) and host.id not in held]
+
+    def _look_at_all(self) -> None:
+        self._epoch_writer.hurries &= self._open > _TURNS_AT_ONCE
+        before, self._seen, self._look, self._open = self._seen, {}, None, 0
+        self._look_at([host for host in self._core.roster.hosts if host.on_demand], before)
+
+    def _look_at(self, hosts: list[AgentHost], before: dict[AgentHost, tuple[object, int]]) -> None:
+        now, self._look = self._core.clock.now(), None
+        if not hosts or not self._scheduler.running:
+            return
+        idle, count, turns = [], 0, 0
+        while count < min(len(hosts), _LOOKED_AT_ONCE) and turns < _TURNS_AT_ONCE:
+            count += 1
+            turns += bool(hosts[-count].mailbox) and hosts[-count].may_have_slept
+        self._open += turns
+        for host in hosts[-count:]:
+            if self._core.roster.get(host.id) is host and (is_quiet(host) or may_be_put_away(host)):
+                progress, (earlier, since) = progress_of(host), before.get(host, (None, now))
+                self._seen[host] = progress, (since := since if earlier == progress else now)
+                if now - since >= self._idle_ns and host.id not in self._scheduler.held:
+                    idle.append(host)
+        del hosts[-count:]
+        if hosts:
+            self._look = self._core.clock.call_at(now, self._guarded(lambda: self._look_at(hosts, before)))
+        # If all agents wait, for people perhaps, the looks go on with the next epoch or the next agent.
+        if self._seen or self._turns != self._scheduler.turns or self._busy():
+            self._turns = self._scheduler.turns
+            self.watch()
+        if idle:
+            self._put_to_sleep(idle, now)
+
+    def _put_to_sleep(self, idle: list[AgentHost], now: int) -> None:
+        if waiting := [host for host in idle if host.turn is not None]:
+            self._scheduler.put_away(waiting)
+            self._seen.update((host, (progress_of(host), self._seen[host][1])) for host in waiting)
+            idle = [host for host in idle if host.turn is None]
+        self._epoch_writer.hurries |= self._open > _TURNS_AT_ONCE and any(host.away for host in idle)
+        if self._rest(idle) < len(idle) and now >= self._ask_at and not self._core.machine.open_epochs:
+            self._ask_at = now + max(_ASK_NS, self._idle_ns)
+            self._core.feed(EpochWanted(reason="idle agents are to leave memory"))
+
+    def _rest(self, idle: list[AgentHost]) -> int:
+        """Returns how many have fallen asleep. The others need an epoch first."""
+        capturer = self._epoch_writer.capturer
+        saved = [host for host in idle if not self._scheduler.has_thread(host) and capturer.rest(host)]
+        self._core.roster.remove(saved)
+        for host in saved:
+            if self._observer is not None:
+                self._observer.fell_asleep(host)
+            self._seen.pop(host, None)
+            self._add(host.id, host.next_wake(), turn_at_cut(host, 0), replies=host.replies is not None)
+            if host.away is not None and self._steps is not None:
+                self._steps.fell_asleep(host, host.away)
+            # Its fields point back to it, and an idle process would not collect such a circle for a long time.
+            host.state.cells = {}
+        self._set_alarm()
+        self._filing.look()
+        return len(saved)
+
+    def _files_changed(self) -> None:
+        self._set_alarm()
+        if self._wish is None:
+            self._wish = self._core.clock.call_at(self._core.clock.now() + _FILES_WAIT_NS, self._guarded(self._ask))
+
+    def _ask(self) -> None:
+        self._wish = None
+        if self._scheduler.running:
+            self._core.feed(EpochWanted(reason="records of sleeping agents are to leave memory"))
+
+    # --- timers -------------------------------------------------------------------------------------------------------
+
+    def _add(self, agent: str, due: int | None, turn: SleepingTurn | None, *, replies: bool) -> None:
+        self.asleep.recent[agent] = due
+        if turn is not None:
+            self.asleep.turns[agent] = turn
+        if replies:
+            self.unread_replies[agent] = None
+        if due is not None:
+            heappush(self._due, (due, agent))
+
+    def _set_alarm(self) -> None:
+        if self._alarm is not None:
+            self._alarm.cancel()
+        recent = self.asleep.recent
+        if len(self._due) > 2 * len(recent):
+            self._due = sorted((at, each) for each, at in recent.items() if at is not None)
+        dues = [
+            due for due in (self._due[0][0] if self._due else None, self.asleep.filed.next_due()) if due is not None
+        ]
+        self._alarm = self._core.clock.call_at(min(dues), self._guarded(self._ring)) if dues else None
+
+    def _ring(self) -> None:
+        if not self._scheduler.running:
+            return
+        now = self._core.clock.now()
+        for _ in range(_WOKEN_AT_ONCE):
+            if not self._due or self._due[0][0] > now:
+                break
+            due, agent = heappop(self._due)
+            if self.asleep.recent.get(agent) == due:
+                self.wake(agent)
+        for agent in self.asleep.filed.take_due(now):
+            self.wake(agent)
+        self._set_alarm()
+
+    def _plan_catch_up(self) -> None:
+        if self._behind.searches and self._catch_up is None:
+            self._catch_up = self._core.clock.call_at(
+                self._core.clock.now() + PAUSE_NS, self._guarded(self._wake_behind)
+            )
+
+    def _wake_behind(self) -> None:
+        self._catch_up, scheduler = None, self._scheduler
+        if scheduler.running:
+            # Agents that are being handed over must come to rest, and those with messages come first.
+            if not (scheduler.held or scheduler.paused) and self._waker.reading < WAKE_READERS_MAX:
+                for agent in self._behind.take():
+                    self.wake(agent)
+            self._plan_catch_up()

@@ -1,0 +1,161 @@
+"""Finds the turns that were put away, and lets one go on when its question has an answer.
+
+Such a turn is `AgentHost.away` while its agent is in memory, and `AgentSnapshot.waits` while that sleeps. The scheduler lets
+it go on when its time has come, and for a cancellation or the answer to a call, which are messages and wake the agent.
+A person's answer is no message. It is in the effect ledger, where it outlasts rollbacks, so it is looked for there.
+
+A turn is put away as at a handover: the next epoch has its mailbox and journal. So nothing new is written, and a crash
+at any point at most runs the turn once more.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import chain
+from typing import TYPE_CHECKING, Final
+
+from participant.runtime.base.part import Part
+from participant.runtime.base.threads import in_thread
+from participant.runtime.execution.steps.questions import Sleeping
+from protocol.epochs.turn_index import find_turns, turn_of
+from protocol.errors import Refused, describe
+from protocol.limits import ASKED_AGAIN_SECONDS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from participant.agents.hosting.host import AgentHost
+    from participant.machine.events import EnterTopology
+    from participant.runtime.execution.sleep.sleepers import Sleepers
+    from participant.runtime.execution.sleep.waker import Waker
+    from participant.runtime.execution.steps.runner import StepRunner
+    from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from participant.runtime.shared.core import Core
+    from protocol.epochs.manifest import AgentSnapshot
+    from protocol.epochs.sleeping_turns import SleepingTurn
+    from protocol.epochs.turn_index import Waiting
+
+_FIRST_PAUSE_SECONDS: Final = 0.001
+_PAUSE_SECONDS_MAX: Final = 0.2
+_LOOKS_AT_REST: Final = 20
+"""A turn that runs again also rests for moments, as while the effect ledger writes its trail."""
+
+
+class SleepingTurns(Part, Sleeping):
+    """Those of one participant."""
+
+    def __init__(
+        self, core: Core, scheduler: TurnScheduler, sleepers: Sleepers, waker: Waker, steps: StepRunner | None
+    ) -> None:
+        self._core = core
+        self._scheduler = scheduler
+        self._sleepers = sleepers
+        self._waker = waker
+        self._steps = steps
+        self._waking: dict[AgentHost, None] = {}
+        """Hosts that have come with such a turn. Some have their state by now."""
+
+    # --- looking ------------------------------------------------------------------------------------------------------
+
+    def find(self, *, agent: str = "", name: str = "", before: tuple[int, str] | None = None) -> Iterator[Waiting]:
+        """Those that are not in memory now, as `find_turns` gives them. Any thread may read the result."""
+        asleep = self._sleepers.asleep
+        if agent:
+            turn = self._sleepers.turn_of(agent)
+            return find_turns([(agent, turn)] if turn else (), (), bool, name=name, before=before)
+        return find_turns(
+            self._unfiled(), asleep.filed.views, set(asleep.filed.lifted).__contains__, name=name, before=before
+        )
+
+    def all(self) -> Iterator[tuple[str, SleepingTurn]]:
+        """The same in any order, each once with its agent. That reads each page of a file only once."""
+        filed = self._sleepers.asleep.filed
+        records = filed.records() if any(view.file.has_turns for view in filed.views) else ()
+        return chain(self._unfiled(), ((each.id, turn) for each in records if (turn := turn_of(each))))
+
+    def _unfiled(self) -> list[tuple[str, SleepingTurn]]:
+        records = filter(None, [host.stored for host in list(self._waking)])
+        return [*self._sleepers.asleep.turns.items(), *((each.id, turn) for each in records if (turn := turn_of(each)))]
+
+    async def copies(self, origin: str) -> list[AgentHost]:
+        """The agents that sleep with a message of this task, to look at. They sleep on. Raises `Refused`."""
+        records = [*filter(None, map(self._record, sorted({each.agent for each in self.find(name=origin)})))]
+        try:
+            hosts = await in_thread(lambda: [*map(self._waker.copy_of, records)]) if records else []
+        except Exception as error:  # noqa: BLE001 - an agent's own constructor may raise anything
+            raise Refused("refused", f"a sleeping agent of this task cannot be read: {describe(error)}") from None
+        return [host for host in hosts if self._sleepers.turn_of(host.id) is not None]
+
+    def _record(self, agent: str) -> AgentSnapshot | None:
+        host = self._core.roster.get(agent)
+        return self._sleepers.record(agent) if host is None else host.stored
+
+    def count(self) -> int:
+        """Of their questions."""
+        return self._sleepers.asleep.filed.questions + sum(len(turn.questions) for _, turn in self._unfiled())
+
+    def count_all(self) -> int:
+        return self.count() + sum(len(host.questions) for host in self._scheduler.troubled() if host.away is not None)
+
+    def of(self, agent: str) -> SleepingTurn | None:
+        """An agent's turn that is put away, whether the agent is in memory or not."""
+        host = self._core.roster.get(agent)
+        return host.away if host is not None and host.stored is None else self._sleepers.turn_of(agent)
+
+    def is_here(self, agent: str) -> bool:
+        return self._core.roster.get(agent) is not None or agent in self._core.machine.router.shards
+
+    # --- answers ------------------------------------------------------------------------------------------------------
+
+    async def ask_again(self, token: str) -> None:
+        if not token or not self._core.machine.router.shards:
+            return
+        in_memory = (host.id for host in self._core.roster.hosts if token in host.questions)
+        agent = next(in_memory, "") or next((each.agent for each in self.find(name=token) if each.token == token), "")
+        loop, pause = asyncio.get_running_loop(), _FIRST_PAUSE_SECONDS
+        end, at_rest = loop.time() + ASKED_AGAIN_SECONDS, 0
+        while agent and (self._go_on(agent, token) or self._is_on_its_way(agent, token)):
+            if loop.time() >= end or self._core.lifetime.ended.is_set():
+                why = f"{agent} sleeps and cannot wake now, so the answer is not taken"
+                raise Refused("not-running", f"{why}. Give it again; `cleancut status` shows agents that cannot wake")
+            host = self._core.roster.get(agent)
+            at_rest = at_rest + 1 if host is not None and self._scheduler.only_waits(host) else 0
+            if at_rest > _LOOKS_AT_REST:
+                return  # new code waits for something else first
+            await asyncio.sleep(pause)
+            pause = min(1.5 * pause, _PAUSE_SECONDS_MAX)
+
+    def _is_on_its_way(self, agent: str, token: str) -> bool:
+        """Whether an agent's turn is going to ask this question again, without any help."""
+        host = self._core.roster.get(agent)
+        question = None if host is None else host.questions.get(token)
+        if host is None or question is None or question.answer is not None or not host.may_have_slept:
+            return False
+        if host.dead or host.parked is not None or host.next_retry() is not None:
+            return False
+        return bool(host.mailbox)
+
+    def answered(self, agent: str, token: str) -> None:
+        self._go_on(agent, token)
+
+    def _go_on(self, agent: str, token: str) -> bool:
+        """Returns whether the agent's turn is put away with this question, or still wakes."""
+        turn = self.of(agent)
+        if turn is None or turn.question(token) is None:
+            return False
+        if self._scheduler.running and (host := self._core.roster.get(agent) or self._sleepers.wake(agent)):
+            self._scheduler.bring_back(host)
+        return True
+
+    def entered(self, effect: EnterTopology) -> None:
+        """See `Part`. Sleeping agents may have come, whose questions were answered after their epoch."""
+        del effect
+        if self._steps is not None and self._scheduler.running and self.count():
+            self._steps.look_for_answers()
+
+    def added(self, hosts: Sequence[AgentHost]) -> None:
+        self._waking.update((host, None) for host in hosts if host.stored is not None and host.stored.waits)
+
+    def removed(self, hosts: Sequence[AgentHost]) -> None:
+        for host in hosts if self._waking else ():
+            self._waking.pop(host, None)

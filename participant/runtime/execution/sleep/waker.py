@@ -1,0 +1,222 @@
+"""Reads waking agents from the store. While that fails, their messages wait, operators are told, and all other agents go on."""
+
+from __future__ import annotations
+
+import contextvars
+import logging
+from collections import deque
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from participant.agents.restoration import Restoration
+from participant.logs.turns.records import WokenRecord
+from participant.runtime.base.part import Part
+from participant.runtime.base.threads import in_thread
+from participant.snapshots.loading import read_agent
+from participant.snapshots.sleepers import load_stored, waking
+from participant.state.encoding.serializers import allow_own_pickle
+from protocol.control.alerts import CANNOT_WAKE, Alert, one_line
+from protocol.epochs.documents import loaded_refs
+from protocol.epochs.packs import ChunkReader
+from protocol.errors import SnapshotError, describe
+from protocol.limits import CONTENT_BYTES_MAX, WAKE_PAUSE_NS_MAX, WAKE_READERS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from participant.agents.hosting.host import AgentHost
+    from participant.machine.events import EnterTopology
+    from participant.runtime.execution.turn_log.log import TurnLog
+    from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from participant.runtime.shared.core import Core
+    from participant.runtime.shared.observer import Observer
+    from participant.runtime.shared.program import Program
+    from participant.snapshots.loading import SavedAgent
+    from protocol.epochs.manifest import AgentSnapshot
+    from protocol.ports import ObjectStore
+
+log = logging.getLogger("cleancut.participant")
+
+_BATCH: Final = 16
+_FIRST_PAUSE_NS: Final = 50_000_000
+_SLOW_NS: Final = 5_000_000_000
+"""A store that hangs gives no error. After so long, that is an alert, too."""
+_READERS_KEPT_NS: Final = 10_000_000_000
+"""Readers remember the indexes of packs, which take memory."""
+_WARNED_MAX: Final = 10
+
+
+class _Wait(msgspec.Struct):
+    since: int
+    pause: int = 0
+    reason: str = ""
+
+
+class Waker(Part):
+    """The waking agents of one participant."""
+
+    def __init__(
+        self,
+        core: Core,
+        *,
+        program: Program,
+        scheduler: TurnScheduler,
+        turn_log: TurnLog | None,
+        observer: Observer | None,
+        awake: Callable[[str], None],
+        store: ObjectStore,
+        allow_cloudpickle: bool,
+    ) -> None:
+        self._core = core
+        self._program = program
+        self._scheduler = scheduler
+        self._turn_log = turn_log
+        self._observer = observer
+        self._awake = awake
+        """Called with each agent that has its state again."""
+        self._store = store
+        self._allowed = allow_own_pickle() if allow_cloudpickle else None
+        self._context = contextvars.copy_context()
+        self._waits: dict[AgentHost, _Wait] = {}
+        self._queue: deque[AgentHost] = deque()
+        self._readers: list[ChunkReader] = []
+        self._warned = 0
+        self.reading = 0
+        """Tasks that read now."""
+        self.woken = 0
+        """Since this process began."""
+
+    def add(self, host: AgentHost) -> None:
+        """Read what this host's record names."""
+        if host not in self._waits:
+            self._waits[host] = _Wait(self._core.clock.now())
+            self._enqueue(host)
+
+    def removed(self, hosts: Sequence[AgentHost]) -> None:
+        for host in hosts:
+            self._waits.pop(host, None)
+
+    def entered(self, effect: EnterTopology) -> None:
+        """See `Part`. A replay may have left agents that were waking."""
+        del effect
+        for host in self._core.roster.hosts:
+            if host.stored is not None:
+                self.add(host)
+
+    def statistics(self) -> dict[str, int]:
+        return {"agents_woken": self.woken}
+
+    def halt(self) -> None:
+        self._waits.clear()
+
+    def stop(self) -> None:
+        self._waits.clear()
+
+    def alerts(self) -> Iterator[Alert]:
+        slow = self._core.clock.now() - _SLOW_NS
+        for host, wait in self._waits.items():
+            if wait.reason or wait.since < slow:
+                yield Alert(kind=CANNOT_WAKE, agent=host.id, detail=wait.reason or "the store has not answered yet")
+
+    def chunks(self) -> ChunkReader:
+        """A new reader of what records name."""
+        return ChunkReader(self._store)
+
+    def copy_of(self, record: AgentSnapshot) -> AgentHost:
+        """A sleeping agent to look at. It sleeps on. Blocks."""
+        host = waking(self._program.make(record.id), record)
+        load_stored(host, _read(record, ChunkReader(self._store).expect(loaded_refs(record))), self._allowed)
+        return host
+
+    def _enqueue(self, host: AgentHost) -> None:
+        if host not in self._waits:
+            return
+        self._queue.append(host)
+        if self.reading < WAKE_READERS_MAX:
+            self.reading += 1
+            self._core.tasks.spawn(self._work(), name="wake agents", context=self._context.copy())
+
+    async def _work(self) -> None:
+        queue = self._queue
+        if not self._readers:
+            self._readers.append(ChunkReader(self._store))
+            self._core.clock.call_at(self._core.clock.now() + _READERS_KEPT_NS, self._drop_readers)
+        pool = self._readers
+        reader = pool.pop()
+        try:
+            while queue:
+                taken = (queue.popleft() for _ in range(min(_BATCH, -(-len(queue) // self.reading))))
+                batch = {host: host.stored for host in taken if host in self._waits and host.stored is not None}
+                for host, saved in zip(batch, await in_thread(_read_all, [*batch.values()], reader), strict=True):
+                    # Agents that are handed over stay as their last cut has them.
+                    if host in self._waits and self._scheduler.running:
+                        self._load(host, saved)
+            pool.append(reader)
+        finally:
+            self.reading -= 1
+            self._core.wake()
+
+    def _drop_readers(self) -> None:
+        self._readers = []
+
+    def _load(self, host: AgentHost, saved: SavedAgent | SnapshotError) -> None:
+        core = self._core
+        if isinstance(saved, SnapshotError):
+            self._drop_readers()  # a pack that is put back may have another index
+            self._failed(host, saved)
+            return
+        now, size = core.clock.now(), sum(len(data) for _, data in host.mailbox)
+        try:
+            load_stored(host, saved, self._allowed)
+        except Exception as error:  # noqa: BLE001 - an agent's own restore() may raise anything
+            self._failed(host, error)
+            return
+        if self._waits.pop(host).reason:
+            self._warned = 0
+            log.info("agent %s is awake now", host.id)
+        self.woken += 1
+        if self._observer is not None:
+            self._observer.woke(host)
+        if self._turn_log is not None:
+            self._turn_log.add(WokenRecord(host.id, host.agent.state_version))
+        overdue = sum(timer[0] <= now for timer in host.timers)
+        what = Restoration(
+            epoch=core.machine.newest_epoch,
+            incarnation=core.machine.incarnation,
+            host=core.id,
+            running=bool(saved.mailbox),
+            waiting=len(host.mailbox),
+            timers=len(host.timers) - overdue,
+            overdue=overdue,
+            session=core.machine.session,
+            slept=True,
+        )
+        host.come_back(core.cluster_identity(), what, (), number=self.woken)
+        self._scheduler.woken(host, size)
+        self._awake(host.id)
+
+    def _failed(self, host: AgentHost, error: Exception) -> None:
+        wait = self._waits[host]
+        wait.reason = one_line(describe(error))
+        if not wait.pause and self._warned < _WARNED_MAX:
+            self._warned += 1
+            log.warning("agent %s cannot wake; its messages wait, and it is tried again: %s", host.id, wait.reason)
+        wait.pause = min(2 * wait.pause or _FIRST_PAUSE_NS, WAKE_PAUSE_NS_MAX)
+        self._core.clock.call_at(self._core.clock.now() + wait.pause, partial(self._enqueue, host))
+
+
+def _read(record: AgentSnapshot, reader: ChunkReader) -> SavedAgent:
+    return read_agent(record, partial(reader.join, size_max=CONTENT_BYTES_MAX))
+
+
+def _read_all(records: list[AgentSnapshot], reader: ChunkReader) -> list[SavedAgent | SnapshotError]:
+    found: list[SavedAgent | SnapshotError] = []
+    reader.expect(ref for record in records for ref in loaded_refs(record))
+    for record in records:
+        try:
+            found.append(_read(record, reader))
+        except SnapshotError as error:
+            found.append(error)
+    return found

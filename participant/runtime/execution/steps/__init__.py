@@ -1,0 +1,1 @@
+"""Carries out steps and questions, and records them in an effect ledger."""

@@ -1,0 +1,581 @@
+"""Does a step: claims it, calls its function, and records the end. Also asks its resolver about a claim without an end."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+import secrets
+from contextlib import nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from participant.agents.calls.errors import Rejected
+from participant.agents.failures.failed_steps import DONE_BUT
+from participant.agents.hosting.host import files_of
+from participant.agents.hosting.in_threads import call_hooked, renew_for_async
+from participant.agents.hosting.running import watched
+from participant.agents.replay.lanes import LANE, NO_LANE
+from participant.agents.steps.courses import meet
+from participant.agents.steps.errors import encode_error
+from participant.agents.steps.nested import release_threads
+from participant.agents.steps.rules import (
+    IN_STEP,
+    INNER,
+    DidNotHappen,
+    InDoubt,
+    NotDone,
+    Parking,
+    StepFailed,
+    StepUndecided,
+    WithSteps,
+    encode_result,
+    is_async,
+)
+from participant.agents.steps.table import Facts, Resolve, decide
+from participant.agents.steps.usage import noted
+from participant.agents.streaming import StepSource
+from participant.effects.entries import State, gap_claim_id, plain_name
+from participant.effects.ledger import Claimed, Known
+from participant.hooks import StepInfo
+from participant.runtime.execution.replay.mishaps import cut_off, has_raised, last_error
+from participant.runtime.execution.replay.run import run_of
+from participant.runtime.execution.steps.gate import StepGate, StepSuspended
+from participant.runtime.execution.steps.inner import InnerSteps
+from participant.runtime.execution.steps.thread_slots import STEP_POOL, Slot
+from participant.runtime.execution.steps.time_limit import LateTimers, TimeLimit
+from participant.runtime.shared.user_code.exits import EXITS, contained
+from protocol.epochs.course import IN_DOUBT, RAN, RESOLVED
+from protocol.errors import FencedError, Unsavable, describe
+from protocol.measures import TimesByName
+from protocol.system.failpoints import fp
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+    from contextlib import AbstractContextManager
+
+    from participant.agents.context import Context
+    from participant.agents.steps.rules import StepCall
+    from participant.agents.steps.table import Do
+    from participant.effects.entries import Entry
+    from participant.runtime.execution.steps.ledger_client import LedgerClient
+    from participant.runtime.execution.steps.places import Places
+    from participant.runtime.execution.steps.running import RunningStep
+    from participant.runtime.shared.lease import LeaseKeeper
+    from participant.runtime.shared.user_code.hooks import Hooks
+    from protocol.epochs.course import Course
+
+log = logging.getLogger("cleancut.participant.steps")
+
+_NO_HOOKS: Final = nullcontext()
+_CLAIM_ID_BYTES: Final = 8
+CLAIM_FRESH_NS: Final = 500_000_000
+"""An older claim is confirmed before the call. This process may have been frozen since and declared dead, and another
+one may be about to make the same call. The value is less than the time after which a process is declared dead."""
+_LONG_AGO: Final = -(1 << 62)
+_CONFIRMS_MAX: Final = 3
+"""A claim is confirmed at most so often, even if the ledger is so slow that it is old again each time."""
+
+
+class _NotBegun(Exception):
+    """A function was not called after all: while it waited to begin, the lease ran out or its agent moved."""
+
+
+class StepCaller:
+    """Does steps.
+
+    Args:
+        ledger: The effect ledger that records them.
+        places: Knows what undone turns have left.
+        gate: Has the threads, and knows of drains.
+        pause: Waits between two attempts. Called with the step and nanoseconds.
+        hooks: They go around each call of a step's function or resolver.
+        lease: Says when a step that must not be repeated may begin; None: always.
+    """
+
+    def __init__(
+        self,
+        ledger: LedgerClient,
+        places: Places,
+        gate: StepGate,
+        pause: Callable[[RunningStep, int], Awaitable[None]],
+        hooks: Hooks | None,
+        lease: LeaseKeeper | None,
+    ) -> None:
+        self._lease = lease
+        self._hooks = hooks if hooks is not None and hooks.of_steps else None
+        self._instead = None if hooks is None else hooks.instead
+        self._ledger = ledger
+        self._places = places
+        self._gate = gate
+        self._pause = pause
+        self._timers = LateTimers()
+        self.counts = dict.fromkeys(("steps_done", "steps_replayed", "steps_in_doubt", "steps_diverged"), 0)
+        self.times = TimesByName()
+        """Of attempts, by the step's name."""
+        self.inner: dict[str, InnerSteps] = {}
+        """The steps that are taking steps themselves, by token."""
+        self._claiming: dict[bytes, asyncio.Event | None] = {}
+        """Claims without an answer, by their ids. An event is made only if somebody waits."""
+
+    async def wait_claimed(self) -> None:
+        """Wait until the ledger has the claims that are under way now."""
+        for claim in list(self._claiming):
+            if claim in self._claiming:
+                answered = self._claiming[claim] = self._claiming[claim] or asyncio.Event()
+                await answered.wait()
+
+    async def perform(self, context: Context, do: Do, facts: Facts | None, step: RunningStep) -> Known:
+        """Claim a step, and do it if the table says so. Returns its end, or the claim about which the table is to be asked.
+
+        Raises:
+            Parking: Its resolver cannot tell, or a step inside it has parked.
+            StepSuspended: A drain has stopped it between two attempts.
+            Exception: The error that the function raised at its last attempt.
+        """
+        ledger, call, token = self._ledger, step.call, step.token
+        entry = ledger.new_entry(step.agent, context, call, token)
+        entry.reason = do.doubt if do.for_a_person else ""
+        self._claiming[entry.claim_id] = None
+        if context.host.files is not None:
+            files_of(context).manager.steps.claims(call)
+        lease = None if call.idempotent else self._lease
+        try:
+            if lease is not None and not lease.use() and await ledger.ask(lambda: ledger.backend.entry(token)) is None:
+                await lease.wait()  # before the claim, which would leave the step in doubt at the next host
+            if call.course is not None and (facts is not None or self._places.released):
+                await self._read_released(step, context, call.course)
+                call.course.exact &= facts is None or not facts.may_lack_calls()
+            fp("effect.before_claim")
+            asked_at = ledger.now()
+            answer = await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence()))
+        finally:
+            if (answered := self._claiming.pop(entry.claim_id)) is not None:
+                answered.set()
+        fp("effect.claimed")
+        if not step.has_started:
+            await asyncio.sleep(0)  # with a ledger in memory, a handler's steps would never let the event loop go on
+        if isinstance(answer, Claimed):
+            if not do.doubt:
+                return await self._attempts(step, context, entry.claim_id, asked_at)
+            answer = Known(answer.entry, do.doubt)
+        if answer.doubt and not (call.idempotent or call.resolve or do.for_a_person):
+            answer = await self._mark_as_blocked(answer, (*do.gaps, *answer.gaps))
+        if answer.entry.ended:
+            self.counts["steps_replayed"] += 1
+            return answer
+        if call.course is not None:
+            meet(call.course, answer.entry)
+        # The table is asked here, so that the step gets its end even if its turn has stopped waiting.
+        verdict = decide(call, Facts(agent=step.agent, claimed=answer))
+        if not isinstance(verdict, Resolve):
+            return answer
+        claim, moved = verdict.claim, facts is not None and bool(facts.unheard)
+        if lease is not None and (moved or (ledger.backend.shared and claim.session != entry.session)):
+            await lease.outwait_others(moved=moved or claim.participant != entry.participant)
+        if facts is not None and facts.may_lack_calls():
+            call.with_steps = call.with_steps and WithSteps(lambda _: False)  # a step inside it may be unknown here
+        error = last_error(run_of(context), call, claim.claim_id)
+        found = await self._reconcile(step, context, claim.claim_id, f"raised {error}" if error else verdict.doubt)
+        return await self._attempts(step, context, found, _LONG_AGO) if isinstance(found, bytes) else found
+
+    async def _mark_as_blocked(self, claim: Known, gaps: tuple[str, ...]) -> Known:
+        """Record that only these gaps kept a new claim from being used, so that closing them can release it."""
+        ledger = self._ledger
+        entry = claim.entry
+        marked = gap_claim_id(entry.claim_id, gaps)
+        taken = await ledger.ask(
+            lambda: ledger.backend.take(entry.token, ledger.fence(), marked, before=entry.claim_id)
+        )
+        return Known(taken.entry, claim.doubt) if isinstance(taken, Claimed) else claim
+
+    async def _read_released(self, step: RunningStep, context: Context, course: Course) -> None:
+        """A new claim replaces a released one, which alone may know of earlier calls, and of who has released it."""
+        run, call = run_of(context), step.call
+        without_end = run.has_past and call.position not in run.earlier.ranks
+        if without_end or (call.turn_id, step.token) in self._places.released:
+            entry = await self._ledger.ask(partial(self._ledger.backend.entry, step.token))
+            if entry is not None and entry.state is State.RELEASED:
+                meet(course, entry)
+
+    async def make_again(self, context: Context, do: Do, step: RunningStep) -> Known:
+        """Make an idempotent call once more, while the first one may hang. Both have the same claim, and the first end counts.
+
+        Raises:
+            Exception: The error that the function raised at its last attempt.
+        """
+        entry = await self._ledger.ask(lambda: self._ledger.backend.entry(step.token))
+        if entry is None or entry.state is State.RELEASED:
+            return await self.perform(context, do, None, step)
+        return Known(entry) if entry.ended else await self._attempts(step, context, entry.claim_id, _LONG_AGO)
+
+    async def run_again(self, context: Context, call: StepCall, token: str) -> Any:  # noqa: ANN401 - the user's own
+        """Run the function of a step that has its end. It finds its inner steps, and its own end is not recorded."""
+        if call.needs_thread:
+            release_threads(context)
+        with InnerSteps(context, call, token, self.inner) as inner, StepSource():
+            function = self._own(call.function, call, context, token)
+            return await self._with_files(context, call, token, function, self._keywords(call, token), None, inner)
+
+    def _with_files(
+        self,
+        context: Context,
+        call: StepCall,
+        token: str,
+        function: Callable[..., Any],
+        *rest: Any,  # noqa: ANN401 - as for `_limited`
+    ) -> Awaitable[Any]:
+        """As `_limited`. The agent's workspaces are saved afterwards."""
+
+        def make(function: Callable[..., Any]) -> Awaitable[Any]:
+            return self._limited(call, function, call.arguments, *rest)
+
+        if context.host.files is None:
+            return make(function)
+        return files_of(context).manager.steps.call(context, call, token, function, make)
+
+    async def call_again(self, context: Context, call: StepCall, token: str) -> None:
+        """Run the function of a step that has its result, for the calls that it makes. The recorded result stands."""
+        try:
+            await self.run_again(context, call, token)
+        except Parking:
+            raise
+        except Exception as error:  # noqa: BLE001 - the user's code
+            log.warning(
+                "agent %s: step %s has run again for the calls that a rollback has undone, and some may be missing: %s",
+                context.self_id, call.name, describe(error),
+            )  # fmt: skip
+
+    async def _attempts(self, step: RunningStep, context: Context, claim_id: bytes, asked_at: int) -> Known:
+        call, token, attempt = step.call, step.token, 1
+        lease = None if call.idempotent else self._lease
+        check = partial(self._begins, lease, step)
+        while True:
+            if lease is not None and not lease.use():
+                await lease.wait()
+            if (began := self._ledger.now()) - asked_at >= CLAIM_FRESH_NS and not call.idempotent:
+                found = await self._confirm(step, context, claim_id, asked_at)
+                if not isinstance(found, bytes):
+                    return found
+                claim_id, began = found, self._ledger.now()
+            doubtful, before, call.claim = True, step.source, claim_id
+            if before is not None and before.number and (caller := context.host.caller) and caller.streams:
+                caller.streams.step_again(context, before, call.name)
+            source = step.source = StepSource(None if before is None else before.usage)
+            source.unheard, step.calling = not step.waiters, True
+            if self._lease is not None:
+                self._lease.calls += 1
+            try:
+                nests = call.idempotent or call.with_steps is not None
+                around = InnerSteps(context, call, token, self.inner) if nests else _NO_HOOKS
+                with self._hooked(context, call, token, attempt, source.usage), around as inner, source:
+                    function, keywords = self._own(call.function, call, context, token), self._keywords(call, token)
+                    try:
+                        if context.host.files is None:
+                            value = await self._limited(
+                                call, function, call.arguments, keywords, check, inner, step.slot
+                            )
+                        else:
+                            value = await self._with_files(
+                                context, call, token, function, keywords, check, inner, step.slot
+                            )
+                    finally:
+                        self.times[plain_name(call.name)].add(self._ledger.now() - began)
+                fp("effect.called")
+            except _NotBegun:
+                if step.elsewhere:
+                    raise asyncio.CancelledError from None  # as `RunningSteps.stay` does with a step that has not begun
+                continue
+            except Parking:
+                cut_off(run_of(context), call)
+                raise  # of a step inside this one
+            except (StepFailed, Rejected) as error:
+                self._came_about(call, RAN, claim_id)
+                return await self._end(token, claim_id, State.FAILED, result=encode_error(error), reason=str(error))
+            except NotDone as error:
+                doubtful = False
+                failure: Exception = error
+            except Exception as error:  # noqa: BLE001 - the user's code, or what it calls
+                failure = error
+            else:
+                notes = noted("", source.usage, "", ()) if inner is None else inner.notes(source.usage)
+                if call.files:
+                    notes = f"{notes}\n{call.files}" if notes else call.files
+                return await self._record(step, claim_id, value, self._came_about(call, RAN, claim_id, notes))
+            finally:
+                step.calling = False
+                if self._lease is not None:
+                    self._lease.calls -= 1
+            last = attempt >= call.retry.attempts or step.elsewhere
+            # After `NotDone` the next attempt has the same claim.
+            how = IN_DOUBT if doubtful and not call.repeatable else RAN
+            notes = self._came_about(call, how, claim_id if doubtful or last else b"")
+            if last:
+                if not doubtful:
+                    await self._end(token, claim_id, State.RELEASED, reason=notes)
+                raise failure
+            log.info("agent %s: step %s failed, attempt %d: %s", step.agent, call.name, attempt, describe(failure))
+            if call.turn_id == context.turn_id:  # else the turn has gone on without it, through a commit
+                has_raised(run_of(context), call, failure)
+            await self._pause(step, call.retry.backoff.wait_ns(attempt))
+            if self._gate.stops_retries(step):
+                if not doubtful:
+                    # Only this process knows that nothing has happened under the claim.
+                    await self._end(token, claim_id, State.RELEASED, reason=self._came_about(call, RAN, claim_id))
+                raise StepSuspended
+            attempt, asked_at = attempt + 1, _LONG_AGO
+            if doubtful:
+                found = await self._reconcile(step, context, claim_id, f"raised {describe(failure)}")
+                if not isinstance(found, bytes):
+                    return found
+                claim_id = found
+
+    def _begins(self, lease: LeaseKeeper | None, step: RunningStep) -> None:
+        """Count a call of a step's function, after a last look in its own thread: it may have waited long for one."""
+        if lease is not None and (not lease.holds() or step.elsewhere):
+            raise _NotBegun("the participant's lease has run out, or the agent has moved, so the call was not made")
+        if (course := step.call.course) is not None:
+            course.how, course.runs, course.claim = "", course.runs + 1, b""
+
+    @staticmethod
+    def _came_about(call: StepCall, how: str, claim_id: bytes, notes: str = "") -> str:
+        """Note for the history what has come of a claim. Returns the notes for its end."""
+        if (course := call.course) is None or call.begun_by is None:
+            return notes
+        course.how, course.incarnation, course.claim = how, call.begun_by.incarnation, claim_id
+        return course.after(notes)
+
+    async def _confirm(self, step: RunningStep, context: Context, claim_id: bytes, asked_at: int) -> Known | bytes:
+        """Check before a call that the claim is still ours. Returns its id, or the end that somebody else has given the step.
+
+        Raises:
+            FencedError: Another process has taken the step over.
+        """
+        for _ in range(_CONFIRMS_MAX):
+            now = self._ledger.now()
+            if now - asked_at < CLAIM_FRESH_NS:
+                break
+            asked_at = now
+            held = await self._ledger.ask(partial(self._hold, step.token, claim_id))
+            if isinstance(held, Claimed):
+                continue
+            if held.entry.ended:
+                return held
+            again = await self._claim_again(step, context, held.entry)
+            if again is None:
+                raise _taken_over(held.entry)
+            claim_id = again
+        return claim_id
+
+    async def _hold(self, token: str, claim_id: bytes) -> Claimed | Known:
+        return await self._ledger.backend.take(token, self._ledger.fence(), claim_id, before=claim_id)
+
+    async def _claim_again(self, step: RunningStep, context: Context, released: Entry) -> bytes | None:
+        """Claim a step again after an operator has said that it did not happen. None: somebody else has claimed it."""
+        entry = self._ledger.new_entry(step.agent, context, step.call, released.token)
+        if step.call.course is not None:
+            meet(step.call.course, released)
+        # The call's turn may have been undone, and another turn may have taken the step over since.
+        entry.places = released.places or entry.places
+        again = await self._ledger.ask(lambda: self._ledger.backend.claim(entry, self._ledger.fence()))
+        return entry.claim_id if isinstance(again, Claimed) else None
+
+    async def _record(self, step: RunningStep, claim_id: bytes, value: object, note: str = "") -> Known:
+        agent, call, token = step.agent, step.call, step.token
+        try:
+            data = encode_result(call.result, value, agent, call.name, call.codec)
+        except Unsavable as error:
+            # The step has happened, so it must not be done again. This error is its end.
+            return await self._end(token, claim_id, State.FAILED, reason=f"{DONE_BUT}{error}")
+        self.counts["steps_done"] += 1
+        return await self._end(token, claim_id, State.DONE, result=data, reason=note)
+
+    async def _reconcile(self, step: RunningStep, context: Context, before: bytes, what: str) -> Known | bytes:
+        """Find out what became of a claim without an end. Returns the step's end, or a claim id with which to make the call.
+
+        Raises:
+            StepUndecided: Nobody here can tell.
+        """
+        agent, call, token = step.agent, step.call, step.token
+        claim_id = secrets.token_bytes(_CLAIM_ID_BYTES)
+        value: object = None
+        resolved = False
+        if not call.idempotent or call.files_in_doubt:
+            # The resolver may need a thread itself.
+            release_threads(context)
+            if step.slot is not None:
+                step.slot.release()
+            value = await self._resolve(agent, context, call, token, what)
+            resolved = not isinstance(value, DidNotHappen)
+        taken = await self._ledger.ask(
+            lambda: self._ledger.backend.take(token, self._ledger.fence(), claim_id, before=before)
+        )
+        if not isinstance(taken, Claimed):
+            if taken.entry.ended:
+                return taken
+            if taken.entry.state is State.CLAIMED:
+                raise self._undecided(agent, call, token, what, "somebody else goes on with it")
+            again = await self._claim_again(step, context, taken.entry)
+            if again is None:
+                raise self._undecided(agent, call, token, what, "somebody else took it over")
+            return again
+        if resolved:
+            return await self._record(step, claim_id, value, self._came_about(call, RESOLVED, claim_id))
+        return claim_id
+
+    async def _resolve(self, agent: str, context: Context, call: StepCall, token: str, what: str) -> object:
+        if call.with_steps is not None:
+            claimed = await self._ledger.ask(lambda: self._ledger.backend.entries((State.CLAIMED,)))
+            again = call.with_steps.again(run_of(context).begun_inside(call.inside, claimed))
+            if isinstance(again, InDoubt):
+                raise self._undecided(agent, call, token, what, again.reason)
+            if again:
+                return DidNotHappen()
+        if call.resolve is None:
+            raise self._undecided(agent, call, token, what)
+        try:
+            with self._hooked(context, call, token, attempt=0, usage={}):
+                value = await self._limited(call, self._own(call.resolve, call, context, token), (token,), {})
+        except Exception as error:
+            why = f"its resolver raised {describe(error)}; it is asked again, with pauses, until it answers"
+            undecided = self._undecided(agent, call, token, what, why)
+            undecided.passing = True
+            raise undecided from error
+        if isinstance(value, InDoubt) or value is InDoubt:
+            reason = value.reason if isinstance(value, InDoubt) and value.reason else "its resolver cannot tell"
+            raise self._undecided(agent, call, token, what, reason)
+        return DidNotHappen() if value is DidNotHappen else value
+
+    def _own(self, function: Callable[..., Any], call: StepCall, context: Context, token: str) -> Callable[..., Any]:
+        """A step's function or resolver; where a recorded moment goes on, its stand-in."""
+        return function if self._instead is None else self._instead(function, call, context.self_id, token)
+
+    def _hooked(
+        self, context: Context, call: StepCall, token: str, attempt: int, usage: dict[str, Any]
+    ) -> AbstractContextManager[None]:
+        if self._hooks is None:
+            return _NO_HOOKS
+        return self._hooks.step(
+            StepInfo(
+                agent=context.self_id,
+                name=call.name,
+                token=token,
+                message_id=context.message_id,
+                arguments=call.arguments,
+                keywords=dict(call.keywords),
+                attempt=attempt,
+                usage=usage,
+            )
+        )
+
+    async def _limited(
+        self,
+        call: StepCall,
+        function: Callable[..., Any],
+        arguments: tuple[Any, ...],
+        keywords: dict[str, Any],
+        check: Callable[[], None] | None = None,
+        inner: InnerSteps | None = None,
+        slot: Slot | None = None,
+    ) -> Any:  # noqa: ANN401 - the user's own
+        """Call a function within the step's time limit.
+
+        A call that takes longer is cancelled. This does not wait for its end, since it may ignore the cancellation. The
+        time counts from when the function begins, so the wait for a thread is no part of it.
+
+        Raises:
+            TimeoutError: The call took longer. A plain function runs on in its thread.
+        """
+        limit = TimeLimit(call.name, call.default_seconds if call.timeout_ns is None else call.timeout_ns / 1e9)
+        limit.inner = inner
+        make = partial(self._call, call, function, arguments, keywords, limit, check, inner, slot)
+        made = watched(call.name, make, (*arguments, *keywords.values()))
+        if call.timeout_ns is None:
+            limit.is_default = True
+            # Most calls have no limit of their own, so they do not pay for a second task.
+            return await limit.within(made, self._timers, "; timeout=... sets another limit")
+        called = asyncio.get_running_loop().create_task(made)
+        called.add_done_callback(_look_at)
+        try:
+            await limit.within(asyncio.wait({called}), self._timers)
+        except TimeoutError:
+            if not called.done():
+                raise
+        finally:
+            called.cancel()
+        return called.result()
+
+    async def _call(
+        self,
+        call: StepCall,
+        function: Callable[..., Any],
+        arguments: tuple[Any, ...],
+        keywords: dict[str, Any],
+        limit: TimeLimit,
+        check: Callable[[], None] | None,
+        inner: InnerSteps | None,
+        slot: Slot | None,
+    ) -> Any:  # noqa: ANN401 - the user's own
+        inside, context = IN_STEP.set(call.name), INNER.set(None if inner is None else inner.context)
+        lane = LANE.set(NO_LANE if inner is None else None)
+        try:
+            if call.is_async if function is call.function else is_async(function):
+                if check is not None:
+                    check()
+                if slot is not None and inner is not None:
+                    # A framework calls the plain function of a tool from here.
+                    inner.context.pool = STEP_POOL
+                    inner.context.release_thread = slot.release_early
+                renew_for_async()
+                return await function(*arguments, **keywords)
+            work = partial(
+                contextvars.copy_context().run, call_hooked, "step", call.name, function, *arguments, **keywords
+            )
+            if slot is None or not slot.is_reserved:
+                slot = self._gate.slots.request(call.name, urgent=True)
+            if inner is not None:
+                inner.context.release_thread = slot.release_early
+            found = await limit.in_thread(slot, work, check)
+            return await found if hasattr(found, "__await__") else found
+        except EXITS as error:
+            raise contained(error) from error
+        finally:
+            IN_STEP.reset(inside)
+            INNER.reset(context)
+            LANE.reset(lane)
+
+    def _keywords(self, call: StepCall, token: str) -> dict[str, Any]:
+        return {**call.keywords, "token": token} if call.wants_token else call.keywords
+
+    async def _end(self, token: str, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = "") -> Known:
+        """If somebody else has given the step an end meanwhile (an operator, or a newer process), that one counts."""
+        ledger = self._ledger
+        if state is not State.RELEASED:
+            fp("effect.before_record")
+        found = await ledger.ask(
+            lambda: ledger.backend.end(token, ledger.fence(), claim_id, state, result=result, reason=reason),
+            at_once=True,
+        )
+        if not isinstance(found, Claimed) and not found.entry.ended:
+            raise _taken_over(found.entry)
+        if state is not State.RELEASED:
+            fp("effect.recorded")
+        return Known(found.entry)
+
+    def _undecided(self, agent: str, call: StepCall, token: str, what: str, why: str = "") -> StepUndecided:
+        self.counts["steps_in_doubt"] += 1
+        doubt = what if what.startswith("may ") else f"{what.rstrip('.')}, so it may or may not have happened"
+        undecided = StepUndecided(agent, call.name, token, call.intent, call.result)
+        return undecided.saying(f"`{plain_name(call.name)}` {doubt}{why and '; '}{why}")
+
+
+def _look_at(task: asyncio.Task[Any]) -> None:
+    """Mark a task's error as seen, since perhaps nobody awaits it."""
+    if not task.cancelled():
+        task.exception()
+
+
+def _taken_over(entry: Entry) -> FencedError:
+    return FencedError(
+        f"step {entry.name} of {entry.agent} is under way here, and session {entry.session} of {entry.participant} has taken it over"
+    )

@@ -1,0 +1,226 @@
+"""Holds a step back before its claim: until it has a thread, and while its agent is being drained.
+
+A step that waits here has left nothing in the effect ledger, so no crash or handover can put it in doubt. The wait is
+part of its turn, and ends with it. `participant.agents.steps.drain` has the rules of a drain.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from participant.agents.hosting.host import files_of
+from participant.agents.steps.drain import Deadlines, may_start
+from participant.agents.steps.nested import enclosing_steps, release_threads
+from participant.runtime.execution.replay.run import run_of
+from participant.runtime.execution.steps.thread_slots import ThreadSlots
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container, Iterable, Iterator
+
+    from participant.agents.context import Context
+    from participant.agents.steps.rules import StepCall, TurnSteps
+    from participant.runtime.execution.steps.running import Runner, RunningStep, RunningSteps
+    from participant.runtime.execution.steps.thread_slots import Slot
+
+log = logging.getLogger("cleancut.participant.steps")
+
+_REVIEW_SECONDS: Final = 0.1
+"""How often a drain applies its rules again to the steps that wait."""
+
+
+class StepSuspended(Exception):
+    """A drain has stopped a step between two attempts. Its turn goes back to the gate."""
+
+
+class Drain:
+    """One shutdown or shard handover.
+
+    Args:
+        agents: The agents that are handed over; None: all.
+        until: Its deadlines.
+        callees: Returns the agents for whose replies an agent waits.
+    """
+
+    def __init__(
+        self, agents: Container[str] | None, until: Deadlines, callees: Callable[[str], Iterable[str]]
+    ) -> None:
+        self.agents = agents
+        self.until = until
+        self.callees = callees
+        self.awaited: set[str] = set()
+        """Agents that must keep working, because a step that is not resumable waits for them."""
+        self.sealed = False
+        """Nobody waits for steps any longer, so none may start."""
+
+    def covers(self, agent: str) -> bool:
+        """Whether an agent is handed over."""
+        return self.agents is None or agent in self.agents
+
+
+class StepGate:
+    """Decides when the steps of one participant are claimed."""
+
+    def __init__(self, running: RunningSteps, runner: Runner) -> None:
+        self._running = running
+        self._runner = runner
+        self.slots = ThreadSlots()
+        self.drains: list[Drain] = []
+        self._queued: dict[asyncio.Future[None], Context] = {}
+        """Steps that wait for a thread."""
+        self._suspended: dict[asyncio.Future[None], Context] = {}
+        self._timer: asyncio.TimerHandle | None = None
+
+    # --- for steps ----------------------------------------------------------------------------------------------------
+
+    async def admit(self, context: Context, calls: TurnSteps, call: StepCall) -> Slot | None:
+        """Wait until a step may be claimed. If it needs a thread, returns a slot that the caller must release."""
+        while True:
+            if not self.is_open(context):
+                await self._suspend(context, calls, call)
+                continue
+            if not call.needs_thread:
+                return None
+            # The steps around this one wait for it, so it could never start if they kept all slots.
+            slot = self.slots.request(call.name, urgent=bool(context.within))
+            release_threads(context)
+            if slot.granted is None:
+                return slot
+            try:
+                await self._wait(self._queued, slot.granted, context, calls)
+            except BaseException:
+                slot.release()
+                raise
+            if slot.held and self.is_open(context):
+                return slot
+            slot.release()
+
+    def is_open(self, context: Context) -> bool:
+        """Whether all drains allow a step to start in this context."""
+        for drain in self.drains:
+            if not drain.covers(context.self_id):
+                continue
+            enclosing = [_is_resumable(run_of(inner).step, inner) for inner in enclosing_steps(context)]
+            now = asyncio.get_running_loop().time()
+            if drain.sealed or not may_start(enclosing, now, drain.until, awaited=context.self_id in drain.awaited):
+                return False
+        return True
+
+    async def _suspend(self, context: Context, calls: TurnSteps, call: StepCall) -> None:
+        # The code around the step must see nothing meanwhile. Otherwise its own timeout could expire because of the
+        # drain, and the next owner would replay that as a failure of the step.
+        orders = [run_of(context).order, *(run_of(inner.outer).order for inner in enclosing_steps(context))]
+        for order in orders:
+            order.suspended += 1
+        release_threads(context)
+        wait = partial(self._wait_until_open, context, calls)
+        try:
+            if context.host.files is None:
+                await wait()
+            else:
+                await files_of(context).manager.steps.suspend(context, call, wait)
+                run_of(context).cancel_if_over()
+        finally:
+            for order in orders:
+                order.suspended -= 1
+                order.wake()
+
+    async def _wait_until_open(self, context: Context, calls: TurnSteps) -> None:
+        # The turn or the drain may have ended while the workspaces were saved.
+        run_of(context).cancel_if_over()
+        if self.is_open(context):
+            return
+        calls.waiting += 1
+        self._runner.note_waiting(context, calls)
+        try:
+            await self._wait(self._suspended, asyncio.get_running_loop().create_future(), context, calls)
+        finally:
+            calls.waiting -= 1
+            self._runner.note_waiting(context, calls)
+
+    @staticmethod
+    async def _wait(
+        waiters: dict[asyncio.Future[None], Context], future: asyncio.Future[None], context: Context, calls: TurnSteps
+    ) -> None:
+        run = run_of(context)
+        calls.futures.append(future)  # the end of the turn cancels these
+        waiters[future] = context
+        try:
+            await future
+        finally:
+            del waiters[future]
+        run.cancel_if_over()
+
+    # --- for shutdown and handover ------------------------------------------------------------------------------------
+
+    @contextmanager
+    def draining(self, drain: Drain) -> Iterator[None]:
+        """Apply a drain. Suspended turns that are still here afterwards continue."""
+        self.drains.append(drain)
+        loop = asyncio.get_running_loop()
+        try:
+            self._review(loop)
+            yield
+        finally:
+            self.drains.remove(drain)
+            if not loop.is_closed():
+                self._review(loop)
+
+    def agents_suspended(self) -> set[str]:
+        """Agents whose turn a drain has stopped before a step."""
+        return {context.self_id for context in self._suspended.values()}
+
+    def agents_at_risk(self) -> set[str]:
+        """Agents with a running step that could be in doubt if it were interrupted now."""
+        return {agent for agent, _ in self._steps_at_risk()}
+
+    def _steps_at_risk(self) -> Iterator[tuple[str, StepCall]]:
+        for step in self._running.by_token.values():
+            context = next((context for context, _ in step.waiters.values()), None)
+            if not _is_resumable(step.call, context):
+                yield step.agent, step.call
+
+    def _review(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Wake each waiting step for which the gate has opened or closed."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if self.drains:
+            self._timer = loop.call_later(_REVIEW_SECONDS, self._review, loop, context=contextvars.Context())
+        for drain in self.drains:
+            drain.awaited = self._awaited(drain)
+        woken = [future for future, context in self._suspended.items() if self.is_open(context)]
+        woken += [future for future, context in self._queued.items() if not self.is_open(context)]
+        woken += [step.backoff for step in self._running if step.backoff is not None and self.stops_retries(step)]
+        for future in woken:
+            if not future.done():
+                future.set_result(None)
+
+    def stops_retries(self, step: RunningStep) -> bool:
+        """Whether a step's next attempt is left to the next owner. That needs a turn which returns to the step."""
+        return any(not self.is_open(context) for context, _ in step.waiters.values())
+
+    def _awaited(self, drain: Drain) -> set[str]:
+        callers = [agent for agent, call in self._steps_at_risk() if call.has_steps and drain.covers(agent)]
+        awaited: set[str] = set()
+        while callers:
+            new = set(drain.callees(callers.pop())) - awaited
+            awaited |= new
+            callers += new
+        return awaited
+
+
+def _is_resumable(call: StepCall | None, context: Context | None) -> bool:
+    """Whether a running step is resumable now. `context` is any of its turn; None: no turn waits for it."""
+    if call is None or call.idempotent:
+        return True
+    if call.with_steps is None or not call.has_steps or context is None:
+        return False
+    try:
+        return call.with_steps.again(run_of(context).begun_inside(call.inside)) is True
+    except Exception:
+        log.debug("WithSteps.again of step %s has failed, so the drain waits for the step", call.name, exc_info=True)
+        return False

@@ -1,0 +1,222 @@
+"""A participant's access to its effect ledger: with the current fencing token, and again until the ledger answers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from time import time_ns
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+
+from participant.agents.failures.policies import Backoff
+from participant.agents.replay.history import encode
+from participant.effects.entries import Entry, Kind, Place, State
+from participant.runtime.persistence.ledgers.backend_extras import BackendExtras
+from participant.runtime.persistence.ledgers.view import LedgerView
+from protocol.errors import ConfigError, FencedError, Refused, SnapshotError, StoreError, Unreachable
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine
+
+    from participant.agents.context import Context
+    from participant.agents.replay.history import Trail
+    from participant.agents.steps.rules import Call
+    from participant.effects.backend import EffectBackend
+    from participant.runtime.base.clock import Clock
+    from protocol.outputs.output import FencingToken
+
+log = logging.getLogger("cleancut.participant.steps")
+
+T = TypeVar("T")
+
+_ASK_AGAIN: Final = Backoff(first=0.05, factor=2.0, maximum=2.0)
+_CLAIM_ID_BYTES: Final = 8
+
+
+class LedgerListener(Protocol):
+    """Learns when the ledger fails for good. Called on the event loop; must not block."""
+
+    def effects_failed(self, error: SnapshotError) -> None:
+        """The participant must end: the effect ledger is broken for good, has wrong settings, or refuses this process."""
+        ...
+
+
+class LedgerClient:
+    """Calls the effect ledger of one participant.
+
+    Args:
+        backend: The effect ledger.
+        fence: Returns the participant's current fencing token.
+        epoch: See `StepRunner`.
+        clock: The participant's clock.
+        listener: Learns when the ledger fails for good.
+    """
+
+    def __init__(
+        self,
+        backend: EffectBackend,
+        *,
+        fence: Callable[[], FencingToken],
+        epoch: Callable[[], int],
+        clock: Clock,
+        listener: LedgerListener,
+    ) -> None:
+        self.backend = backend
+        self.extras = BackendExtras(backend)
+        self.fence = fence
+        self._epoch = epoch
+        self.retries = 0
+        self.closed = False
+        """The participant ends, so failures are not reported any more."""
+        self.input_durable: Callable[[], Awaitable[None]] | None = None
+        """Set if turns run on input that is not durable yet, and the ledger is not in the same log."""
+        self.before_open: Callable[[], Awaitable[None]] | None = None
+        """Awaited first, because opening the ledger takes the participant's folder over."""
+        self._clock = clock
+        self._listener = listener
+        self._opened: FencingToken | None = None
+        self._opening = asyncio.Lock()
+
+    async def ask(self, operation: Callable[[], Coroutine[Any, Any, T]], *, at_once: bool = False) -> T:
+        """Call the ledger, again until it answers. With `at_once`, what it is told holds whatever becomes of newer input.
+
+        Raises:
+            StoreError: The ledger is broken for good, and the participant ends.
+            ConfigError: The ledger has wrong settings, and the participant ends.
+            FencedError: This process is a zombie, and ends.
+            Refused: The participant is not a member of the cluster yet.
+        """
+        attempt = 0
+        while True:
+            try:
+                if self._opened is not self.fence():
+                    await self._ready()
+                if self.input_durable is not None and not at_once:
+                    await self.input_durable()
+                return await operation()
+            except Unreachable as error:
+                attempt += 1
+                self.retries += 1
+                if attempt == 1:
+                    log.warning("the effect ledger does not answer; asking again: %s", error)
+                await self.sleep(_ASK_AGAIN.wait_ns(min(attempt, 20)))
+            except (StoreError, ConfigError, FencedError) as error:
+                if not self.closed:
+                    self._listener.effects_failed(error)
+                raise
+
+    async def search(self, question: Callable[[LedgerView], T]) -> T:
+        """Ask something about all entries. Raises as `ask`."""
+
+        async def answer() -> T:
+            view = self.extras.archived_view()
+            if view is None:
+                return question(LedgerView({entry.token: entry for entry in await self.backend.entries(tuple(State))}))
+            view = view._replace(recent=dict(view.recent))
+            await self.backend.entry("")  # what the view holds is durable after any answer
+            return await asyncio.to_thread(question, view)
+
+        return await self.ask(answer)
+
+    async def _ready(self) -> None:
+        """Open the ledger with the current fencing token. From then on it refuses older ones."""
+        while self._opened != self.fence():
+            async with self._opening:
+                await self._open(self.fence())
+
+    async def _open(self, fence: FencingToken) -> None:
+        if self._opened == fence:
+            return
+        if not fence.session:
+            raise Refused(
+                "no-member", f"{fence.participant} is no member of the cluster yet: wait_member() comes first"
+            )
+        if self.before_open is not None:
+            await self.before_open()
+        try:
+            await self.backend.open(fence)
+        except FencedError:
+            if self.fence() == fence:
+                raise
+            # The newer token is our own: this process has entered a later incarnation meanwhile.
+        else:
+            self._opened = fence
+
+    def now(self) -> int:
+        """The time of the participant's clock."""
+        return self._clock.now()
+
+    async def sleep(self, ns: int, wake: asyncio.Future[None] | None = None) -> None:
+        """Wait by the participant's clock, or until `wake` is done."""
+        future: asyncio.Future[None] = wake or asyncio.get_running_loop().create_future()
+        timer = self._clock.call_at(self._clock.now() + ns, lambda: None if future.done() else future.set_result(None))
+        try:
+            await future
+        finally:
+            timer.cancel()
+
+    def place(self, agent: str, context: Context, call: Call) -> Place:
+        """The place of a call in its turn."""
+        fence = call.begun_by or self.fence()
+        return Place(
+            call.place,
+            agent,
+            call.turn_id or context.turn_id,
+            self._epoch(),
+            fence.participant,
+            fence.incarnation,
+            fence.session,
+        )
+
+    def new_entry(self, agent: str, context: Context, call: Call, token: str) -> Entry:
+        """A new entry that claims a step or question now.
+
+        It names the incarnation of the call's turn. With a later one, a step of an undone turn would not count as undone.
+        """
+        fence = call.begun_by or self.fence()
+        return Entry(
+            token=token,
+            kind=call.kind,
+            agent=agent,
+            message_id=call.turn_id or context.turn_id,
+            name=call.name,
+            ordinal=call.ordinal,
+            intent=call.intent,
+            shown=call.shown,
+            payload=b"",
+            participant=fence.participant,
+            incarnation=fence.incarnation,
+            session=fence.session,
+            claim_id=os.urandom(_CLAIM_ID_BYTES),
+            claimed_at=time_ns(),
+            key=call.key,
+            arguments=call.compared,
+            after=self._epoch(),
+            places=() if token == call.place else (self.place(agent, context, call),),
+            traits=encode(call.traits),
+            origin=context.origin,
+        )
+
+    def new_page(self, context: Context, trail: Trail, token: str, number: int, page: bytes) -> Entry:
+        """The entry of a page of a turn's trail."""
+        fence, now = self.fence(), time_ns()
+        return Entry(
+            token=token,
+            kind=Kind.TRAIL,
+            agent=context.self_id,
+            message_id=trail.turn_id,
+            name=trail.name,
+            ordinal=number,
+            intent=b"",
+            shown="",
+            payload=b"",
+            participant=fence.participant,
+            incarnation=fence.incarnation,
+            session=fence.session,
+            claim_id=os.urandom(_CLAIM_ID_BYTES),
+            claimed_at=now,
+            state=State.DONE,
+            result=page,
+            ended_at=now,
+            after=self._epoch(),
+        )

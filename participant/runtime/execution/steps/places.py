@@ -1,0 +1,317 @@
+"""Finds the token for a step or question: that of its place, or after a rollback that of the same step at another place.
+
+`UndoneReader` reads undone steps from the archive when a turn needs them. The restore of an old epoch may undo more than memory holds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from dataclasses import dataclass
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from participant.agents.failures.failed_steps import round_of
+from participant.agents.replay.history import objects_in, owner_in
+from participant.agents.steps.owners import is_another
+from participant.effects.entries import State, next_token
+from participant.effects.undone import UndoneEffects, Wanted
+from protocol.errors import SnapshotError
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Iterable, Iterator
+
+    from participant.agents.context import Context
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.steps.rules import Call
+    from participant.effects.entries import Entry, Place
+    from participant.effects.undone import Descent
+    from participant.runtime.execution.steps.ledger_client import LedgerClient
+    from participant.runtime.persistence.ledgers.view import LedgerView
+    from protocol.shards import Shards
+
+_SAID_AT_ONCE: Final = 128
+
+
+@dataclass(eq=False)
+class Expected:
+    """Agents whose undone steps are about to be read."""
+
+    hosts: dict[AgentHost, UndoneEffects]
+    shards: Shards
+    """Agents of these shards may begin again at any time."""
+
+
+class Places:
+    """Finds tokens for the agents of one participant.
+
+    Args:
+        ledger: The effect ledger.
+        hosts: Hosts of the agents that are here. The list changes with them.
+    """
+
+    def __init__(self, ledger: LedgerClient, hosts: Iterable[AgentHost]) -> None:
+        self._ledger = ledger
+        self._hosts = hosts
+        self._expected: list[Expected] = []
+        self._absent: dict[str, UndoneEffects] = {}
+        """Undone steps of agents on demand that have no host now."""
+        self._partial: Descent | None = None
+        """Set if the archive has more undone steps than were read."""
+        self.learning: asyncio.Task[None] | None = None
+        """The task that reads which steps the last rollback has undone."""
+        self._unsaid: dict[str, tuple[Place, ...]] = {}
+        """By token: new places of steps that were undone and are in use again. The ledger does not have these places
+        yet."""
+        self.released: set[tuple[bytes, str]] = set()
+        """Message and token of the steps that had not happened when their turns were undone. Such a step gives the next
+        run no past."""
+
+    def rolled_back(self, shards: Shards) -> Expected:
+        """Prepare for turns that run again and may come to new places. Run `learn` next, in the task `learning`."""
+        self._unsaid.clear()
+        self.released.clear()
+        self._absent, self._expected, self._partial = {}, [], None
+        return self.expect(self._hosts, shards)
+
+    def expect(self, hosts: Iterable[AgentHost], shards: Shards) -> Expected:
+        """As `rolled_back`, for these agents alone."""
+        undone = {host: UndoneEffects() for host in hosts}
+        for host, each in undone.items():
+            host.undone = each
+        self._absent = {agent: each for agent, each in self._absent.items() if agent not in shards}
+        self._expected.append(Expected(undone, shards))
+        return self._expected[-1]
+
+    async def agents_with_undone(self) -> set[str]:
+        """Agents that may come to steps of undone turns again. Waits until the ledger knows which turns those are."""
+        if self.learning is not None:
+            await asyncio.shield(self.learning)
+        hosts = (host.id for host in self._hosts if host.undone is not None and not host.undone.empty)
+        return {*hosts, *(agent for agent, each in self._absent.items() if not each.empty)}
+
+    def add_host(self, host: AgentHost) -> None:
+        """Give an agent on demand what its undone turns did."""
+        expected = next((each for each in reversed(self._expected) if host.id in each.shards), None)
+        if expected is None:
+            host.undone = self._absent.pop(host.id, None)
+            if host.undone is None and self._partial is not None:
+                host.undone = UndoneEffects()
+                host.undone.learn((), self._partial, partial=True)
+        else:
+            host.undone = expected.hosts[host] = UndoneEffects()
+
+    def remove_host(self, host: AgentHost) -> None:
+        """Keep that for the agent's next host."""
+        for expected in self._expected:
+            if expected.hosts.pop(host, None) is not None:
+                return
+        if host.undone is not None and (host.undone.unread or not host.undone.empty):
+            self._absent[host.id] = host.undone
+
+    async def learn(self, history: Descent, undone: Expected) -> list[Entry]:
+        """Read which steps were undone, and return all that was read. The ledger must know of the rollback before.
+
+        Args:
+            history: History of the current incarnation.
+            undone: The result of `rolled_back`.
+        """
+        found: dict[str, list[Entry]] = {}
+        entries, partial = await self._ledger.ask(lambda: self._perhaps_undone(history, undone))
+        lost = [(entry.token, places) for entry in entries if (places := history.lost(entry))]
+        while len(lost) > _SAID_AT_ONCE:  # they share a sync, since all turns wait for this
+            await asyncio.gather(*(self._say(*lost.pop()) for _ in range(_SAID_AT_ONCE)))
+        for token, places in lost:
+            await self._say(token, places)
+        for entry in entries:
+            found.setdefault(history.agent_of(entry), []).append(entry)
+            if entry.state is State.RELEASED:
+                self.released.add((entry.message_id, entry.token))
+        if partial and undone in self._expected:
+            self._partial = history
+        for host, each in undone.hosts.items():
+            each.learn(found.pop(host.id, ()), history, partial=partial, running=host.journals)
+            if each.over and host.undone is each:
+                host.undone = None
+        if undone in self._expected:
+            self._expected.remove(undone)
+            for agent in filter(undone.shards.__contains__, found):
+                each = UndoneEffects()
+                each.learn(found[agent], history, partial=partial)
+                if not each.empty:
+                    self._absent[agent] = each
+        return entries
+
+    async def _perhaps_undone(self, history: Descent, undone: Expected) -> tuple[list[Entry], bool]:
+        # The ledger may know that a turn has ended although the log does not have that turn.
+        logged, backend = bool(history.participant), self._ledger.backend
+        closed_from = history.base if history.session else None
+        if (read := self._ledger.extras.perhaps_undone) is not None:
+            here = {host.id for host in undone.hosts}
+            # Turns that the log has lost may be of agents that have gone since, and a renamed agent's steps have its old name.
+            everybody = history.session or history.ancestry.named
+            of = None if everybody else lambda agent: agent in here or agent in undone.shards
+            return await read(self._ledger.fence(), of=of, closed_from=closed_from), False
+        if self._ledger.extras.archived_view() is None:
+            return await (backend.entries(tuple(State)) if logged else backend.loose()), False
+        entries, partial = await self._ledger.search(lambda view: view.perhaps_undone(closed_from))
+        return [entry for entry in entries if logged or entry.loose], partial
+
+    @property
+    def partial(self) -> bool:
+        """Whether `read_ended` is to be called now and then."""
+        return self._partial is not None
+
+    async def read_ended(self) -> None:
+        """Read what ended turns have left in the archive, so that their messages need not be remembered."""
+        for agent, undone in [*((host.id, host.undone) for host in self._hosts), *self._absent.items()]:
+            if undone is not None and undone.unread:
+                await self._read(agent, undone, None)
+                await asyncio.sleep(0)
+        self._absent = {agent: each for agent, each in self._absent.items() if each.unread or not each.empty}
+
+    async def _read(self, agent: str, undone: UndoneEffects, wanted: Wanted | None) -> None:
+        async def read() -> None:
+            view = self._ledger.extras.archived_view()
+            if view is not None and self._partial is not None:
+                reader = UndoneReader(view, self._partial, agent, self._unsaid)
+                reader.read_ended(undone)
+                if wanted is not None:
+                    reader.read_for(undone, wanted)
+
+        await self._ledger.ask(read)
+
+    def earlier(self, host: AgentHost, message: bytes) -> list[Entry] | None:
+        if host.undone is None:
+            return []
+        if self.learning is not None and not self.learning.done():
+            return None
+        try:
+            self._read_turn(host, message)
+        except SnapshotError:
+            return None  # `wait_earlier` tries again, or ends the participant
+        return host.undone.of_turn(message)
+
+    async def wait_earlier(self, host: AgentHost, message: bytes) -> None:
+        """Wait until `earlier` can tell."""
+
+        async def read() -> None:
+            self._read_turn(host, message)
+
+        await self._learned(host)
+        await self._ledger.ask(read)
+
+    def _read_turn(self, host: AgentHost, message: bytes) -> None:
+        view = self._ledger.extras.archived_view() if host.undone is not None and host.undone.partial else None
+        if host.undone is not None and view is not None and self._partial is not None:
+            UndoneReader(view, self._partial, host.id, self._unsaid).read_turn(host.undone, message)
+
+    async def token(self, host: AgentHost, context: Context, call: Call) -> tuple[str, str]:
+        """The token of a call, and why it is unclear whether the call was made before; "": it is clear."""
+        undone = None if host.undone is None else await self._learned(host)
+        # What `on_restored` does, a login for instance, is new work after each restore. Only a key makes it the same.
+        if undone is None or (host.restoring and not call.key):
+            return call.place, ""
+        wanted = Wanted(
+            place=call.place,
+            message_id=context.turn_id,
+            kind=call.kind,
+            name=call.name,
+            key=call.key,
+            intent=call.intent,
+            arguments=call.compared,
+            tells=call.tells,
+            again=context.taken_in < self._ledger.fence().incarnation,
+            replays=call.diverged == "replay",
+            anew=round_of(host.journals.get(context.turn_id, {}), call.position) > 0,
+            is_another=lambda entry: is_another(owner_in(entry.traits), call.owner),
+            objects=call.objects,
+            objects_of=lambda entry: objects_in(entry.traits),
+            harmless=call.harmless,
+        )
+        if undone.partial:
+            await self._read(host.id, undone, wanted)
+        undone.come_to(wanted)
+        matches = undone.matches(wanted)
+        known = matches and await self._is_known(call.place)
+        if undone.partial and matches:
+            await self._read(host.id, undone, wanted)  # an equal step beside this one may have taken what was read
+        found = undone.find(wanted, known=known)
+        if found.entry is not None:
+            self._unsaid[found.token] = found.entry.placed(self._ledger.place(host.id, context, call))
+        if found.token in self._unsaid:
+            # The ledger must know the new place before anything else is done.
+            await self._say(found.token, self._unsaid[found.token])
+            self._unsaid.pop(found.token, None)
+        if undone.asks(call.place):
+            await self._look_what_was_decided(undone, found.token, self._ledger.place(host.id, context, call))
+        return found.token, found.unclear
+
+    async def _learned(self, host: AgentHost) -> UndoneEffects | None:
+        if self.learning is not None:
+            # The caller may be cancelled, but the reading must go on.
+            await asyncio.shield(self.learning)
+        return host.undone
+
+    async def _is_known(self, token: str) -> bool:
+        entry = await self._ledger.ask(lambda: self._ledger.backend.entry(token))
+        return entry is not None and entry.state is not State.RELEASED
+
+    async def _look_what_was_decided(self, undone: UndoneEffects, token: str, place: Place) -> None:
+        entry = await self._ledger.ask(lambda: self._ledger.backend.entry(token))
+        given = undone.decided(place.token, entry) if entry is not None and entry.ended else None
+        if given is not None:
+            await self._say(given.token, given.placed(place))
+
+    async def _say(self, token: str, places: tuple[Place, ...]) -> None:
+        await self._ledger.ask(lambda: self._ledger.backend.place(token, places, self._ledger.fence()))
+
+
+class UndoneReader:
+    """Serves one agent, within one turn of the event loop.
+
+    Args:
+        view: The ledger as it is now.
+        history: Of this incarnation.
+        agent: Its id.
+        given: Tokens that have a new place, of which the ledger does not know yet.
+    """
+
+    def __init__(self, view: LedgerView, history: Descent, agent: str, given: Container[str]) -> None:
+        assert view.archive is not None, "there is more to read"
+        self._view = view
+        self._archive = view.archive
+        self._history = history
+        self._agent = agent
+        self._given = given
+
+    def read_ended(self, undone: UndoneEffects) -> None:
+        """Add what turns have left that are over by now."""
+        for message in list(undone.unread):
+            undone.add_left_by(message, list(self._ours(self._archive.loose_at(message))))
+
+    def read_turn(self, undone: UndoneEffects, message: bytes) -> None:
+        """Add what earlier runs of a turn have left."""
+        if not undone.has_turn(message):
+            undone.add_turn(message, list(self._ours(self._archive.loose_at(message))))
+
+    def read_for(self, undone: UndoneEffects, wanted: Wanted) -> None:
+        """Add all that `UndoneEffects.find` may choose for this call."""
+        self.read_turn(undone, wanted.message_id)
+        undone.add(self._ours(self._archive.loose_at(wanted.place)))
+        token = wanted.place
+        while (entry := self._view.get(token)) is not None:
+            undone.add(self._ours([entry]))
+            token = next_token(token)
+        if not undone.may_match(wanted):
+            return
+        renames = (name for each in self._history.ancestry.named for pair in each.renames for name in pair)
+        for name in dict.fromkeys((self._agent, *renames)):
+            with closing(self._archive.open_like(name, wanted)) as alike:
+                undone.add(islice((each for each in self._ours(alike) if undone.may_give(each, wanted)), 1))
+
+    def _ours(self, archived: Iterable[Entry]) -> Iterator[Entry]:
+        for row in archived:
+            entry = self._view.recent.get(row.token, row)
+            if entry.loose and entry.token not in self._given and self._history.agent_of(entry) == self._agent:
+                yield entry

@@ -1,0 +1,369 @@
+"""The open questions of a participant's turns: asks them, takes their answers, and lets them expire.
+
+A question keeps its text. If its turn asks another one in its place, it is withdrawn, and the new one has a new token.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from participant.agents.hosting.host import WaitingQuestion
+from participant.agents.steps.rules import PLAIN, encode_given
+from participant.effects.entries import WITHDRAWN, Kind, State, intent_digest, reworded_token
+from participant.effects.ledger import Claimed
+from participant.runtime.execution.replay.run import run_of
+from participant.runtime.execution.steps.interrupted_questions import InterruptedQuestions
+from participant.runtime.execution.steps.resting import RestingEntries
+from protocol.epochs.course import ANSWERED, Course
+from protocol.epochs.journal import ANSWERED_BY
+from protocol.errors import Refused
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container, Iterable
+
+    from participant.agents.context import Context
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.steps.rules import AskCall, TurnSteps
+    from participant.effects.entries import Entry
+    from participant.effects.undone import Descent
+    from participant.runtime.base.clock import Clock
+    from participant.runtime.execution.steps.ledger_client import LedgerClient
+    from participant.runtime.execution.steps.running import Runner
+    from protocol.epochs.sleeping_turns import SleepingTurn
+
+_CHECK_SECONDS: Final = 5.0
+_CHECKED_AT_ONCE: Final = 16
+_WITHDRAWN_AT_ONCE: Final = 256
+_REWORDED_MAX: Final = 16
+
+
+class Sleeping:
+    """What questions need of the turns that were put away. This one has none."""
+
+    def of(self, agent: str) -> SleepingTurn | None:
+        """An agent's."""
+        del agent
+        return None
+
+    def count_all(self) -> int:
+        """The number of their questions."""
+        return 0
+
+    def is_here(self, agent: str) -> bool:
+        """Whether this participant hosts an agent, asleep or not."""
+        del agent
+        return True
+
+    async def ask_again(self, token: str) -> None:
+        """Run the turn with this question until it has said which type it wants. Raises `Refused` if it cannot wake."""
+
+    def answered(self, agent: str, token: str) -> None:
+        """A question has its end. If its turn is put away, it runs again."""
+
+
+class Questions:
+    """The questions of one participant.
+
+    Args:
+        ledger: The effect ledger.
+        hosts: Hosts of the agents that are here. The list changes with them.
+        clock: The participant's clock.
+        runner: Runs the turns' steps.
+        tell: Learns of each new question: agent, token, question, and seconds until it expires.
+    """
+
+    def __init__(
+        self,
+        ledger: LedgerClient,
+        hosts: Iterable[AgentHost],
+        clock: Clock,
+        runner: Runner,
+        tell: Callable[[str, str, object, float | None], None],
+    ) -> None:
+        self._ledger = ledger
+        self._hosts = hosts
+        self._clock = clock
+        self._runner = runner
+        self._tell = tell
+        self.awaited: dict[str, list[asyncio.Future[Entry]]] = {}
+        """Turns that wait for an answer, by token. A question with a key may be asked twice at the same time."""
+        self.asked = self.replayed = 0
+        self._checking: set[asyncio.Task[None]] = set()
+        self.resting = RestingEntries(ledger, runner)
+        self.interrupted = InterruptedQuestions(hosts)
+        self.sleeping = Sleeping()
+        """The driver sets it."""
+
+    def check(self, hosts: Iterable[AgentHost]) -> None:
+        """Questions of a cut may have been answered since. They are not listed until the ledger has told."""
+        asked = [(host, question) for host in hosts for question in host.questions.values()]
+
+        async def check(host: AgentHost, question: WaitingQuestion) -> None:
+            entry = await self._ledger.ask(partial(self._ledger.backend.entry, question.token))
+            if entry is not None and entry.ended:
+                _unlist(host, question.token)
+            # One that this ledger does not know, as in a fork, takes no answer until its turn has asked it again.
+            question.unsure &= entry is None
+
+        async def check_all() -> None:
+            for first in range(0, len(asked), _CHECKED_AT_ONCE):
+                await asyncio.gather(*(check(*each) for each in asked[first : first + _CHECKED_AT_ONCE]))
+
+        for _, question in asked:
+            question.unsure = True
+        if asked:
+            self.checks(self._runner.spawn(check_all()))
+
+    def checks(self, task: asyncio.Task[None] | None) -> None:
+        """Have `wait_checked` wait for this."""
+        if task is not None:
+            self._checking.add(task)
+            task.add_done_callback(self._checking.discard)
+
+    async def wake_answered(self, closed_from: int | None) -> None:
+        """Let the turns go on that are put away although their questions have ended. See `RestingEntries.ended_questions`."""
+        for entry in await self.resting.ended_questions(closed_from):
+            agent = entry.had_by[-1].agent
+            if (turn := self.sleeping.of(agent)) is not None and turn.question(entry.token) is not None:
+                await self.resting.reopen(entry)  # a cut may still have the turn asleep
+                self.sleeping.answered(agent, entry.token)
+
+    def has_news(self, host: AgentHost, tokens: Iterable[str]) -> bool:
+        """Whether a turn with these tokens has a question whose end it has not seen, or one that it has not asked again."""
+        ended = any(future.done() for token in tokens for future in self.awaited.get(token, ()))
+        return ended or any(each.answer is None for each in host.questions.values())
+
+    async def wait_checked(self) -> None:
+        """Wait a while until it is known which of the restored questions are still open."""
+        if self._checking:
+            await asyncio.wait(self._checking, timeout=_CHECK_SECONDS)
+        # A sleeping turn is not replayed, and its record lists its questions.
+        awake = {token for token, agent in self.interrupted.agents().items() if self.sleeping.of(agent) is None}
+        await self.interrupted.wait_asked(awake)
+
+    async def answer(self, token: str, value: object, by: str = "") -> Entry | None:
+        """Answer a question. `by` says who does, for the history.
+
+        Returns:
+            None if the answer was taken. If the question had an end before, its entry.
+
+        Raises:
+            Refused: There is no such question.
+            Unsavable: The value does not have the type that the question wants.
+        """
+        await self.sleeping.ask_again(token)
+        await self.interrupted.wait_asked({token})
+        question = next((host.questions[token] for host in self._hosts if token in host.questions), None)
+        data = encode_given(None if question is None else question.answer, value, "answer")
+        known = await self._ledger.ask(lambda: self._ledger.backend.entry(token))
+        if known is None and question is not None and question.asked_at:
+            why = "its turn has woken, and waits for a decision or another attempt before it asks again"
+            raise Refused("not-running", f"question {token} cannot be answered yet: {why}. See `cleancut status`")
+        if known is None or known.kind is not Kind.QUESTION:
+            raise Refused("no-question", f"there is no question {token[:64]!a}")
+        agent = known.had_by[-1].agent
+        elsewhere = not self.sleeping.is_here(agent)
+        if not known.ended and known.closed_after >= 0:
+            if elsewhere and not self._ledger.backend.shared:
+                raise Refused("no-question", f"question {token} has moved with {agent}; answer it at that agent's host")
+            if elsewhere or question is not None:
+                await self.resting.reopen(known)
+        note = Course(ANSWERED, self._ledger.fence().incarnation).after(by and ANSWERED_BY + by)
+        found = await self._ledger.ask(
+            lambda: self._ledger.backend.end(token, self._ledger.fence(), b"", State.DONE, result=data, reason=note)
+        )
+        if found.entry.reason == WITHDRAWN:
+            why = "its turn was cancelled, or asks another one, with another token"
+            raise Refused("no-question", f"question {token} was withdrawn: {why}")
+        self.ended(found.entry)
+        # Its agent may have fallen asleep just now.
+        turn, unseen = self.sleeping.of(agent), elsewhere and self._ledger.backend.shared and not known.ended
+        if unseen or (turn is not None and turn.question(token) is not None):
+            await self.resting.use(agent, token, ended_too=True)
+        self.sleeping.answered(agent, token)
+        for host in self._hosts:
+            _unlist(host, token)
+        return None if isinstance(found, Claimed) else found.entry
+
+    async def end_of(self, host: AgentHost, context: Context, calls: TurnSteps, call: AskCall, token: str) -> Entry:
+        """Ask a question, or find its recorded end. Returns the entry of its present wording."""
+        token = _last_wording(host, token)
+        while True:
+            calls.tokens[token] = None
+            await run_of(context).keep(durable=False)
+            finished = await self._answer_of(host, context, calls, call, token)
+            if finished.reason != WITHDRAWN:
+                return finished
+            _unlist(host, token)
+            token = reworded_token(token)
+
+    async def _answer_of(self, host: AgentHost, context: Context, calls: TurnSteps, call: AskCall, token: str) -> Entry:
+        entry = self._ledger.new_entry(host.id, context, call, token)
+        entry.payload = call.question
+        if host.questions and (original := getattr(self._ledger.backend, "original_token", None)):
+            _inherit(host, _last_wording(host, original(entry)), token)
+        elif host.may_have_slept and token not in host.questions:
+            # A live fork does not know the original's tokens, and a question that stayed behind would keep the turn awake.
+            old = {
+                (each.message_id, each.ordinal, each.question): each for each in host.questions.values() if each.unsure
+            }
+            if same := old.get((context.turn_id, call.ordinal, call.question)):
+                _inherit(host, same.token, token)
+        if (shown := host.questions.get(token)) is not None and shown.question != call.question:
+            # People have seen this token with another text, perhaps at a participant with another ledger.
+            entry.payload, entry.intent = shown.question, intent_digest(shown.question)
+        if shown is not None and shown.asked_at:
+            entry.claimed_at = shown.asked_at  # its first entry may have gone while the turn slept
+        future: asyncio.Future[Entry] = asyncio.get_running_loop().create_future()
+        # Do this before the claim, since the answer may come as soon as people can see the question.
+        self.awaited.setdefault(token, []).append(future)
+        calls.futures.append(future)
+        timer = None
+        try:
+            answer = await self._ledger.ask(lambda: self._ledger.backend.claim(entry, self._ledger.fence()))
+            known = answer.entry
+            if shown is not None and not known.ended:
+                await self.resting.reopen(known)
+            alone = all(each is future or each.done() for each in self.awaited[token])
+            if not known.ended and known.payload != call.question and alone:
+                # With another text it is another question. An answer counts only for what the person saw.
+                ended = await self._ledger.ask(
+                    lambda: self._ledger.backend.end(token, self._ledger.fence(), b"", State.EXPIRED, reason=WITHDRAWN)
+                )
+                known = ended.entry
+            self.interrupted.discard(token)
+            if known.ended:
+                self.replayed += 1
+                return known
+            if host.history is not None and not context.closed:
+                host.history.waits(host, call.question, known.claimed_at if token in host.questions else 0)
+            question = self._question(host, context, call, token)
+            question.asked_at = max(1, known.claimed_at)
+            self._runner.look()
+            if question.deadline is not None:
+                timer = self._clock.call_at(question.deadline, partial(self._time_is_up, token))
+            calls.waiting += 1
+            self._runner.note_waiting(context, calls)
+            try:
+                return await future
+            finally:
+                calls.waiting -= 1
+                self._runner.note_waiting(context, calls)
+        finally:
+            waiting = self.awaited[token]
+            waiting.remove(future)
+            if not waiting:
+                del self.awaited[token]
+            if timer is not None:
+                timer.cancel()
+
+    def _question(self, host: AgentHost, context: Context, call: AskCall, token: str) -> WaitingQuestion:
+        """The open question. If it was asked before, it keeps its deadline."""
+        now = self._clock.now()
+        known = host.questions.get(token)
+        if known is not None:
+            known.answer, known.unsure = call.result, False
+            known.message_id, known.ordinal = context.turn_id, call.ordinal
+            return known
+        question = host.questions[token] = WaitingQuestion(
+            token=token,
+            message_id=context.turn_id,
+            ordinal=call.ordinal,
+            question=call.question,
+            deadline=None if call.timeout_ns is None else now + call.timeout_ns,
+            answer=call.result,
+            at=now,
+        )
+        self.asked += 1
+        left = None if question.deadline is None else (question.deadline - now) / 1e9
+        self._tell(host.id, token, PLAIN.decode(call.question), left)
+        return question
+
+    def _time_is_up(self, token: str) -> None:
+        self._runner.spawn(self._expire(token))
+
+    async def _expire(self, token: str) -> None:
+        found = await self._ledger.ask(
+            lambda: self._ledger.backend.end(token, self._ledger.fence(), b"", State.EXPIRED)
+        )
+        self.ended(found.entry)
+
+    def ended(self, entry: Entry) -> None:
+        """Wake the turns that wait for a question, if its entry has an end."""
+        if not entry.ended:
+            return
+        self.interrupted.discard(entry.token)
+        for future in self.awaited.get(entry.token, ()):
+            if not future.done():
+                future.set_result(entry)
+
+    def withdraw_all(self, host: AgentHost, turn: bytes, earlier: Iterable[Entry]) -> None:
+        """Withdraw the open questions of a turn. `earlier`: entries of its earlier runs, to which this one has not come."""
+        tokens = [token for token, question in host.questions.items() if question.message_id == turn]
+        for token in (*tokens, *(each.token for each in earlier if each.kind is Kind.QUESTION and not each.ended)):
+            self.withdraw(host, token)
+
+    def withdraw_wordings(self, host: AgentHost, token: str, asked: Container[str]) -> None:
+        """Withdraw a question, with its later wordings as far as they are listed or were asked."""
+        self.withdraw(host, token)
+        while (token := reworded_token(token)) in asked or token in host.questions:
+            self.withdraw(host, token)
+
+    def withdraw_orphans(self, host: AgentHost) -> None:
+        """A crash may have come after the end of a cancelled turn was saved, and before its questions were withdrawn."""
+        if host.undone is not None and not self.sleeping.of(host.id) and (asked := host.undone.open_questions()):
+            turns = {message.turn_id for message, _ in host.unhandled()}
+            for entry in asked:
+                if entry.had_by[-1].message_id not in turns and entry.token not in host.questions:
+                    self.withdraw(host, entry.token)
+
+    def withdraw(self, host: AgentHost, token: str) -> None:
+        """Withdraw a question, unless it has an end."""
+        host.questions.pop(token, None)
+        self.interrupted.discard(token)
+        self._runner.spawn(self._end_as_withdrawn(token))
+
+    async def withdraw_left_out(self, history: Descent) -> None:
+        """Withdraw the questions of undone turns that may have come of left-out input. A turn that does come again asks anew."""
+        from participant.effects.left_out import orphaned_questions
+
+        entries = await self._ledger.ask(lambda: self._ledger.backend.entries((State.CLAIMED,)))
+        listed = {*self.awaited, *(token for host in self._hosts for token in host.questions)}
+        tokens = [token for token in orphaned_questions(entries, history) if token not in listed]
+        for at in range(0, len(tokens), _WITHDRAWN_AT_ONCE):
+            await asyncio.gather(*map(self._end_as_withdrawn, tokens[at : at + _WITHDRAWN_AT_ONCE]))
+
+    async def _end_as_withdrawn(self, token: str) -> None:
+        ledger = self._ledger
+        self.interrupted.discard(token)
+        with suppress(Refused):  # it was not asked yet
+            ended = await ledger.ask(
+                lambda: ledger.backend.end(token, ledger.fence(), b"", State.EXPIRED, reason=WITHDRAWN)
+            )
+            await self.resting.release(ended.entry)
+
+
+def _unlist(host: AgentHost, token: str) -> None:
+    # A turn stays away in spite of an answer while its agent is handed over. By the question, the next host finds that answer.
+    if host.away is None and host.questions.pop(token, None) is not None:
+        host.touch()
+
+
+def _inherit(host: AgentHost, original: str, token: str) -> None:
+    """A fork asks the original's question under a token of its own, with the time that was left."""
+    if (question := host.questions.pop(original, None)) is not None:
+        question.token, question.unsure = token, True
+        host.questions[token] = question
+
+
+def _last_wording(host: AgentHost, token: str) -> str:
+    """The token under which a question is listed, if earlier wordings of it were withdrawn."""
+    later = token
+    for _ in range(_REWORDED_MAX if host.questions else 0):
+        if later in host.questions:
+            return later
+        later = reworded_token(later)
+    return token

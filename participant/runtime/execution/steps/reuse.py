@@ -1,0 +1,55 @@
+"""Finds out what became of an undone step that a new call equals (`participant.agents.undo.effects`)."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from participant.agents.failures.failed_steps import DONE_BUT
+from participant.agents.hosting.host import files_of
+from participant.agents.steps.table import Reuse
+from participant.effects.entries import State
+from protocol.epochs.journal import REUSED, WROTE, note_in
+
+if TYPE_CHECKING:
+    from participant.agents.context import Context
+    from participant.agents.steps.rules import StepCall
+    from participant.runtime.execution.steps.ledger_client import LedgerClient
+    from participant.runtime.execution.steps.running import RunningSteps
+    from protocol.undo.records import Effect
+
+
+async def take_undone(
+    context: Context,
+    call: StepCall,
+    token: str,
+    undone: tuple[Effect, bool],
+    ledger: LedgerClient,
+    running: RunningSteps,
+) -> Reuse:
+    """What a new call takes from an undone step. If that is a result, the step's files are restored, too."""
+    old, certainly_equal = undone
+    result = old.result
+    files = old.files
+    if result is None:
+        step = running.by_token.get(old.token)
+        if step is not None:
+            await asyncio.wait({step.task})  # the step of a cancelled turn runs to its end
+        entry = await ledger.ask(lambda: ledger.backend.entry(old.token))
+        if entry is None and not old.started:
+            return Reuse()
+        if entry is None or entry.state is State.CLAIMED or entry.reason.startswith(DONE_BUT):
+            return Reuse(doubt="its result is not recorded")
+        if entry.state is not State.DONE:
+            return Reuse()
+        result = entry.result
+        files = note_in(entry.reason, WROTE)
+
+    if not certainly_equal:
+        return Reuse(doubt="not all arguments and objects are known to be the same")
+    notes = REUSED + old.token
+    if files and context.host.files is not None:
+        if not await files_of(context).manager.steps.write_again(context, call, token, files):
+            return Reuse(doubt="the files that it may have written have changed since, or cannot be restored")
+        notes += f"\n{call.files}"
+    return Reuse(result=result, notes=notes)

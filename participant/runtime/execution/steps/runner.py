@@ -1,0 +1,641 @@
+"""A participant's steps and questions: puts their parts together, and tells the effect ledger of turns and rollbacks.
+
+`dispatch` leads each call of a turn to its end, `gate` says when a step may be claimed, `running` has the steps that
+run, `attempts` calls their functions, and `questions` waits for people.
+
+If the ledger does not answer, it is asked again as long as the turn lasts. Meanwhile this agent waits, and others go
+on. If the ledger is broken for good, or says that this process is a zombie, the participant ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import functools
+import logging
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+
+from participant.agents.failures.failed_steps import round_of
+from participant.agents.hosting.host import files_of
+from participant.agents.replay.history import decode_page, rests
+from participant.agents.steps.drain import is_portable
+from participant.agents.steps.rules import DoubtfulStep, encode_given, finished_of
+from participant.effects.entries import LEFT_OVER, Kind, State, effect_token, round_token, step_around
+from participant.effects.undone import Descent
+from participant.runtime.base.part import Part
+from participant.runtime.execution.replay.run import Run, is_busy, run_of
+from participant.runtime.execution.steps.attempts import StepCaller
+from participant.runtime.execution.steps.dispatch import Dispatcher
+from participant.runtime.execution.steps.gate import StepGate
+from participant.runtime.execution.steps.inner import only_waits
+from participant.runtime.execution.steps.ledger_client import LedgerClient, LedgerListener
+from participant.runtime.execution.steps.places import Places
+from participant.runtime.execution.steps.questions import Questions
+from participant.runtime.execution.steps.running import RunningSteps
+from participant.runtime.execution.steps.trails import Trails
+from protocol.epochs.course import SETTLED, Course
+from protocol.errors import ConfigError, FencedError, Refused, StoreError
+from protocol.limits import ROLLBACK_TOLD_SECONDS
+from protocol.shards import NO_SHARDS, Shards
+
+if TYPE_CHECKING:
+    from collections.abc import (
+        Awaitable,
+        Callable,
+        Collection,
+        Container,
+        Coroutine,
+        Iterable,
+        Iterator,
+        Mapping,
+        Sequence,
+    )
+
+    from participant.agents.context import Context
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.replay.history import Trail
+    from participant.agents.steps.rules import Call, TurnSteps
+    from participant.effects.backend import EffectBackend
+    from participant.effects.entries import Entry
+    from participant.effects.ledger import Claimed, Known
+    from participant.runtime.base.clock import Clock
+    from participant.runtime.execution.steps.places import Expected
+    from participant.runtime.shared.lease import LeaseKeeper
+    from participant.runtime.shared.user_code.hooks import Hooks
+    from participant.state.encoding.schema import Schema
+    from protocol.epochs.journal import Position
+    from protocol.epochs.sleeping_turns import SleepingTurn
+    from protocol.ids import ClusterIdentity
+    from protocol.outputs.output import FencingToken
+    from protocol.restore.ancestry import Ancestry
+
+log = logging.getLogger("cleancut.participant.steps")
+
+_CLOSE_SECONDS: Final = 1.0
+_KINDS: Final = frozenset(kind.value for kind in Kind)
+_LOOK_NS: Final = 2_000_000_000
+"""Pause between two looks into a shared ledger, for decisions that turns here wait for."""
+
+
+class StepListener(LedgerListener, Protocol):
+    """Learns of questions and decisions. Called on the event loop; must not block."""
+
+    def question_asked(self, agent: str, token: str, question: object, expires_in: float | None) -> None:
+        """A turn waits for an answer."""
+        ...
+
+    def step_settled(self, token: str) -> None:
+        """The decision that a parked turn waits for was made at another participant."""
+        ...
+
+
+class StepRunner(Part):
+    """All steps and questions of one participant. Its hosts use this as `participant.agents.steps.rules.Steps`.
+
+    Args:
+        backend: The effect ledger.
+        hosts: Hosts of the agents that are here. The list changes with them.
+        cluster: Returns the cluster's identity, once the participant is a member.
+        fence: Returns the participant's current fencing token.
+        epoch: Returns the newest epoch that was started in the cluster, as far as is known here. Only a restore from
+            this or an older epoch can bring back a turn that runs now.
+        clock: The participant's clock.
+        listener: Learns of questions and decisions.
+        hooks: The program's hooks.
+        lease: Says when a step that must not be repeated may begin; None: always.
+        input_durable: See `LedgerClient.input_durable`.
+        before_open: See `LedgerClient.before_open`.
+    """
+
+    def __init__(
+        self,
+        backend: EffectBackend,
+        hosts: Iterable[AgentHost],
+        *,
+        cluster: Callable[[], ClusterIdentity],
+        fence: Callable[[], FencingToken],
+        epoch: Callable[[], int],
+        clock: Clock,
+        listener: StepListener,
+        hooks: Hooks | None = None,
+        lease: LeaseKeeper | None = None,
+        input_durable: Callable[[], Awaitable[None]] | None = None,
+        before_open: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        self.backend = backend
+        self._hosts = hosts
+        self._cluster = cluster
+        self._fence = fence
+        self._epoch = epoch
+        self._clock = clock
+        self._listener = listener
+        self._ledger = LedgerClient(backend, fence=fence, epoch=epoch, clock=clock, listener=listener)
+        self._ledger.input_durable, self._ledger.before_open = input_durable, before_open
+        self.extras = self._ledger.extras
+        """What only some effect ledgers have."""
+        self.search = self._ledger.search
+        self._places = Places(self._ledger, hosts)
+        self._running = RunningSteps(self._ledger, self)
+        self.stay = self._running.stay
+        self.gate = StepGate(self._running, self)
+        self._caller = StepCaller(self._ledger, self._places, self.gate, self._running.pause, hooks, lease)
+        self.times = self._caller.times
+        self.questions = Questions(self._ledger, hosts, clock, self, listener.question_asked)
+        self.trails = Trails(self._ledger, self._places, cluster, self.spawn)
+        self.dispatcher = Dispatcher(
+            self, self._ledger, self._places, self._running, self.gate, self._caller, self.questions, cluster
+        )
+        self._looking: asyncio.Task[None] | None = None
+        self._others: set[asyncio.Task[None]] = set()
+        self._waiting: dict[Context, None] = {}
+        """Turns that only wait, for an answer or for time to pass."""
+        self._closed = False
+        self._unheard: tuple[int, int] | None = None
+        """Rollbacks that the ledger does not know yet: the oldest epoch to which they went, and the newest
+        incarnation."""
+        self._heard = asyncio.Event()
+        self.logged: frozenset[tuple[int, bytes]] | None = None
+        """Turns in the replayed log that may have made steps: session, and id of the message. None: no log was
+        replayed."""
+        self._expiring: asyncio.Task[None] | None = None
+        self._lost_from: int | None = None
+        """The epoch of the last rollback or replay, until `look_for_answers` has used it."""
+
+    # --- from contexts ------------------------------------------------------------------------------------------------
+
+    def step(self, context: Context, calls: TurnSteps, call: Call) -> Awaitable[Any]:
+        """Do a step or ask a question, or return its recorded end."""
+        run, files = run_of(context), None if context.host.files is None else files_of(context)
+        if files is not None:
+            files.manager.steps.respell(call)
+        begun = run.begin(call)
+        return run.through(begun, functools.partial(self.dispatcher.lead, context, calls, run, begun, call))
+
+    def token_of(self, lineage: str, turn_id: bytes, position: Position, number: int) -> str:
+        kind, name, ordinal, key = position
+        return round_token(effect_token(self._cluster(), lineage, turn_id, Kind(kind), name, ordinal, key), number)
+
+    def turn_over(self, context: Context, calls: TurnSteps, *, done: bool) -> None:
+        self._waiting.pop(context, None)
+        for future in calls.futures:
+            future.cancel()
+        running = self._running.by_token
+        for step in [running[token] for token in calls.tokens if token in running] if running else ():
+            step.late = step.late or calls.timed_out
+            if done and step.call.repeatable:
+                self._running.stop(step)
+        self.trails.turn_over(context)
+        run = cast("Run | None", context.run)
+        if done and run is not None and not calls.failed:
+            run.say_what_is_left()
+        if calls.parking is not None and not done and cast("AgentHost", context.host).may_have_slept:
+            self.spawn(self.questions.resting.use(context.self_id, calls.parking.token, ended_too=True))
+        if not done or self._closed:
+            return
+        calls.tokens.update(dict.fromkeys(self._inner_tokens(context)))
+        trail = run.trail if run is not None and run.in_ledger else None
+        if calls.tokens or trail is not None:
+            # If the newest epoch has not cut here yet, the entry is kept for one epoch longer than needed.
+            self.spawn(self._close_turn(context, calls, trail, self._epoch(), self._fence().incarnation))
+
+    def _inner_tokens(self, context: Context) -> Iterator[str]:
+        """Of what was done inside of the turn's steps, also by earlier attempts."""
+        host = cast("AgentHost", context.host)
+        journal = host.journals.get(context.turn_id, {})
+        for step in [step for step in journal.values() if step.kind in _KINDS and step_around(step.name)]:
+            if step.kind == Kind.TRAIL:
+                yield from self.trails.tokens(context, context.turn_id, step.name, decode_page(step.result).number)
+            else:
+                yield self.dispatcher.token_at(host, context, step.position, round_of(journal, step.position))
+
+    # --- from the participant -----------------------------------------------------------------------------------------
+
+    @property
+    def turns_waiting(self) -> int:
+        """Number of running turns that only wait, for an answer or for time to pass."""
+        return len(self.agents_waiting())
+
+    def agents_waiting(self) -> set[str]:
+        """The agents of these turns."""
+        nested = {each.context.top for each in self._caller.inner.values()}
+        waiting = (context for context in self._waiting if not context.within and not is_busy(context))
+        return {context.self_id for context in (*waiting, *filter(only_waits, nested))}
+
+    def agents_in_steps(self) -> set[str]:
+        """Agents with a step that runs, even if its turn has ended."""
+        inner = self._caller.inner
+        steps = self._running.by_token.values()
+        working = {step.agent for step in steps if step.token not in inner or not only_waits(inner[step.token].context)}
+        return working | self.gate.agents_at_risk()
+
+    def agents_asking_in_steps(self) -> set[str]:
+        """Agents with a running step whose function waits for a person."""
+        return {
+            inner.context.self_id
+            for inner in self._caller.inner.values()
+            if any(position[0] == Kind.QUESTION for position in run_of(inner.context).order.calls)
+        }
+
+    async def agents_with_undone(self) -> set[str]:
+        return await self._places.agents_with_undone()
+
+    async def portable_entries(self) -> dict[str, list[str]]:
+        """For each agent whose running turn could continue elsewhere, the open entries that it can do without.
+
+        Call this when no further step can start.
+        """
+        at_risk = self.gate.agents_at_risk()  # their claims may not be in the ledger yet
+        hosts = [host for host in self._hosts if host.turn is not None and host.id not in at_risk]
+        if not hosts:
+            return {}
+        entries = await self.search(lambda view: list(view.not_closed_before(None)))
+        journals = {
+            (str(host.id), host.turn.context.turn_id): host.journals.get(host.turn.context.turn_id, {})
+            for host in hosts
+            if host.turn is not None and (host.undone is None or host.undone.is_plain)
+        }
+        portable: dict[str, list[str]] = {agent: [] for agent, _ in journals}
+        for entry in entries:
+            journal = journals.get((entry.agent, entry.message_id))
+            if journal is None:
+                continue
+            in_journal = entry.ended and finished_of(entry).position in journal
+            # No step of these agents is at risk, so each that is still taking nested steps is resumable.
+            # Any other interrupted call keeps its claim, the only record of its arguments.
+            inner = self._caller.inner.get(entry.token)
+            is_wrapper = inner is not None and inner.used
+            if is_portable(entry, in_journal=in_journal, resumable=is_wrapper):
+                portable[entry.agent].append(entry.token)
+        return portable
+
+    def close_entries(self, portable: Mapping[str, list[str]]) -> None:
+        """Close the entries of suspended turns like those of sleeping ones, since the turns may commit elsewhere."""
+        claims = {step.token: step.call.claim for step in self._running if step.calling and not step.call.harmless}
+        for agent, tokens in portable.items():
+            if tokens:
+                suspended = {token: claims[token] for token in tokens if token in claims}
+                self.questions.resting.close(agent, tokens, (), self._epoch(), suspended)
+
+    def added(self, hosts: Sequence[AgentHost]) -> None:
+        for host in hosts:
+            if host.on_demand and host.undone is None:  # else `resumed` has seen to it, or `rolled_back` will
+                self._places.add_host(host)
+
+    def removed(self, hosts: Sequence[AgentHost]) -> None:
+        for host in hosts:
+            if host.on_demand:
+                self._places.remove_host(host)
+
+    def rolled_back(
+        self, base: int, ancestry: Ancestry | None = None, line: int = 0, shards: Shards = NO_SHARDS
+    ) -> None:
+        """The cluster was rolled back to this epoch. Steps of later turns may be made again.
+
+        Args:
+            base: The epoch. For a process that continues from its log of turns, the epoch from which the log was
+                replayed.
+            ancestry: The incarnation's ancestry. None: not known; then a step is found only at its own place.
+            line: See `Descent.line`.
+            shards: The shards that are here.
+        """
+        if self._unheard is not None:
+            base = min(base, self._unheard[0])
+        self._unheard = base, self._fence().incarnation
+        self._lost_from = base
+        self._heard.clear()
+        if ancestry is None or not self.extras.has_places:
+            self.spawn(self._reopen())
+        else:
+            fence = self._fence()
+            history = Descent(ancestry)
+            if self.logged is not None:
+                history = Descent(ancestry, fence.participant, fence.session, base, self.logged, line)
+            self._places.learning = self._begun(self._learn(history, self._places.rolled_back(shards)))
+            self.questions.checks(self._places.learning)
+        self.questions.check(self._hosts)
+
+    def resumed(
+        self, hosts: Sequence[AgentHost], ancestry: Ancestry, *, logged: bool, shards: Shards = NO_SHARDS
+    ) -> None:
+        """Suspended agents have come here. They may not have repeated all turns yet that a crash had undone."""
+        self.questions.check(hosts)
+        if not self.extras.has_places or (ancestry.incarnation == 1 and not logged):
+            return
+        history = Descent(ancestry, self._fence().participant if logged else "")
+        earlier, undone = self._places.learning, self._places.expect(hosts, shards)
+
+        async def learn() -> None:
+            if earlier is not None:
+                await earlier
+            await self._learn(history, undone)
+
+        self._places.learning = self._begun(learn())
+
+    async def wait_rollbacks_known(self) -> None:
+        """Return when the ledger knows of all rollbacks, so that an epoch may be reported.
+
+        After a rollback to that epoch, nobody would tell the ledger which turns the rollback before has undone.
+
+        Raises:
+            StoreError: The ledger does not answer.
+        """
+        await self.questions.resting.wait_checked()
+        if self._unheard is None:
+            return
+        try:
+            async with asyncio.timeout(ROLLBACK_TOLD_SECONDS):
+                await self._heard.wait()
+        except TimeoutError:
+            why = "it does not answer, and must learn of the last rollback before another epoch commits"
+            raise StoreError("put", "effect ledger", why) from None
+
+    async def prune(self, oldest: int) -> int:
+        """Delete entries that are not needed if no older epoch than this is kept. Returns how many were deleted."""
+        # The ledger must know of all rollbacks first. Otherwise it could delete entries that a rollback has made
+        # necessary again.
+        await self._reopen()
+        if dead := {letter.message.turn_id for host in self._hosts for letter in host.letters.all()}:
+            # The retry of a dead letter must find the calls that it began: they may have been carried out.
+            oldest = await self.search(lambda view: view.first_closed(dead, oldest))
+        return await self._ledger.ask(lambda: self.backend.prune(oldest, self._ledger.fence()))
+
+    def committed(self, epoch: int) -> None:
+        if self._places.partial:
+            self.spawn(self._places.read_ended())
+
+    def expire(self, oldest: int, *, keys: bool = False) -> None:
+        """No older epoch than this is kept. See `participant.effects.ledger.EffectLedger.expire`."""
+        expire = self.extras.expire
+        if expire is None or (self._expiring is not None and not self._expiring.done()):
+            return
+        incarnation = self._fence().incarnation
+
+        async def unless_rolled_back() -> None:
+            if self._unheard is None and self._fence().incarnation == incarnation:
+                await expire(oldest, self._ledger.fence(), **({"keys": True} if keys else {}))
+
+        self._expiring = self._begun(self._guarded(self._ledger.ask(unless_rolled_back)))
+
+    def fell_asleep(self, host: AgentHost, turn: SleepingTurn) -> None:
+        """A committed epoch has this turn, and its agent has left memory. See `participant.runtime.execution.steps.resting`."""
+        if host.undone is not None and not host.undone.is_plain:
+            return  # only the open entries tell which place has which token
+        message, tokens = turn.messages[0].turn_id, [*turn.steps]
+        journal = host.journals.get(message, {})
+        token = functools.partial(effect_token, self._cluster(), host.lineage, message)
+        pages = {each.name: decode_page(each.result).number for each in journal.values() if each.kind == Kind.TRAIL}
+        tokens += (token(Kind.TRAIL, name, number) for name, count in pages.items() for number in range(count))
+        for step in (each for each in journal.values() if each.kind in {Kind.STEP, Kind.QUESTION}):
+            place = token(Kind(step.kind), step.name, step.ordinal, step.key)
+            tokens.append(round_token(place, round_of(journal, step.position)))
+        self.questions.resting.close(host.id, tokens, [each.token for each in turn.questions], self._epoch())
+
+    def forgotten(self, host: AgentHost, turn: SleepingTurn) -> None:
+        """An agent ends while its turn is put away."""
+        self.fell_asleep(host, turn)
+        for each in turn.questions:
+            self.questions.withdraw(host, each.token)
+
+    def look_for_answers(self) -> None:
+        """Wake the sleeping turns whose questions have ended since their epoch."""
+        learning, lost_from = self._places.learning, self._lost_from
+
+        async def look() -> None:
+            if learning is not None:
+                await asyncio.wait({learning})
+            await self.questions.wake_answered(lost_from)
+
+        self._lost_from = None
+        task = self.spawn(look())
+        self.questions.checks(task)
+        self.questions.resting.holds_epochs(task)
+        self.look()
+
+    def turn_parked(self) -> None:
+        """A turn here waits for a decision, which may be made at any participant."""
+        self.look()
+
+    async def entries(self, states: Sequence[State] = (State.CLAIMED,)) -> list[Entry]:
+        """Entries of the ledger in these states."""
+        found = await self._ledger.ask(lambda: self.backend.entries(states))
+        return [entry for entry in found if entry.kind is not Kind.TRAIL]
+
+    async def open_entries(self) -> list[Entry]:
+        """Open questions, and steps in doubt or under way.
+
+        A step whose end is known is included as long as one of its calls still runs.
+        """
+        found = [entry for entry in await self.entries() if not self.needs_no_end(entry)]
+        known = {entry.token for entry in found}
+        for token in dict.fromkeys(step.token for step in self._running.hanging):
+            entry = None if token in known else await self.entry(token)
+            if entry is not None:
+                found.append(entry)
+        return found
+
+    def needs_no_end(self, entry: Entry) -> bool:
+        """Whether a claimed step is not in doubt, since a turn sleeps inside it, or has ended, and it may be repeated."""
+        if entry.kind is not Kind.STEP or entry.state is not State.CLAIMED or entry.token in self.running:
+            return False
+        if rests(entry):
+            return True
+        turn = self.questions.sleeping.of(entry.agent)
+        return turn is not None and entry.token in turn.steps
+
+    async def in_doubt(self, agents: Collection[str]) -> tuple[DoubtfulStep, ...]:
+        return tuple(
+            DoubtfulStep(step=entry.name, ordinal=entry.ordinal, token=entry.token, shown=entry.shown)
+            for entry in await self.entries()
+            if entry.kind is Kind.STEP
+            and entry.agent in agents
+            and entry.token not in self.running
+            and not self.needs_no_end(entry)
+        )
+
+    async def entry(self, token: str) -> Entry | None:
+        """The ledger's entry with this token; None: there is none."""
+        return await self._ledger.ask(lambda: self.backend.entry(token))
+
+    @property
+    def running(self) -> Container[str]:
+        """Tokens of steps that run here now."""
+        return self._running.by_token.keys()
+
+    async def settle(
+        self, token: str, state: State, value: object = None, schema: Schema | None = None, *, by: str = ""
+    ) -> Claimed | Known:
+        """Record an operator's decision on a step: `DONE` with its result, or `RELEASED` if it did not happen.
+
+        Raises:
+            Refused: There is no such step, or it runs now.
+            Unsavable: The result does not have the type that the step returns.
+        """
+        step = self._running.by_token.get(token)
+        if step is not None and (not step.late or step.waiters):
+            raise Refused(
+                "under-way", f"step {token[:64]!a} is being done here; wait for its end, or give the step a timeout=..."
+            )
+        data = encode_given(schema, value, "result") if state is State.DONE else b""
+        noted = self.extras.settled_with(Course(SETTLED, self._fence().incarnation, exact=False, by=by).after())
+        settled = await self._ledger.ask(
+            lambda: self.backend.settle(token, self._ledger.fence(), state, result=data, **noted)
+        )
+        if step is not None and step.late and not step.waiters:
+            self._running.let_go(step)
+        return settled
+
+    async def accept(self, token: str, intent: bytes) -> Known:
+        """An operator accepts the recorded result of a step that has diverged.
+
+        Raises:
+            Refused: There is no such step, or it has no result.
+        """
+        return await self._ledger.ask(lambda: self.backend.accept(token, self._ledger.fence(), intent))
+
+    @property
+    def busy(self) -> bool:
+        """Whether something is being written to the ledger that no turn waits for."""
+        return bool(self._others)
+
+    def stop(self) -> None:
+        """Cancel what runs, and begin nothing new. This process may not have any effect any more."""
+        self._closed = self._ledger.closed = True
+        for step in self._running:
+            self._running.cancel(step)
+        if self._looking is not None:
+            self._looking.cancel()
+
+    async def close(self) -> None:
+        """Cancel what runs, and close the ledger."""
+        self.stop()
+        tasks: list[asyncio.Task[Any]] = [step.task for step in self._running]
+        if self._looking is not None:
+            tasks.append(self._looking)
+        if tasks:
+            await asyncio.wait(tasks)
+        if self._others:
+            # If these writes are lost, entries are only kept for longer than needed.
+            _, late = await asyncio.wait(set(self._others), timeout=_CLOSE_SECONDS)
+            for task in late:
+                task.cancel()
+        await self.backend.aclose()
+
+    def statistics(self) -> dict[str, int]:
+        """Counters since the start, and the number of steps that run now."""
+        return {
+            **self._caller.counts,
+            "steps_replayed": self._caller.counts["steps_replayed"] + self.questions.replayed,
+            **self.extras.statistics(),
+            "steps_running": len(self._running.by_token),
+            "questions_asked": self.questions.asked,
+            "questions_open": len(self.questions.awaited) + self.questions.sleeping.count_all(),
+            "ledger_retries": self._ledger.retries,
+        }
+
+    # --- what others decide -------------------------------------------------------------------------------------------
+
+    def look(self) -> None:
+        """Look into a shared ledger now and then, as long as a turn here waits for a person."""
+        if self.backend.shared and self._looking is None and not self._closed:
+            self._looking = asyncio.get_running_loop().create_task(self._look_again(), context=contextvars.Context())
+
+    async def _look_again(self) -> None:
+        try:
+            while True:
+                await self._ledger.sleep(_LOOK_NS)
+                parked = {host.parked.token: host.parked for host in self._hosts if host.parked is not None}
+                if self.questions.sleeping.count_all():
+                    await self.questions.wake_answered(None)
+                elif not parked and not self.questions.awaited:
+                    break
+                for token in (*self.questions.awaited, *parked):
+                    entry = await self._ledger.ask(functools.partial(self.backend.entry, token))
+                    if entry is None:
+                        continue
+                    self.questions.ended(entry)
+                    turn = parked.get(token)
+                    if turn is not None and (
+                        entry.accepted in {turn.intent, LEFT_OVER}
+                        if turn.cause == "diverged"
+                        else entry.state is not State.CLAIMED
+                    ):
+                        self._listener.step_settled(token)
+        except (StoreError, ConfigError, FencedError) as error:
+            log.info("effect ledger: %s", error)  # the listener has learnt of it
+        finally:
+            self._looking = None
+
+    async def _reopen(self) -> None:
+        unheard = self._unheard
+        if unheard is None:
+            return
+        await self._ledger.ask(lambda: self.backend.reopen(unheard[0], self._ledger.fence()))
+        if self._unheard == unheard:
+            self._unheard = None
+            self._heard.set()
+
+    async def _learn(self, history: Descent, undone: Expected) -> None:
+        await self._reopen()
+        # A step of an undone turn goes on, even if the ledger has not yet answered its claim.
+        await self._caller.wait_claimed()
+        if history.ancestry.left_out:
+            await self.questions.withdraw_left_out(history)
+        entries = await self._places.learn(history, undone)
+        self.questions.interrupted.learn(entries, self.questions.sleeping.is_here)
+        for host in undone.hosts:
+            self.questions.withdraw_orphans(host)
+
+    async def _close_turn(
+        self, context: Context, calls: TurnSteps, trail: Trail | None, after: int, incarnation: int
+    ) -> None:
+        """Tell the ledger that a turn has ended, unless the cluster was rolled back meanwhile.
+
+        After a rollback the turn may run again. If its entries were closed in the later incarnation, they would be
+        deleted with the old epochs, and the turn would do its steps once more.
+        """
+        tokens = tuple(calls.tokens)
+        if trail is not None:
+            tokens += tuple(await self.trails.close(context, trail, lambda: self._fence().incarnation == incarnation))
+
+        async def close() -> None:
+            fence = self._ledger.fence()
+            if fence.incarnation == incarnation:
+                await self.backend.close_turn(tokens, after, fence)
+
+        if calls.failed and (keep := self.extras.spare) is not None:
+            await self._ledger.ask(lambda: keep(tokens, self._ledger.fence()))
+        await self._ledger.ask(close)
+
+    # --- turns --------------------------------------------------------------------------------------------------------
+
+    def note_waiting(self, context: Context, calls: TurnSteps) -> None:
+        """Update which turns only wait."""
+        if calls.waiting and calls.waiting == calls.running and not context.closed:
+            self._waiting[context] = None
+        elif self._waiting:
+            self._waiting.pop(context, None)
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
+        """Do something in the background that no turn waits for."""
+        return self._begun(coroutine if self._closed else self._guarded(coroutine))
+
+    def _begun(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
+        if self._closed:
+            coroutine.close()
+            return None
+        task = asyncio.get_running_loop().create_task(coroutine, context=contextvars.Context())
+        self._others.add(task)
+        task.add_done_callback(self._done)
+        return task
+
+    def _done(self, task: asyncio.Task[None]) -> None:
+        self._others.discard(task)
+        if not task.cancelled():
+            task.exception()  # the listener has learnt of errors that matter
+
+    async def _guarded(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        try:
+            await coroutine
+        except (StoreError, ConfigError, FencedError, Refused) as error:
+            # The listener has learnt of errors that matter.
+            log.info("effect ledger: %s", error)

@@ -1,0 +1,142 @@
+"""Lets people list, answer and settle the entries of an effect ledger."""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import TYPE_CHECKING, Any, TypeAlias, assert_never
+
+from participant.agents.hosting.host import WaitingQuestion
+from participant.agents.steps.rules import PLAIN, DidNotHappen
+from participant.effects.entries import LEFT_OVER, State, plain_name
+from participant.effects.ledger import Claimed
+from protocol.epochs.course import PROGRAM, SETTLED
+from protocol.errors import Refused
+from protocol.plain import Plain
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from participant.agents.hosting.host import AgentHost
+    from participant.effects.entries import Entry
+    from participant.effects.parked import Parked
+    from participant.runtime.execution.steps.runner import StepRunner
+    from protocol.epochs.sleeping_turns import SleepingTurn
+
+
+class AnswerResult(Enum):
+    """What became of an answer."""
+
+    TAKEN = "taken"
+    DUPLICATE = "duplicate"
+    """The question was answered before, and that answer counts."""
+    LATE = "late"
+    """The question had expired."""
+
+
+class Happened(Plain, frozen=True):
+    """Settles a step: it happened, and this is what it returned."""
+
+    result: Any = None
+
+
+class TakeRecorded(Plain, frozen=True):
+    """Settles a step that has diverged: it takes its recorded result, in spite of the new arguments."""
+
+
+Settlement: TypeAlias = Happened | DidNotHappen | TakeRecorded
+
+
+class Question(Plain, frozen=True, kw_only=True):
+    """A question that nobody has answered yet."""
+
+    agent: str
+    token: str
+    question: Any
+    asked_for: float
+    """Seconds since the question was asked here, or since the last restore if it is older."""
+    expires_in: float | None
+    """Seconds until it expires; None: it does not expire."""
+    input_token: str = ""
+    """`Context.input_token` of the turn that asks."""
+
+    @classmethod
+    def of(cls, agent: str, question: WaitingQuestion, now: int, input_token: str = "") -> Question:
+        """The question in the form in which people see it."""
+        return cls(
+            agent=agent,
+            token=question.token,
+            input_token=input_token,
+            question=PLAIN.decode(question.question),
+            asked_for=(now - question.at) / 1e9,
+            expires_in=None if question.deadline is None else max(0, question.deadline - now) / 1e9,
+        )
+
+
+def questions_of(agent: str, turn: SleepingTurn, now: int) -> Iterator[Question]:
+    """Those of a turn that is put away."""
+    for each in turn.questions:
+        question = WaitingQuestion(each.token, b"", 0, each.question, each.deadline, None, each.at)
+        yield Question.of(agent, question, now, turn.messages[0].token)
+
+
+def interrupted_questions(steps: StepRunner | None, agent: str) -> Iterator[Question]:
+    """The open questions that replayed turns have not reached yet; with `agent`, only that one's."""
+    if steps is None:
+        return
+    for entry, input_token in steps.questions.interrupted.pending():
+        asker = entry.had_by[-1].agent
+        if agent in {"", asker}:
+            yield Question(
+                agent=asker,
+                token=entry.token,
+                question=PLAIN.decode(entry.payload),
+                asked_for=0.0,
+                expires_in=None,
+                input_token=input_token,
+            )
+
+
+def input_token_of(host: AgentHost, question: WaitingQuestion) -> str:
+    """See `Question.input_token`."""
+    return next((message.token for message, _ in host.unhandled() if message.turn_id == question.message_id), "")
+
+
+async def answer(steps: StepRunner, token: str, value: object) -> AnswerResult:
+    """See `Participant.answer`."""
+    before = await steps.questions.answer(token, value, PROGRAM)
+    if before is None:
+        return AnswerResult.TAKEN
+    return AnswerResult.LATE if before.state is State.EXPIRED else AnswerResult.DUPLICATE
+
+
+async def settle(
+    steps: StepRunner, hosts: Iterable[AgentHost], token: str, settlement: Settlement, by: str = PROGRAM
+) -> Entry:
+    """See `Participant.settle`."""
+    host = next((host for host in hosts if host.parked is not None and host.parked.token == token), None)
+    parked = None if host is None else host.parked
+
+    async def accept(turn: Parked, intent: bytes, what: str) -> Entry:
+        entry = (await steps.accept(token, intent)).entry
+        if host is not None and host.history is not None and host.parked is turn:
+            host.history.decided(host, turn.message, SETTLED, by, f"step {plain_name(turn.step)}: {what}")
+        return entry
+
+    match settlement:
+        case Happened(result=result):
+            found = await steps.settle(token, State.DONE, result, None if parked is None else parked.result, by=by)
+        case DidNotHappen() if (
+            parked is not None and parked.cause == "diverged" and parked.intent.startswith(LEFT_OVER)
+        ):
+            return await accept(parked, LEFT_OVER, "the turn goes on without it")
+        case DidNotHappen():
+            found = await steps.settle(token, State.RELEASED, by=by)
+        case TakeRecorded():
+            if parked is None:
+                raise Refused("not-parked", f"no turn here waits for step {token[:64]!a}")
+            return await accept(parked, parked.intent, "its recorded result is taken")
+        case _:
+            assert_never(settlement)
+    if not isinstance(found, Claimed) and found.entry.state is State.CLAIMED:
+        raise Refused("not-settled", f"step {token[:64]!a} is being done")
+    return found.entry

@@ -1,0 +1,155 @@
+"""Writes turns to a participant's log, and reads them back, with the records of `participant.logs.turns`.
+
+::
+
+    logger = TurnLogFile(log.turns)
+    replayed = logger.recover(hosts, after=position, ...)     # blocking: in a thread; the hosts have the epoch's state
+    logger.note_life(life, hosts)                             # turns are logged from here on
+    logger.writer.received(...) / .turn(...) / ...            # as things happen, on the loop
+    number = logger.flush()                                   # before anything of it is told to anybody
+    await log.turns.wait_durable(number)                      # now sends, acknowledgements and outputs may leave
+
+Rules for callers:
+    * Messages that a turn sent, and acknowledgements of those that it received, leave only when the log is durable up to the
+      number that `flush` returned. Otherwise a crash could lose what others rely on.
+    * The local part of an epoch is reported only when the log is durable up to the `position` of its cut. So an epoch
+      never has anything that a crash can still take from the log.
+    * After a rollback, call `start_over`, since records after the epoch do not count any more.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from participant.logs.turns.records import LifeRecord, decode_records
+from participant.logs.turns.replay import BrokenLog, Replay, state_versions
+from participant.logs.turns.writer import TurnLogWriter
+from protocol.system.uptime import read_clocks
+from protocol.version import __version__
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from participant.agents.hosting.host import AgentHost
+    from participant.logs.parts import Life
+    from participant.logs.turns.replay import LoadResumed, Replayed
+    from participant.logs.turns.shards import ReplayedShards
+    from participant.runtime.persistence.disk.log import LogPart
+    from participant.state.encoding.serializers import PickleAllowed
+
+
+class TurnLogFile:
+    """The turns in the log of one participant."""
+
+    def __init__(self, log: LogPart) -> None:
+        self.log = log
+        self.writer = TurnLogWriter()
+        self.logged_bytes = 0
+        """Of the records that were replayed or flushed."""
+
+    @property
+    def position(self) -> int:
+        """Number of the last record that was flushed. A cut records this after a `flush`."""
+        return self.log.next - 1
+
+    def recover(
+        self,
+        hosts: Mapping[str, AgentHost],
+        *,
+        after: int = 0,
+        received: Mapping[str, int] | None = None,
+        sent: Mapping[str, int] | None = None,
+        lines: Mapping[str, int] | None = None,
+        unrouted: Iterable[bytes] = (),
+        allowed: PickleAllowed | None = None,
+        boot: str = "",
+        load_resumed: LoadResumed | None = None,
+        shards: ReplayedShards | None = None,
+        versions: Mapping[str, int] | None = None,
+        now: int,
+    ) -> Replayed:
+        """Apply the records after an epoch to its agents. Blocks.
+
+        Args:
+            hosts: Hosts by agent, with the epoch's state.
+            after: The epoch's position in this log.
+            received: Incoming channel -> position at the epoch's cut.
+            sent: Outgoing channel -> position at the epoch's cut.
+            lines: Peer -> its line at the epoch's cut.
+            unrouted: Encoded envelopes to agents that nobody hosted.
+            allowed: The right to unpickle.
+            boot: Identifies the computer's boot at the epoch's cut (`protocol.system.uptime`).
+            load_resumed: Loads agents that came after the epoch.
+            shards: The shards at the epoch's cut.
+            versions: See `Replay`.
+            now: Driver time.
+
+        Raises:
+            CorruptLog: There is damage that is no torn tail, or records are missing. Then only a rollback helps.
+            RecoveryError: As `Replay.batch`.
+            StoreError: The log belongs to somebody else, or cannot be read.
+        """
+        replay = Replay(
+            hosts,
+            received=received,
+            sent=sent,
+            lines=lines,
+            unrouted=unrouted,
+            allowed=allowed,
+            boot=boot,
+            load_resumed=load_resumed,
+            shards=shards,
+            versions=versions,
+        )
+        self.logged_bytes = 0
+        for batch in self.log.read(after):
+            self.logged_bytes += len(batch.body)
+            replay.batch(batch.body, batch.first, after=after)
+        return replay.finish(now, read_clocks())
+
+    def versions_at(self, number: int) -> dict[str, int]:
+        """`LifeRecord.versions` of the record with which the log begins. Blocks, and raises as `recover`."""
+        for batch in self.log.read(number - 1):
+            with suppress(ValueError, IndexError):
+                if isinstance(record := decode_records(batch.body)[number - batch.first], LifeRecord):
+                    return record.versions
+            break
+        raise BrokenLog(f"record {number} is not the beginning that the base names")
+
+    async def claim(self, life: Life, hosts: Iterable[AgentHost]) -> None:
+        """Write a record after the recovered ones, durably. From now on, nothing counts that a former writer adds.
+
+        Raises:
+            StoreError: The disk does not work, or the former writer has just begun a segment. In the latter case, recover again.
+            FencedError: Somebody else has taken the log over.
+        """
+        writer = TurnLogWriter()
+        writer.life(life.incarnation, life.session, state_versions(hosts), __version__, read_clocks().boot)
+        await self.log.wait_durable(self.log.append(*writer.take()))
+
+    def start_over(self, life: Life, hosts: Iterable[AgentHost]) -> int:
+        """Log the turns of these agents from now on. Older records do not count any more.
+
+        Returns:
+            The number of the record with which the turns begin anew.
+        """
+        self.writer = TurnLogWriter()
+        self.note_life(life, hosts)
+        return self.log.start_anew(self.writer.take())
+
+    def flush(self) -> int:
+        """Write all records that the writer has. Returns the number to wait for."""
+        records = self.writer.take()
+        self.logged_bytes += sum(map(len, records))
+        # Records do not say in which order turns ran, if there are several. So after a crash all of them must be there,
+        # or none.
+        return self.log.append(*records)
+
+    def note_life(self, life: Life, hosts: Iterable[AgentHost]) -> None:
+        """Say who writes the next records, and with which state versions."""
+        hosts = list(hosts)
+        for host in hosts:
+            host.state.logged = True
+        versions = state_versions(hosts)
+        self.writer.add(LifeRecord(life.incarnation, life.session, versions, __version__, read_clocks().boot))

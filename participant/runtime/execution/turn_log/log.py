@@ -1,0 +1,870 @@
+"""The log of turns of one participant (`durability="turn"`): what waits for it, and how it is replayed after a crash.
+
+The machine holds frames and acknowledgements at its gates (`participant.machine.peers`), until this module says that
+the log covers them. In one turn of the event loop, this happens:
+    1. Agents' turns run.
+    2. `tick` gives numbers to what they sent, writes all their records as one batch, and tells the machine the number
+       of the last record.
+    3. When that record is durable, frames, acknowledgements and outputs leave.
+
+After a crash, `recover` does this before the participant registers:
+    1. It takes the folder over, so that a frozen older process acknowledges nothing any more.
+    2. It brings the agents to the log's base (`participant.runtime.persistence.disk.turn_base`), and replays the rest. Then the
+       coordinators learn where the log ends, and the ledger decides whether the session goes on. If the log is damaged,
+       the participant registers without it, and the whole cluster goes back to an epoch. If it is whole and the code
+       does not fit it, it stays as it is, and the coordinators refuse the participant as long as the log counts.
+
+The local part of an epoch is reported only when the log has everything up to its cut, and everything that was recorded
+on channels. The reason is that senders forget items once a committed epoch has them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+import msgspec
+
+from participant.agents.hosting.host import decode_envelope
+from participant.logs.parts import PartName
+from participant.logs.segment import CorruptLog
+from participant.logs.turns.records import (
+    ArrivedRecord,
+    BegunRecord,
+    ForgottenRecord,
+    ResumedRecord,
+    ShardsRecord,
+    WokenRecord,
+    history_in,
+)
+from participant.logs.turns.replay import BrokenLog, state_versions
+from participant.logs.turns.shards import ReplayedShards
+from participant.machine.peers import ResumedStreams
+from participant.runtime.base.part import Part
+from participant.runtime.execution.turn_log.file import TurnLogFile
+from participant.runtime.persistence.disk.folder import Life
+from participant.runtime.persistence.disk.turn_base import (
+    BASE_NAME,
+    TURNS_FORMAT,
+    Outline,
+    Recovered,
+    TurnBase,
+    read_base,
+    write_base,
+)
+from participant.snapshots.sleepers import with_ledgers
+from protocol.calls import READ_TYPE
+from protocol.channels.items import encode_message_item
+from protocol.channels.resumption import GIVE_UP_LOG, Resumption, UnfitLog
+from protocol.control.alerts import one_line
+from protocol.epochs.journal import for_history
+from protocol.errors import FencedError, ObjectCorrupt, ObjectMissing, RecoveryError, StoreError
+from protocol.ids import AgentId, ClusterIdentity
+from protocol.limits import MIB, REASON_CHARS_MAX
+from protocol.outputs.output import Output
+from protocol.shards import NO_SHARDS, Shards
+from protocol.system.failpoints import fp
+from protocol.system.uptime import read_clocks
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+
+    from participant.agents.failures.policies import RetryAfter, Stopped
+    from participant.agents.hosting.host import AgentHost
+    from participant.logs.inputs import TokenPair
+    from participant.logs.turns.records import DecidedRecord, UndeliveredRecord
+    from participant.logs.turns.replay import Replayed
+    from participant.logs.turns.writer import Committed
+    from participant.machine.events import ChangeShards, Delivery, LogReceived, LogSent, Positions
+    from participant.machine.machine import ParticipantMachine
+    from participant.runtime.base.tasks import TaskSet
+    from participant.runtime.execution.outputs import OutputDelivery
+    from participant.runtime.persistence.disk.folder import LocalFolder
+    from participant.runtime.persistence.disk.log import Log
+    from participant.runtime.persistence.epochs.loader import EpochLoader, Loaded
+    from participant.runtime.shared.observer import TurnLogObserver
+    from participant.state.encoding.serializers import PickleAllowed
+    from protocol.control.messages import Restore, Resume
+    from protocol.envelope import Envelope
+    from protocol.epochs.dead_letters import Letter
+    from protocol.epochs.journal import FinishedStep
+    from protocol.epochs.manifest import StopCause
+    from protocol.errors import SnapshotError
+    from protocol.ids import ParticipantId
+    from protocol.system.uptime import Clocks
+
+log = logging.getLogger("cleancut.participant.turns")
+
+WANTS_EPOCH_BYTES: Final = 256 * MIB
+"""A log that has grown by this since its base asks for an epoch, whatever the settings are."""
+_CHECKPOINTS_NAME: Final = "checkpoint"
+"""Versions before 0.3 kept shortcuts into the log in this folder. The log has all that they have."""
+
+
+class _Cut(NamedTuple):
+    position: int
+    clocks: Clocks
+    lines: dict[str, int]
+    snapshot: str
+    agents: tuple[str, ...]
+    resumed: str
+    closed: Shards
+    logged_bytes: int
+    repeated: Positions | None = None
+
+
+class TurnLogListener(Protocol):
+    """Learns how far the log is durable. Called on the event loop; must not block."""
+
+    def turns_durable(self, number: int) -> None:
+        """The log is durable up to this number."""
+        ...
+
+    def turns_failed(self, error: SnapshotError) -> None:
+        """The participant must end: the log is poisoned, or somebody else has taken it over."""
+        ...
+
+    def epoch_wanted(self, reason: str) -> None:
+        """The log is long, so an epoch is wanted."""
+        ...
+
+
+class TurnLog(Part):
+    """The log of turns of one participant, and its base."""
+
+    def __init__(
+        self,
+        folder: LocalFolder,
+        log: Log,
+        *,
+        cluster: str,
+        participant: str,
+        listener: TurnLogListener,
+        tasks: TaskSet,
+        outline: Outline | None = None,
+        ledger: Callable[[], str] = str,
+        wants_epoch_bytes: int = 0,
+        observer: TurnLogObserver | None = None,
+    ) -> None:
+        self._observer = observer
+        self._outline = outline
+        self.ledger = ledger
+        """Returns the name of the effect ledger at hand."""
+        self._wants_epoch_bytes = min(wants_epoch_bytes or WANTS_EPOCH_BYTES, WANTS_EPOCH_BYTES)
+        self._folder = folder
+        self._cluster = cluster
+        self._participant = participant
+        self._listener = listener
+        self._tasks = tasks
+        self._log, log.has_turns = log.turns, True
+        self._log.on_durable, self._log.on_failure = self._durable, listener.turns_failed
+        self._logger = TurnLogFile(self._log)
+        self._base: TurnBase | None = None
+        self.base_epoch = 0
+        """The epoch of the base that this process has written last."""
+        self._life: Life | None = None
+        self._agents: tuple[str, ...] = ()
+        self._resumed = ""
+        """See `Recovered`."""
+        self._ordered: Clocks | None = None
+        self._closed = NO_SHARDS
+        self._writing = asyncio.Lock()
+        self.disturbed = False
+        """Whether a recovery has begun to change agents. If it then fails, their state does not count."""
+        self.given_up = os.environ.get(GIVE_UP_LOG, "").strip()
+        """The line of a log that an operator gives up."""
+        self.unfit: UnfitLog | None = None
+        """The log that `recover` has found whole, and could not replay with this code."""
+        self._beginning: asyncio.Task[None] | None = None
+        """The task that writes where the log begins. Nothing else is written before it has ended."""
+        self._active = False
+        """Whether turns are logged now. If not, what happens does not count."""
+        self._lines: dict[str, int] = {}
+        self._acknowledged: dict[str, int] = {}
+        self._cuts: dict[int, _Cut] = {}
+        self._outputs: list[tuple[int, int]] = []
+        """Numbers of records, each with the newest output that the log covers up to there."""
+        self._asked = -1, 0
+        """The position of the base, and the doublings of the log, when it has last asked for an epoch."""
+        self._newest = 0
+        """The newest output in `_outputs` so far."""
+        self._has_checkpoints = folder.has(_CHECKPOINTS_NAME)
+        self.loaded_bytes = 0
+        """Of the state on which the log was replayed."""
+        self._base_bytes = 0
+        """`TurnLogFile.logged_bytes` at the base."""
+        self.history: tuple[str, list[bytes]] | None = None
+        """The cluster's identity in a log that was replayed, and the records of the history since its base."""
+
+    # --- the way back -------------------------------------------------------------------------------------------------
+
+    async def recover(
+        self,
+        host_of: Callable[[str], AgentHost],
+        *,
+        loader: EpochLoader,
+        make: Callable[[str], AgentHost],
+        load: Callable[[Restore], Awaitable[Loaded]],
+        start_fresh: Callable[[AgentHost, ClusterIdentity, int], None],
+        covers: Callable[[str], bool] = lambda _: True,
+        allowed: PickleAllowed | None,
+        now: Callable[[], int],
+    ) -> Recovered | None:
+        """Bring the agents to where the log ends. None: there is no usable log, and the agents' state does not count.
+
+        The log says which agents are here, since some may have come to this participant or left it.
+
+        Raises:
+            StoreError: Store or disk do not work, or the log belongs to another participant.
+            FencedError: A newer process of the participant has the folder.
+        """
+        base, loader.migrates = None, False
+        try:
+            base = await asyncio.to_thread(read_base, self._folder)
+            if base is not None:
+                self._check(base)
+            if base is None or base.left:
+                self._base = base
+                self._nothing_recovered()
+                return None
+            # A newer process than the base's may have died before it wrote a base of its own. Then it has logged nothing.
+            life, highest = Life(base.incarnation, base.session), await asyncio.to_thread(self._folder.highest)
+            life = max(life, highest or life)
+            await self._log.log.begin(life)
+            self.disturbed = True
+            if getattr(self._folder, "in_database", False):
+                # Its stand-in, or the participant itself, may have taken an epoch and dropped turns until now.
+                base = await asyncio.to_thread(read_base, self._folder) or base
+
+            if self.given_up == str(base.line):
+                raise BrokenLog(f"{GIVE_UP_LOG} gives it up")
+
+            hosts = {agent: host_of(agent) for agent in base.agents}
+            cluster = ClusterIdentity(base.identity or base.cluster)
+            shards = ReplayedShards(make=make, load=loader.waker(), cluster=cluster, closed=base.closed)
+            recovered = await self._replay(base, hosts, shards, loader, load, start_fresh, allowed, now)
+            hosts = {host.id: host for host in recovered.hosts}
+            for name in base.ledgers:
+                if not covers(name):
+                    shards.notes.add(name, shards.held)
+                    shards.filed.add_ledger(name, shards.held)
+                    shards.asleep = {agent: with_ledgers(each, (name,)) for agent, each in shards.asleep.items()}
+            if self._observer is not None:
+                # Tell the observer before the claim. If the process dies during the claim, the next one already reads
+                # what it has written.
+                self._observer.log_recovered(recovered, hosts.values(), self._logger.position)
+            for host in hosts.values():
+                host.has_done(name for name in base.ledgers if not covers(name))
+            # Others will now learn where the log ends. So an older process that still writes must not add to it any more.
+            await self._logger.claim(life, hosts.values())
+        except (CorruptLog, ObjectCorrupt, ObjectMissing, RecoveryError) as error:
+            if self.disturbed:
+                # A newer process may have begun the log anew since its base was read. That log is whole, and not ours.
+                await asyncio.to_thread(self._folder.check)
+            if base is not None and self.disturbed and _is_of_the_code(error):
+                found = Resumption(session=base.session, line=base.line, incarnation=base.incarnation)
+                self._base, self.unfit = base, UnfitLog(found, one_line(str(error), REASON_CHARS_MAX))
+                return None
+            log.error(  # noqa: TRY400 - its sentence says it all
+                "%s: everybody goes back to an epoch, since the log of turns is of no use: %s", self._participant, error
+            )
+            await asyncio.to_thread(self._put_aside)
+            self._nothing_recovered()
+            return None
+        finally:
+            loader.migrates = True
+        if self._observer is not None:
+            self._observer.log_claimed(self._logger.position)
+        return recovered
+
+    def _nothing_recovered(self) -> None:
+        if self._observer is not None:
+            self._observer.log_recovered(None, (), 0)
+
+    def _check(self, base: TurnBase) -> None:
+        if (base.cluster, base.participant) != (self._cluster, self._participant):
+            raise RecoveryError(f"{self._folder.path} is of {base.participant} in cluster {base.cluster}")
+
+    async def _replay(
+        self,
+        base: TurnBase,
+        hosts: dict[str, AgentHost],
+        shards: ReplayedShards,
+        loader: EpochLoader,
+        load: Callable[[Restore], Awaitable[Loaded]],
+        start_fresh: Callable[[AgentHost, ClusterIdentity, int], None],
+        allowed: PickleAllowed | None,
+        now: Callable[[], int],
+    ) -> Recovered:
+        elapsed_ns = read_clocks().since(base.clocks)
+        sent: dict[str, int] = {}
+        received: dict[str, int] = {}
+        unrouted: Iterable[Delivery] = ()
+        input_position, tokens = base.input_from, []
+        if base.snapshot:
+            clock = None if base.repeated is None else base.repeated.clock
+            own = await loader.load_own(base.snapshot, clock=clock, elapsed_ns=elapsed_ns)
+            self.loaded_bytes = own.snapshot.state_bytes
+            snapshot, unrouted, tokens = own.snapshot, own.unrouted, own.input_tokens
+            sent = {channel.target: channel.sent for channel in snapshot.outgoing}
+            received = {channel.source: channel.received for channel in snapshot.incoming}
+            if base.repeated is not None:
+                sent, received = dict(base.repeated.sent), dict(base.repeated.received)
+            input_position = snapshot.input_position or 0
+            hosts.update((host.id, host) for host in own.hosts)
+            shards.held, shards.notes, shards.asleep = snapshot.shards or NO_SHARDS, own.notes, own.asleep
+            shards.filed = own.filed
+        elif base.order is not None:
+            order = msgspec.structs.replace(base.order, elapsed_ns=base.order.elapsed_ns + elapsed_ns)
+            loaded = await load(order)
+            unrouted, tokens = loaded.unrouted, list(loaded.input_tokens)
+            hosts.update((host.id, host) for host in loaded.hosts)
+            shards.notes, shards.asleep, shards.filed = loaded.notes, loaded.asleep, loaded.filed
+        else:
+            for host in hosts.values():
+                host.descend(base.was.get(host.id, host.id))
+                cluster = ClusterIdentity(base.identity or base.cluster)
+                start_fresh(host, cluster, base.fresh_of.get(host.id, base.fresh))
+        self._resumed, shards.tokens = base.resumed, tokens
+
+        def load_resumed(record: ArrivedRecord, came: Clocks) -> tuple[list[AgentHost], list[bytes], list[TokenPair]]:
+            order = record.order
+            aged = msgspec.structs.replace(order, elapsed_ns=order.elapsed_ns + read_clocks().since(came))
+            found = loader.load_suspended_now(aged, record.ledger)
+            shards.notes.extend(found.notes.all)
+            shards.asleep |= found.asleep
+            shards.filed.extend(found.filed)
+            tokens.extend(found.input_tokens)
+            self._resumed = order.ticket
+            return found.hosts, [data for _, data in found.unrouted], tokens
+
+        if base.format > TURNS_FORMAT:
+            raise RecoveryError(f"its turns have format {base.format}, and this Cleancut reads up to {TURNS_FORMAT}")
+        # Agents in an own snapshot have the version of their turns. Of others, only the log's first record tells it.
+        unnamed = base.format == 1 and not base.snapshot
+        versions = await asyncio.to_thread(self._logger.versions_at, base.position) if unnamed else None
+        fp("turns.before_replay")
+        replayed = await asyncio.to_thread(
+            self._logger.recover,
+            hosts,
+            after=base.position,
+            received=received,
+            sent=sent,
+            lines=base.lines,
+            unrouted=[data for _, data in unrouted],
+            allowed=allowed,
+            boot=base.boot,
+            load_resumed=load_resumed,
+            shards=shards,
+            versions=versions,
+            now=now(),
+        )
+        if replayed.has_history:
+            kept: list[bytes] = []
+            await asyncio.to_thread(kept.extend, history_in(self._log.read(base.position), base.position))
+            self.history = base.identity, kept
+        hosts = replayed.hosts
+        for agent, (identity, sink, payload) in replayed.outputs:
+            held = hosts[agent].outputs
+            held[max(held, default=0) + 1] = Output(identity, AgentId(agent), sink, payload, base.epoch)
+        self._base = base
+        self._lines = dict(replayed.lines)
+        self._agents = _named(hosts.values())
+        log.info("%s: %d turns of the log applied, session %d", self._participant, replayed.turns, base.session)
+        return Recovered(
+            base=base,
+            streams=_streams(replayed),
+            unrouted=tuple((decode_envelope(data), data) for data in replayed.unrouted),
+            turns=replayed.turns,
+            input_position=max(input_position, replayed.input_position),
+            input_tokens=[*tokens, *replayed.inputs],
+            stepped=replayed.stepped,
+            hosts=[hosts[agent] for agent in sorted(hosts)],
+            shards=shards,
+            agents=self._agents,
+            resumed=self._resumed,
+        )
+
+    def _put_aside(self) -> None:
+        """Give up turns that cannot be used, and keep a copy for people to look at. Blocks."""
+        self._folder.set_aside(str(PartName.TURNS), without=BASE_NAME)
+        self._base = None
+        self._lines = {}
+
+    @property
+    def overtaken(self) -> bool:
+        """Whether another process has begun a log here after this one had found none. It had been declared dead too early."""
+        if self._base is not None and self._base.left:
+            found = read_base(self._folder)
+            return found is not None and not found.left
+        return self._base is None and self._folder.has(BASE_NAME)
+
+    # --- beginnings ---------------------------------------------------------------------------------------------------
+
+    def go_on(self, hosts: Iterable[AgentHost], *, incarnation: int, session: int) -> None:
+        """Continue the replayed log, as the next session of its line."""
+        assert self._base is not None, "replayed before"
+        life = Life(incarnation, session)
+        self._log.hold()
+        self._logger.note_life(life, hosts)
+        ledgers = tuple(dict.fromkeys((*self._base.ledgers, *self._at_hand())))
+        self._begin(msgspec.structs.replace(self._base, session=session, ledgers=ledgers), life)
+
+    def start_over(
+        self,
+        hosts: Iterable[AgentHost],
+        *,
+        incarnation: int,
+        session: int,
+        identity: str = "",
+        fresh: int = 0,
+        fresh_of: Iterable[tuple[str, int]] = (),
+        order: Restore | None = None,
+    ) -> None:
+        """Begin the log anew, with agents that are fresh or come from an epoch. Older records do not count any more."""
+        hosts = list(hosts)
+        self._agents, self._resumed, self._closed = _named(hosts), "", NO_SHARDS
+        life, clocks = Life(incarnation, session), read_clocks()
+        self._log.hold()
+        position = self._logger.start_over(life, hosts)
+        self._base_bytes, self.loaded_bytes = self._logger.logged_bytes, 0
+        # The base names the record with which the log begins. A log without this record does not belong to the base.
+        self._lines = {}
+        self._begin(
+            TurnBase(
+                cluster=self._cluster,
+                participant=self._participant,
+                incarnation=incarnation,
+                session=session,
+                line=session,
+                position=position,
+                at=clocks.wall,
+                uptime=clocks.uptime,
+                boot=clocks.boot,
+                agents=self._agents,
+                identity=identity,
+                fresh=fresh,
+                fresh_of=dict(fresh_of),
+                was={host.id: host.lineage for host in hosts if host.lineage != host.id},
+                order=order,
+                format=TURNS_FORMAT,
+                # Without an order, nothing else tells a restart which lost ledgers the agents began with.
+                ledgers=(*self._at_hand(), *sorted({name for host in hosts if order is None for name in host.unheard})),
+            ),
+            life,
+        )
+        if self._observer is not None:
+            self._observer.log_begun(position)
+
+    async def note_order(self, order: Restore, input_from: int) -> None:
+        """See `participant.runtime.execution.turn_log.unbegun`."""
+        from participant.runtime.execution.turn_log.unbegun import note_order
+
+        await note_order(self._folder, order, input_from)
+
+    def _at_hand(self) -> tuple[str, ...]:
+        """The name of the effect ledger at hand; empty: there is none."""
+        name = self.ledger()
+        return (name,) if name else ()
+
+    def input_from(self, position: int) -> None:
+        """Note the position in the input log after which input enters. Call this in the step in which the agents start."""
+        assert self._base is not None, "just decided on"
+        self._base = msgspec.structs.replace(self._base, input_from=position)
+
+    def _begin(self, base: TurnBase, life: Life) -> None:
+        self._base = msgspec.structs.replace(base, outline=self._outline)
+        self._life = life
+        self._cuts.clear()
+        self._outputs.clear()
+        self._acknowledged.clear()
+        self._active = True
+        self._beginning = self._tasks.spawn(self._release(life, self.position), name="begin the log of turns")
+
+    async def _release(self, life: Life, beginning: int) -> None:
+        try:
+            await self._log.log.begin(life)
+            self._log.release(beginning)
+            await self._log.wait_durable(beginning)
+            await self._write_base()
+        except (StoreError, FencedError) as error:
+            self._listener.turns_failed(error)
+        else:
+            if self._life == life:
+                self._log.release()
+
+    def halt(self) -> None:
+        """A rollback begins. What happens from now on does not count, nor do records that are not written yet."""
+        self._active = False
+        self._cuts.clear()
+        self._outputs.clear()
+
+    async def wait_begun(self) -> None:
+        """Wait until the beginning of the log is written. This must happen while the folder still belongs to this process."""
+        if self._beginning is not None:
+            await asyncio.wait({self._beginning})
+
+    async def wait_idle(self) -> None:
+        """Wait until nothing is being written."""
+        await self.wait_begun()
+        self._log.release()
+        await self._log.wait_settled()
+
+    # --- as things happen ---------------------------------------------------------------------------------------------
+
+    def route(self, sends: Sequence[Delivery], machine: ParticipantMachine) -> list[tuple[str, int, bytes]]:
+        """Where these messages will go. Deferred markers take their numbers before them, so they are logged now."""
+        for marker in machine.mark_ahead(sends):
+            self.sent(marker)
+        return machine.route(sends)
+
+    def turns(self, turns: Sequence[Committed], machine: ParticipantMachine) -> None:
+        """Log turns that have committed, in this order, just before the machine gets the messages that they sent."""
+        clocks = read_clocks()
+        ways = self.route([delivery for turn in turns for delivery in turn.result.sends], machine)
+        start = 0
+        for envelope, attempt, result, so_far in turns:
+            end = start + len(result.sends)
+            self._logger.writer.turn(
+                envelope,
+                changes=list(result.changes),
+                sends=ways[start:end],
+                timers=result.timers,
+                outputs=result.outputs,
+                steps=for_history(result.steps) if result.steps else (),
+                attempt=attempt,
+                at=clocks.wall,
+                uptime=clocks.uptime,
+                past=result.past,
+                so_far=so_far,
+                version=result.version,
+                state=result.state,
+            )
+            start = end
+
+    def called(self, agent: str, entry: FinishedStep | None, ways: list[tuple[str, int, bytes]]) -> None:
+        """See `CallRecord`. Call this just before the machine gets the messages."""
+        self._logger.writer.called(agent, entry, ways)
+
+    def signals(self, agent: str, signals: Sequence[Delivery]) -> None:
+        """An agent has taken these answers and probes."""
+        self._logger.writer.signals(agent, [message.id for message, _ in signals])
+
+    def put_aside(self, letter: Letter) -> None:
+        """A message has left its mailbox as a dead letter."""
+        self._logger.writer.ended(
+            letter.message, stopped=False, reason=letter.reason, attempts=letter.attempts, at=letter.at, letter=letter
+        )
+
+    def stopped(self, outcome: Stopped, cause: StopCause, steps: tuple[FinishedStep, ...]) -> None:
+        """An agent was stopped, after these steps of its turn."""
+        self._logger.writer.ended(
+            outcome.message,
+            stopped=True,
+            reason=cause.reason,
+            attempts=outcome.attempts,
+            at=read_clocks().wall,
+            stop_cause=cause,
+            steps=steps,
+        )
+
+    def add(self, record: UndeliveredRecord | DecidedRecord | ResumedRecord | WokenRecord) -> None:
+        """An agent has changed outside of a turn."""
+        self._logger.writer.add(record)
+
+    def add_encoded(self, record: bytes) -> None:
+        """Add a record of the history."""
+        self._logger.writer.add_encoded(record)
+
+    def failed(self, message: Envelope, outcome: RetryAfter) -> None:
+        """A message has failed, and is handled again later."""
+        self._logger.writer.failed(message, reason=one_line(outcome.reason, REASON_CHARS_MAX), at=read_clocks().wall)
+
+    def added(self, hosts: Sequence[AgentHost]) -> None:
+        """See `Part`. Their turns note what they change."""
+        for host in hosts:
+            host.state.logged = True
+
+    def resume_ordered(self) -> None:
+        """An order to load suspended agents has come. It says how old their timers are at this moment."""
+        self._ordered = read_clocks()
+
+    def resumed(self, order: Resume, hosts: Sequence[AgentHost]) -> None:
+        """The agents of that order are here from now on."""
+        came = self._ordered
+        assert came is not None, "the order came before"
+        versions = state_versions(hosts)
+        self._logger.writer.arrived(ArrivedRecord(order, versions, came.wall, came.uptime, self.ledger()))
+        self._agents, self._resumed = tuple(sorted((*self._agents, *order.agents))), order.ticket
+
+    async def arrived_durably(self) -> str:
+        """Wait until the log has the agents that have come so far. Returns the last ticket."""
+        ticket = self._resumed
+        await self.wait_begun()
+        await self._log.wait_durable()
+        return ticket
+
+    def shards_changed(self, effect: ChangeShards) -> None:
+        """These shards are here from now on."""
+        self._closed = effect.closed
+        self._logger.writer.add(ShardsRecord(effect.held, effect.closed))
+
+    def begun(self, host: AgentHost) -> None:
+        """An agent on demand has begun."""
+        self._logger.writer.add(BegunRecord(host.id, host.agent.state_version, host.mailbox[0][1]))
+
+    def forgotten(self, agent: str, dropped: Sequence[Delivery] | None) -> None:
+        """An agent has ended, with these messages. None: its mailbox goes to the next one."""
+        for message, _ in dropped or ():
+            self._logger.writer.passed_on(message.id)
+        self._logger.writer.add(ForgottenRecord(agent, with_mailbox=dropped is not None))
+
+    async def left(self) -> None:
+        """The agents are handed over. The next process need not replay this log, which its code may not even fit."""
+        assert self._base is not None, "it was a member"
+        self._active = False
+        self._base = msgspec.structs.replace(self._base, left=True)
+        try:
+            await self._write_base()
+        except (StoreError, FencedError) as error:
+            log.warning("%s: the next start replays the log of turns without need: %s", self._participant, error)
+
+    def received(self, effect: LogReceived) -> None:
+        """Messages came over a channel."""
+        received, source = self._logger.writer.received, effect.source
+        for number, (envelope, data) in zip(effect.numbers, effect.deliveries, strict=True):
+            if envelope.type == READ_TYPE:
+                self._logger.writer.position(source, number)
+            else:
+                received(source, number, envelope, data)
+
+    def sent(self, effect: LogSent) -> None:
+        """Something that no turn sent is on a channel."""
+        if effect.message:
+            self._logger.writer.passed_on(effect.message)
+        self._logger.writer.sent(effect.target, effect.number, effect.item)
+
+    def taken(self, position: int, data: bytes) -> None:
+        """A message came from outside. Position 0: it is in no input log."""
+        self._logger.writer.taken(position, data)
+
+    def delivered(self, outputs: Sequence[bytes]) -> None:
+        """Sinks have taken these outputs. If this record is lost, they are delivered again, and the sinks recognise them."""
+        self._logger.writer.delivered(outputs)
+
+    def streams(self, lines: Mapping[ParticipantId, int]) -> None:
+        """From now on there are channels to and from these peers."""
+        for peer, line in sorted(lines.items()):
+            if self._lines.get(peer) != line:
+                self._lines[peer] = line
+                self._acknowledged.pop(peer, None)
+                self._logger.writer.stream(peer, line)
+        # Forget peers that have left. If one comes back, it has a new line.
+        self._lines = {peer: line for peer, line in self._lines.items() if peer in lines}
+
+    def tick(self, machine: ParticipantMachine, output_delivery: OutputDelivery) -> None:
+        """At the end of a turn of the event loop: write all records, and tell the machine for which number it must wait."""
+        if not self._active:
+            return
+        writer = self._logger.writer
+        for peer, received, acknowledged in machine.positions():
+            writer.position(peer, received)
+            # An acknowledgement is only logged if there is something else to write. If it is lost, items are only sent
+            # twice.
+            if writer.waiting and self._acknowledged.get(peer, 0) < acknowledged:
+                self._acknowledged[peer] = acknowledged
+                writer.acknowledged(peer, acknowledged)
+        number = self._flush()
+        machine.logging(number)
+        if self._newest < output_delivery.newest:
+            self._newest = output_delivery.newest
+            self._outputs.append((number, self._newest))
+        if self.bytes_since_base > self._wants_epoch_bytes:
+            self._ask_for_an_epoch()
+        if number <= self._log.durable and (machine.gated or self._outputs):
+            self._listener.turns_durable(number)
+
+    def _ask_for_an_epoch(self) -> None:
+        """The request may be lost, or its epoch aborted. So it is repeated each time that the log has doubled."""
+        assert self._base is not None, "turns are logged"
+        doublings = (min(self.bytes_since_base, WANTS_EPOCH_BYTES) // self._wants_epoch_bytes).bit_length()
+        if self._asked != (self._base.position, doublings):
+            self._asked = self._base.position, doublings
+            self._listener.epoch_wanted(f"{self._participant}: the log of turns has {self.bytes_since_base} bytes")
+
+    def outputs_through(self, number: int) -> int:
+        """Number of the newest output whose turn is durable, if the log is durable up to this number. 0: none is new."""
+        through = 0
+        while self._outputs and self._outputs[0][0] <= number:
+            through = self._outputs.pop(0)[1]
+        return through
+
+    def _flush(self) -> int:
+        try:
+            number = self._logger.flush()
+        except (StoreError, FencedError) as error:
+            self._listener.turns_failed(error)
+            number = self._logger.position + 1
+        if self._observer is not None:
+            self._observer.log_flushed(number)
+        return number
+
+    def _durable(self, number: int) -> None:
+        if self._active:
+            self._listener.turns_durable(number)
+
+    @property
+    def position(self) -> int:
+        """Number of the last record that was flushed."""
+        return self._logger.position
+
+    @property
+    def writing(self) -> bool:
+        """Whether records, or the beginning of the log, are on their way to the disk."""
+        return self._log.log.writing or (self._beginning is not None and not self._beginning.done())
+
+    @property
+    def bytes_since_base(self) -> int:
+        """Of the records that no epoch covers."""
+        return self._logger.logged_bytes - self._base_bytes
+
+    @property
+    def records_since_base(self) -> int:
+        """How many those are."""
+        return 0 if self._base is None else self.position - self._base.position
+
+    # --- epochs -------------------------------------------------------------------------------------------------------
+
+    def cut(self, epoch: int) -> None:
+        """The agents' state is being frozen for this epoch. It has the effect of all records so far, and of none after them."""
+        if self._active:
+            self._cuts[epoch] = self._cut_now()
+            if self._observer is not None:
+                self._observer.log_cut(epoch, self._logger.position)
+
+    def _cut_now(self) -> _Cut:
+        self._flush()
+        return _Cut(
+            self.position,
+            read_clocks(),
+            dict(self._lines),
+            "",
+            self._agents,
+            self._resumed,
+            self._closed,
+            self._logger.logged_bytes,
+        )
+
+    def is_covered(self) -> bool:
+        """Whether `covered` would return at once."""
+        return self._flush() <= self._log.durable
+
+    async def covered(self) -> None:
+        """Wait until everything that has happened so far is durable.
+
+        Raises:
+            StoreError: It will never be durable.
+            FencedError: It will never count.
+        """
+        await self._log.wait_durable(self._flush())
+
+    def persisted(self, epoch: int, snapshot: str, repeated: Positions | None = None) -> None:
+        """The local snapshot of an epoch is in the store, with this digest."""
+        cut = self._cuts.get(epoch)
+        if cut is not None:
+            self._cuts[epoch] = cut._replace(snapshot=snapshot, repeated=repeated)
+
+    def dropped(self, epoch: int) -> None:
+        """The epoch has ended without being committed."""
+        self._cuts.pop(epoch, None)
+
+    def committed(self, epoch: int) -> None:
+        """The epoch is committed. From now on it is the log's base, and records that it covers are deleted."""
+        cut = self._cuts.pop(epoch, None)
+        base = self._base
+        if cut is None or base is None or not self._active or not cut.snapshot or base.position > cut.position:
+            return
+        self._base, self._base_bytes = _base_at(cut, base, epoch), cut.logged_bytes
+        self._tasks.spawn(self._keep(cut.position), name=f"log of turns behind epoch {epoch}")
+
+    async def _keep(self, position: int) -> None:
+        try:
+            await self._write_base()
+            fp("turns.base_written")
+            await self._log.drop(position + 1)
+        except StoreError as error:
+            log.warning("%s: the log of turns is not shortened: %s", self._participant, error)
+        except FencedError as error:
+            self._listener.turns_failed(error)
+
+    async def _write_base(self) -> None:
+        async with self._writing:
+            base = self._base
+            assert base is not None, "a base was decided on"
+            await asyncio.to_thread(self._folder.check)
+            await asyncio.to_thread(write_base, self._folder, base)
+            self.base_epoch = base.epoch
+            if self._has_checkpoints:
+                await asyncio.to_thread(self._delete_checkpoints)
+
+    def _delete_checkpoints(self) -> None:
+        self._has_checkpoints = False
+        try:
+            files = self._folder.files(_CHECKPOINTS_NAME)
+            files.remove(files.names())
+        except (StoreError, OSError) as error:
+            log.warning("%s: the checkpoint of an earlier version is not deleted: %s", self._participant, error)
+
+    async def close(self) -> None:
+        """Log no more turns. The log writes those that wait when it is closed."""
+        self._active = False
+
+
+def _is_of_the_code(error: SnapshotError) -> bool:
+    """Whether other code could replay the log."""
+    return isinstance(error, RecoveryError) and not isinstance(error, BrokenLog)
+
+
+def _base_at(cut: _Cut, base: TurnBase, epoch: int) -> TurnBase:
+    return TurnBase(
+        cluster=base.cluster,
+        participant=base.participant,
+        incarnation=base.incarnation,
+        session=base.session,
+        line=base.line,
+        position=cut.position,
+        at=cut.clocks.wall,
+        uptime=cut.clocks.uptime,
+        boot=cut.clocks.boot,
+        agents=cut.agents,
+        resumed=cut.resumed,
+        closed=cut.closed,
+        identity=base.identity,
+        input_from=base.input_from,
+        epoch=epoch,
+        snapshot=cut.snapshot,
+        repeated=cut.repeated,
+        lines=cut.lines,
+        outline=base.outline,
+        format=TURNS_FORMAT,
+    )
+
+
+def _named(hosts: Iterable[AgentHost]) -> tuple[str, ...]:
+    return tuple(sorted(host.id for host in hosts if not host.on_demand))
+
+
+def _streams(replayed: Replayed) -> dict[str, ResumedStreams]:
+    found: dict[str, ResumedStreams] = {}
+    for peer, line in sorted(replayed.lines.items()):
+        sent = replayed.sent.get(peer, 0)
+        items = []
+        flying = replayed.unacknowledged.get(peer, [])
+        for expected, (number, data, is_message) in enumerate(flying, sent - len(flying) + 1):
+            if number != expected:
+                raise BrokenLog(f"the log has item {number} to {peer} where {expected} was to come")
+            items.append(encode_message_item(data) if is_message else data)
+        found[peer] = ResumedStreams(line, sent, replayed.received.get(peer, 0), tuple(items))
+    return found

@@ -1,0 +1,95 @@
+"""Holds the messages that need another version of the application's code (`participant.agents.versions.policy`).
+
+A held message stays at the head of its mailbox. So it keeps its order, is part of every epoch, and moves with its agent.
+Nothing about the hold is stored: the agent's next worker decides again.
+"""
+
+from __future__ import annotations
+
+import logging
+from itertools import takewhile
+from typing import TYPE_CHECKING
+
+from participant.agents.scheduling.timers import is_tick
+from participant.agents.versions.policy import Hold
+from participant.runtime.base.part import Part
+from protocol.control.alerts import HELD_MESSAGE, Alert, one_line
+from protocol.ids import Instant
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.versions.policy import MessageVersions, Mismatch
+    from participant.runtime.base.clock import Cancellable, Clock
+    from participant.runtime.execution.turns.scheduler import TurnScheduler
+    from protocol.control.catalogs import CatalogStatus
+
+log = logging.getLogger("cleancut.participant")
+
+
+class HeldMessages(Part):
+    """Checks messages before their turns while versions are mixed, and checks held ones again when the versions change."""
+
+    def __init__(self, versions: MessageVersions, scheduler: TurnScheduler, clock: Clock) -> None:
+        self._versions = versions
+        self._scheduler = scheduler
+        self._clock = clock
+        self._timer: Cancellable | None = None
+        self._logged_types: set[str] = set()
+
+    def update(self, catalogs: Sequence[CatalogStatus]) -> None:
+        """Take the cluster's catalogs from the leader."""
+        self._versions.update(catalogs, self._clock.now())
+        self._versions_changed()
+
+    def _expire(self) -> None:
+        self._versions.expire(self._clock.now())
+        self._versions_changed()
+
+    def _versions_changed(self) -> None:
+        self.stop()
+        expiry = self._versions.next_expiry
+        if expiry is not None:
+            self._timer = self._clock.call_at(Instant(expiry), self._expire)
+        self._logged_types.clear()
+        self._scheduler.check_version = self._check if self._versions.mixed else None
+        for host in self._scheduler.troubled():
+            if host.held is not None:
+                host.held = None
+                if self._scheduler.running:
+                    self._scheduler.look_at(host.id)
+
+    def _check(self, host: AgentHost) -> Mismatch | None:
+        """Why the next message must not be handled here. Sets `AgentHost.held` unless it is to become a dead letter."""
+        message = host.mailbox[0][0]
+        hold = host.held
+        host.held = None
+        if is_tick(message):
+            return None  # it only sets timers, and reaches no handler
+        if hold is None or hold.message is not message:
+            mismatch = self._versions.mismatch(host.id, message.type, message.version, message.body)
+            if mismatch is None:
+                return None
+            hold = Hold(message, mismatch, last_checked=message)
+        newest_first = (later for later, _ in reversed(host.mailbox))
+        unchecked = takewhile(lambda later: later is not hold.last_checked, newest_first)
+        if hold.mismatch.in_rollout or not self._versions.blocks_work(message, unchecked):
+            host.held = hold._replace(last_checked=host.mailbox[-1][0])
+            self._scheduler.note(host)
+            if message.type not in self._logged_types:
+                self._logged_types.add(message.type)
+                log.warning("agent %s waits: %s", host.id, one_line(hold.mismatch.reason))
+        return hold.mismatch
+
+    def alerts(self) -> Iterator[Alert]:
+        if not self._versions.mixed:
+            return
+        for host in self._scheduler.troubled():
+            if host.hold_reason:
+                yield Alert(kind=HELD_MESSAGE, agent=host.id, detail=host.hold_reason)
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None

@@ -1,0 +1,138 @@
+"""Makes steps, calls and questions on the event loop for any thread below a turn (`Context.blocking`).
+
+The call has the context variables of its thread, and so its lane. A thread may wait for days, as for a person. Meanwhile
+it does not count among the threads of its pool, or a few such threads would hold up all other turns.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import threading
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+from participant.agents.hosting.running import IN_THREAD
+from participant.agents.steps.nested import top_of
+from participant.agents.steps.rules import INNER
+from participant.runtime.base.threads import DaemonThreads
+from participant.runtime.execution.replay.run import run_of
+from participant.runtime.execution.replay.strands import this_thread
+from participant.runtime.shared.user_code.default_pool import pool_of_turns
+from participant.state.fields import TURN_CONTEXT
+from participant.state.warn_once import warn_once
+from protocol.errors import LocalProtocolError
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator
+
+    from participant.agents.context import Context
+
+_LOOK_SECONDS: Final = 1.0
+"""A waiting thread looks so often whether the loop was closed, since nobody would wake it then."""
+_resizing: Final = threading.Lock()
+
+
+class OtherThreads:
+    def __init__(self) -> None:
+        self._loop: asyncio.AbstractEventLoop
+        self._ident = 0
+
+    def bind(self) -> None:
+        """The running loop is the participant's."""
+        self._loop = asyncio.get_running_loop()
+        self._ident = threading.get_ident()
+
+    def is_other(self) -> bool:
+        return threading.get_ident() != self._ident
+
+    def wait(self, context: Context, call: Callable[[], Awaitable[Any]]) -> Any:  # noqa: ANN401 - the call's own
+        if not self.is_other():
+            raise LocalProtocolError(
+                f"agent {context.self_id}: ctx.blocking is for threads, and would block the event loop here. Await "
+                "ctx.step(...), or run this function with asyncio.to_thread"
+            )
+        answer = self._submit(context, call)
+        return self.result_of(answer)
+
+    def result_of(self, answer: Future[Any]) -> Any:  # noqa: ANN401 - the call's own
+        """Block until it is there."""
+        with DaemonThreads.not_counted(), _not_counted(pool_of_turns(self._loop)):
+            while not wait((answer,), _LOOK_SECONDS).done:
+                if self._loop.is_closed():
+                    raise asyncio.CancelledError
+        return answer.result()
+
+    def later(self, context: Context, call: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
+        if asyncio._get_running_loop() is None:  # noqa: SLF001 - the public one raises
+            warn_once(
+                f"an agent {context.self_id.partition('/')[0]} takes a step, calls or asks in a thread. Nothing happens "
+                "until somebody awaits that. In a thread, write ctx.blocking.step(...)"
+            )
+
+        async def made() -> Any:  # noqa: ANN401 - the call's own
+            if not self.is_other():
+                return await call()
+            return await asyncio.wrap_future(self._submit(context, call))
+
+        return made()
+
+    def _submit(self, context: Context, call: Callable[[], Awaitable[Any]]) -> Future[Any]:
+        context.check_open()
+        answer: Future[Any] = Future()
+        variables, thread = contextvars.copy_context(), this_thread() or threading.current_thread()
+        # A thread of a plain pool has none of the turn's variables.
+        variables.run(TURN_CONTEXT.set, top_of(context))
+        variables.run(IN_THREAD.set, None)
+
+        async def make() -> Any:  # noqa: ANN401 - the call's own
+            context.check_open()
+            run, task = run_of(INNER.get() or context), asyncio.current_task()
+            assert task is not None, "`begin` has made it"
+            run.has_threads = True
+            run.order.strands.call_for(thread, task)
+            return await call()
+
+        def begin() -> None:
+            # This runs outside of the turn, so the task is no new lane.
+            task = self._loop.create_task(make(), context=variables)
+            task.add_done_callback(ended)
+            answer.add_done_callback(lambda _: answer.cancelled() and self._loop.call_soon_threadsafe(task.cancel))
+
+        def ended(task: asyncio.Task[Any]) -> None:
+            error = asyncio.CancelledError() if task.cancelled() else task.exception()
+            if not answer.set_running_or_notify_cancel():
+                return
+            if error is None:
+                answer.set_result(task.result())
+            else:
+                answer.set_exception(error)
+
+        self._loop.call_soon_threadsafe(begin, context=contextvars.Context())
+        return answer
+
+
+def _runs_in(pool: ThreadPoolExecutor) -> bool:
+    # A pool lists a new thread only after starting it, and holds this lock in between.
+    with pool._shutdown_lock:  # noqa: SLF001 - see `_not_counted`
+        return threading.current_thread() in pool._threads  # noqa: SLF001 - see `_not_counted`
+
+
+@contextmanager
+def _not_counted(pool: object) -> Iterator[None]:
+    """Let the pool of ``asyncio.to_thread`` have one more thread meanwhile. Nothing public does that."""
+    if not isinstance(pool, ThreadPoolExecutor) or not _runs_in(pool):
+        yield
+        return
+    with _resizing, pool._shutdown_lock:  # noqa: SLF001 - see above
+        pool._max_workers += 1  # noqa: SLF001 - see above
+        while pool._idle_semaphore.acquire(blocking=False):  # noqa: SLF001 - see above
+            pass  # it also counts threads that have found more work at once
+        if not pool._shutdown and not pool._work_queue.empty():  # noqa: SLF001 - see above
+            pool._adjust_thread_count()  # noqa: SLF001 - see above
+    try:
+        yield
+    finally:
+        with _resizing:
+            pool._max_workers -= 1  # noqa: SLF001 - see above

@@ -1,0 +1,65 @@
+"""Saves a retry point when a turn ends in a retryable rejection. See `participant.agents.calls.retry_point`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from participant.agents.calls import retry_point
+from participant.agents.failures.failed_steps import give_up
+from participant.agents.persistence.logged_state import committed_state
+from participant.logs.inputs import came_with_token
+from protocol.calls import ONCE
+
+if TYPE_CHECKING:
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.hosting.turn import Turn, TurnResult
+    from protocol.envelope import Envelope
+    from protocol.epochs.journal import FinishedStep
+
+
+def journal_for_retry(host: AgentHost, turn: Turn) -> tuple[FinishedStep, ...] | None:
+    """Mark the turn's run as failed, as for a dead letter, and return its journal. None: nobody can retry the call."""
+    error = turn.unclassified_error
+    turn.unclassified_error = None
+    message = turn.envelope
+    context = turn.context
+    has_token = came_with_token(message.source, message.id) and not message.token.startswith(ONCE)
+    if error is None or not has_token or not host.agent.__cleancut_retry_points__ or context.cancelled:
+        return None
+    if context.calls is not None:
+        context.calls.failed = True
+    if context.run is not None:
+        context.run.failed(error, for_good=True)
+        context.run.write()
+    journal = dict(host.journals.get(message.turn_id, {}))
+    give_up(journal, error)
+    return tuple(journal.values())
+
+
+def save_with_commit(host: AgentHost, turn: Turn) -> None:
+    """Add the retry point to the commit that closes the conversation's transcript."""
+    steps = journal_for_retry(host, turn)
+    if steps is not None:
+        retry_point.save(host.state, turn.envelope, steps, turn.context)
+
+
+def save_after_rollback(
+    host: AgentHost, message: Envelope, steps: tuple[FinishedStep, ...], result: TurnResult
+) -> TurnResult:
+    """Commit only the retry point, and add that change to the result for the turn log."""
+    state = host.state
+    earlier_changes = list(result.changes)
+    made_on = committed_state(host.agent) if state.logged and not host.state_is_logged else result.state
+    state.begin()
+    retry_point.save(state, message, steps, None)
+    state.commit()
+    host.state_is_logged |= state.logged
+    return replace(result, changes=[*earlier_changes, *state.changes], state=made_on)
+
+
+def was_just_saved(host: AgentHost, message: Envelope) -> bool:
+    """Whether the message's latest commit has saved a retry point."""
+    point = retry_point.load(host.state)
+    return point is not None and (point.message.id, point.message.commits + 1) == (message.id, message.commits)

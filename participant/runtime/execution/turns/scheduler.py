@@ -1,0 +1,1051 @@
+"""Runs agents' turns: decides which agent handles its next message, and whether that needs a task.
+
+Rules:
+    * Each agent has one turn at a time. The agents of a participant get their turns fairly.
+    * A handler that never awaits runs at once, without a task, a queue or a wake-up. A handler that awaits runs in a
+      task of its own, so ``asyncio.timeout`` and the like work, and other agents go on meanwhile.
+    * Each turn has context variables of its own. They begin as the program's were when the participant started.
+    * Turns run one after the other for `TURN_SLICE_NS` of real time. Then the event loop serves the sockets.
+    * A turn's changes of state and its messages take effect at the same moment. Nothing is carried out between
+      `Turn.commit` and `TurnCommitted`, so no cut can come between them. Turns that run directly after each other hand
+      over their messages together, before anything else happens. To everybody else they are one moment.
+
+A cut never waits for a turn. If one is running, it has not happened yet for that cut.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import inspect
+import logging
+import time
+from collections import deque
+from heapq import heappop, heappush
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from msgspec.structs import replace
+
+from participant.agents.failures.deaths import verdict
+from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
+from participant.agents.failures.retries import Retries
+from participant.agents.hosting.cancelling import MARK, mark_of, put_mark, tidied_mark, why_left_out
+from participant.agents.hosting.turn import Turn, begin_next
+from participant.effects.parked import Parked
+from participant.logs.turns.writer import Committed
+from participant.runtime.base.part import Part
+from participant.runtime.execution.replay.run import run_of
+from participant.runtime.execution.steps.inner import only_waits
+from participant.runtime.execution.turns.blocking import BlockingTurns
+from participant.runtime.execution.turns.calls import CallRunner
+from participant.runtime.execution.turns.cancelling import Cancelling
+from participant.runtime.execution.turns.commits import Commits
+from participant.runtime.execution.turns.guarded_tasks import agent_of, guard_tasks
+from participant.runtime.execution.turns.only_waiting import waits_of
+from participant.runtime.shared.user_code.exits import EXITS, contained
+from participant.runtime.shared.user_code.tracebacks import traceback_of
+from participant.runtime.shared.user_code.watch import WATCH
+from participant.snapshots.sleepers import without_bodies
+from participant.state.fields import TURN_CONTEXT
+from protocol.errors import NoHost, SnapshotError
+from protocol.limits import SLEEPING_MESSAGES_MAX, TRACEBACKS_MAX, TURN_SLICE_NS
+from protocol.measures import Times, TimesByName
+from protocol.shards import NO_SHARDS, Shards
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterable, Sequence
+
+    from participant.agents.hosting.host import AgentHost
+    from participant.agents.hosting.turn import TurnResult
+    from participant.agents.versions.policy import Mismatch
+    from participant.machine.events import Delivery
+    from participant.runtime.base.clock import Cancellable, Clock
+    from participant.runtime.base.tasks import TaskSet
+    from participant.runtime.execution.steps.runner import StepRunner
+    from participant.runtime.execution.turns.suspects import Suspect, Suspects
+    from participant.runtime.shared.user_code.hooks import Hooks
+    from participant.runtime.shared.user_code.watch import Watch
+    from protocol.control.alerts import Alert
+    from protocol.envelope import Envelope
+    from protocol.ids import AgentId
+
+log = logging.getLogger("cleancut.participant.turns")
+
+_set_turn: Final = TURN_CONTEXT.set
+_BURST: Final = range(32)
+"""So many turns of one agent may run before the next agent's. That keeps its code and state in the processor's caches,
+and is still fair."""
+_SUSPECT_PAUSE_NS: Final = 100_000_000
+"""A suspect that waits for another one asks again after this time."""
+
+
+class TurnListener(Protocol):
+    """Learns the outcomes of turns. Called synchronously; must not block."""
+
+    def turn_committed(self, sends: list[Delivery]) -> None:
+        """Turns have just committed. Their messages must be sent in the same moment."""
+        ...
+
+    def epoch_wanted(self, reason: str) -> None:
+        """An agent asks for an epoch."""
+        ...
+
+    def outputs_emitted(self, host: AgentHost, outputs: Sequence[tuple[bytes, str, bytes]]) -> None:
+        """A turn has just committed, with these outputs."""
+        ...
+
+    def turn_failed(self, outcome: DeadLettered | Stopped) -> None:
+        """A message was put aside, or an agent was stopped."""
+        ...
+
+    def turn_to_retry(self, message: Envelope, outcome: RetryAfter) -> None:
+        """A message has failed and is handled again later. Its envelope says how often it has failed."""
+        ...
+
+    def turn_parked(self, outcome: Parked) -> None:
+        """A turn waits for a decision from outside. After that, call `TurnScheduler.resume`."""
+        ...
+
+    def wake(self) -> None:
+        """There is something to run. Call `run` in one of the next turns of the event loop."""
+        ...
+
+
+class _Runner:
+    """One agent's place in the queue."""
+
+    __slots__ = ("host", "queued", "times", "wake_at", "wakes")
+
+    def __init__(self, host: AgentHost, times: Times) -> None:
+        self.host = host
+        self.times = times
+        """Of all turns of its kind."""
+        self.queued = False
+        self.wake_at = 0
+        """Earliest instant for which the heap has an entry of this agent; 0: none."""
+        self.wakes: set[int] = set()
+        """All instants for which the heap has an entry of this agent. This prevents a second entry for the same
+        instant."""
+
+
+class TurnScheduler(Part):
+    """Runs all turns of one participant."""
+
+    def __init__(
+        self,
+        *,
+        clock: Clock,
+        listener: TurnListener,
+        tasks: TaskSet,
+        steps: StepRunner | None = None,
+        hooks: Hooks | None = None,
+    ) -> None:
+        self._steps = steps
+        self._hooks = hooks if hooks is not None and hooks.of_turns else None
+        self._running = False
+        self._threads = BlockingTurns(tasks, self._thread_ended)
+        self._worker_tasks: set[asyncio.Task[Any]] = set()
+        self._cancelling = Cancelling(steps, self._threads, self._cancelled)
+        self.calls = CallRunner(clock, self._send_now, self._in_handler, self._cancelling)
+        self._commits = Commits(self, None if steps is None else steps.dispatcher)
+        self.calls.commit = self._commits.commit
+        self.calls.may_send = self._runs_here
+        self.paused = False
+        """No turn begins. Running ones go on."""
+        self.held = NO_SHARDS
+        """The same for the agents of these shards; see `hold`."""
+        self.begin_agent: Callable[[Envelope], AgentHost | None] | None = None
+        """Begins the target of a message, and adds its host. It returns None for a message that is to be dropped."""
+        self.forget_agent: Callable[[AgentHost], None] | None = None
+        """Ends an agent whose turn has called `Context.forget`."""
+        self.suspects: Suspects | None = None
+        """Finds messages that kill the process; None: nobody does."""
+        self._inline_agent = ""
+        """The agent whose turns `run` is executing without a task."""
+        self.check_version: Callable[[AgentHost], Mismatch | None] | None = None
+        """Says whether an agent's next message needs other code. It is set only while versions are mixed."""
+        self._dropped_wakes = 0
+        self._noted: dict[AgentHost, None] = {}
+        """See `troubled`."""
+        self._runners: dict[str, _Runner] = {}
+        self._clock = clock
+        self._stopwatch = clock.stopwatch
+        self._listener = listener
+        self._tasks = tasks
+        self._ready: deque[_Runner] = deque()
+        self._sends: list[Delivery] = []
+        """Messages of committed turns that the machine has not got yet. Empty between two callbacks of the event loop."""
+        self.log_turns: Callable[[list[Committed]], None] | None = None
+        """Logs turns before the machine gets their messages; None: turns are not logged."""
+        self._unlogged: list[Committed] = []
+        self._wakes: list[tuple[int, int, _Runner]] = []
+        self._wake_ordinal = 0
+        self._timer: Cancellable | None = None
+        self._timer_at = 0
+        self._busy: dict[_Worker, AgentHost] = {}
+        self._closing = False
+        self._context = contextvars.copy_context()
+        self._decimals = [each for each in self._context.items() if each[0].name == "decimal_context"]
+        """``decimal.getcontext().prec = 3`` changes this variable's value in place, so each turn needs a copy of it."""
+        self.mailbox_bytes = 0
+        """Bytes of the encoded messages in all mailboxes, with those of running turns."""
+        self.turns = 0
+        self.times = TimesByName()
+        self.turns_failed = self.turns_put_away = 0
+        self.slice_ns_max = 0
+
+    @property
+    def running(self) -> bool:
+        """Whether the agents have started, and were neither halted nor stopped since."""
+        return self._running
+
+    @property
+    def busy(self) -> bool:
+        """Whether a turn is running or can begin."""
+        return bool(self._ready or self._busy or self._threads.left_over)
+
+    @property
+    def active(self) -> bool:
+        """As `busy`, but without turns that only wait, for an answer or for time to pass."""
+        waiting = self.calls.turns_waiting + (0 if self._steps is None else self._steps.turns_waiting)
+        waiting += len({*self._commits.resting.values()})
+        return bool((self._ready and not self.paused) or self._threads.left_over) or len(self._busy) > waiting
+
+    @property
+    def waiting(self) -> int:
+        """Number of agents with a message that waits for its next attempt."""
+        return sum(1 for host in self.troubled() if host.next_retry() is not None)
+
+    def running_in(self, task: asyncio.Task[Any] | None) -> tuple[str, str]:
+        """The agent and handler that run in a task, or outside of tasks for None. Both are empty for other code.
+
+        Another thread calls this, so each attribute is read once.
+        """
+        agent = self._inline_agent if task is None else agent_of(task)
+        runner = self._runners.get(agent)
+        turn = None if runner is None else runner.host.turn
+        if turn is None:
+            return "", ""
+        return agent, turn.handler_name
+
+    def troubled(self) -> list[AgentHost]:
+        """Agents that may have failed messages or wait for people. Heartbeats ask only these, however many are awake."""
+        if not self._running:
+            return [runner.host for runner in self._runners.values()]
+        self._noted = {host: None for host in self._noted if _is_troubled(host)}
+        return [*(self._noted | dict.fromkeys(self._busy.values()))]
+
+    def note(self, host: AgentHost) -> None:
+        """Count an agent among the `troubled` for as long as it is."""
+        self._noted[host] = None
+
+    @property
+    def timers_noted(self) -> int:
+        """Number of instants at which some agent has something to do by itself."""
+        return len(self._wakes)
+
+    def alerts(self) -> list[Alert]:
+        return self.calls.alerts()
+
+    def statistics(self) -> dict[str, int]:
+        return {
+            "turns": self.turns,
+            "turns_failed": self.turns_failed,
+            "turns_put_away": self.turns_put_away,
+            "turns_cancelled": self._cancelling.count,
+            "turns_rejected": self._cancelling.rejected,
+            "mailbox_bytes": self.mailbox_bytes,
+            "timers_noted": self.timers_noted,
+            "turn_slice_ns_max": self.slice_ns_max,
+        }
+
+    def start(self) -> None:
+        """Let turns begin. Messages that were delivered before are handled now."""
+        self._running = not self._closing
+        self.calls.threads.bind()
+        # Hosts may already have messages: those for `on_start`, or a restored mailbox.
+        self.mailbox_bytes = sum(len(data) for runner in self._runners.values() for _, data in runner.host.unhandled())
+        self._noted = {runner.host: None for runner in self._runners.values() if _is_troubled(runner.host)}
+        for runner in self._runners.values():
+            self._take_signals(runner.host)
+            self._note_wake(runner)
+            self._enqueue(runner)
+        self._listener.wake()
+
+    def deliver(self, deliveries: Iterable[Delivery]) -> None:
+        """Put messages into the mailboxes of their agents. These must be here, or in a shard that is."""
+        runners = self._runners
+        ready = self._ready
+        size = 0
+        signals: dict[AgentHost, int] = {}
+        last: AgentHost | None = None
+        for delivery in deliveries:
+            envelope, data = delivery
+            if last is not None and envelope.target == last.id and envelope.version > 0:
+                last.mailbox.append(delivery)  # the message before has queued this agent
+                size += len(data)
+                continue
+            last = None
+            if envelope.version <= 0 and self.calls.around.takes_read(envelope):
+                continue
+            runner = runners.get(envelope.target)
+            if runner is None:
+                assert self.begin_agent is not None, f"{envelope.target} is not here"
+                if self.begin_agent(envelope) is None:
+                    continue
+                runner = runners[envelope.target]
+            last = host = runner.host
+            if not envelope.version:
+                signals[host] = signals.get(host, 0) + 1
+            host.mailbox.append(delivery)
+            size += len(data)
+            if not runner.queued and host.turn is None:
+                runner.queued = True
+                ready.append(runner)
+        if signals and self._running:
+            size -= sum(map(self.calls.take, signals, signals.values()))
+        self.mailbox_bytes += size
+        self._listener.wake()
+
+    def deliver_one(self, delivery: Delivery) -> None:
+        """As `deliver`, in half of the time."""
+        envelope, data = delivery
+        runner = self._runners.get(envelope.target)
+        if runner is None or envelope.version <= 0:
+            self.deliver((delivery,))
+            return
+        runner.host.mailbox.append(delivery)
+        self.mailbox_bytes += len(data)
+        if not runner.queued and runner.host.turn is None:
+            runner.queued = True
+            self._ready.append(runner)
+        self._listener.wake()
+
+    def _take_signals(self, host: AgentHost) -> None:
+        """Take the answers that came while an agent did not run."""
+        if count := sum(not envelope.version for envelope, _ in host.mailbox):
+            self.mailbox_bytes -= self.calls.take(host, count)
+
+    def _send_now(self, sends: list[Delivery]) -> None:
+        assert not self._unlogged, "the log has messages in the order in which they leave"
+        if sends:
+            # This may make the target's agent, whose constructor must not see the variables of the caller's turn.
+            self._context.copy().run(self._listener.turn_committed, sends)
+        self._listener.wake()
+
+    def _in_handler(self) -> bool:
+        task = asyncio.current_task()
+        return task is None or task in self._worker_tasks
+
+    def cut(self, epoch: int) -> None:
+        self.calls.look_for_circles()
+        self.touch_waiting()
+        if self.suspects is not None:
+            self.suspects.cut(epoch)
+
+    def committed(self, epoch: int) -> None:
+        if self.suspects is not None:
+            self.suspects.committed(epoch)
+
+    def touch_waiting(self) -> None:
+        """Have the next cut look at the agents whose messages wait for a turn."""
+        # Other agents that got a message were touched when they left the queue. Those that are held never get into it.
+        for runner in self._ready if self._running and not self.held else self._runners.values():
+            if runner.host.mailbox or runner.host.retries or not (self._running and self.held):
+                runner.host.touch()
+        for host in self._threads.left_over:
+            host.touch()
+
+    def run(self) -> bool:
+        """Run turns for a slice.
+
+        Returns:
+            Whether there is more to run at once.
+        """
+        if self._commits.resting:
+            self._commits.go_on()
+        if not self._running or self.paused:
+            return False
+        ready = self._ready
+        stopwatch = self._stopwatch
+        began = lap = stopwatch()
+        end = began + TURN_SLICE_NS
+        try:
+            if self._cancelling.marked:
+                self._sweep()
+            while True:
+                if not ready:
+                    self._hand_in()
+                    if not ready:
+                        break
+                runner = ready.popleft()
+                runner.queued = False
+                self._inline_agent = runner.host.id
+                self._burst(runner, self._clock.now(), lap, end)
+                # Check the time after a turn, not before it. So each slice runs at least one turn, however slow the
+                # computer is.
+                if (lap := stopwatch()) >= end:
+                    break
+        finally:
+            self._inline_agent = ""
+            if self.suspects is not None:
+                self.suspects.rest()
+            self._hand_in()
+        self.slice_ns_max = max(self.slice_ns_max, stopwatch() - began)
+        return bool(ready)
+
+    def _sweep(self) -> None:
+        marked, self._cancelling.marked = self._cancelling.marked, {}
+        for host in marked:
+            runner = self._runners.get(host.id)
+            if runner is not None and runner.host is host and host.id not in self.held:
+                self._cancelling.sweep(host)
+                self._enqueue(runner)
+
+    def _cancelled(self, turn: Committed, size: int) -> None:
+        self.mailbox_bytes -= size
+        if self.log_turns is not None:
+            self._unlogged.append(turn)
+        self._sends += turn.result.sends
+
+    def _hand_in(self) -> None:
+        """Give the messages of committed turns to the machine. That may deliver some to agents here."""
+        if self._unlogged:
+            turns, self._unlogged = self._unlogged, []
+            assert self.log_turns is not None, "turns are logged"
+            self.log_turns(turns)
+        if self._sends:
+            sends, self._sends = self._sends, []
+            self._listener.turn_committed(sends)
+
+    def stop(self) -> None:
+        """Let no turn begin any more. Running turns are cancelled with their tasks, and have not happened."""
+        self._running = False
+        self._closing = self.calls.closed = True
+        self._ready.clear()
+        # Close the turns before their tasks are cancelled. A handler would take that for a failure, and undo its steps.
+        for worker, host in self._busy.items():
+            worker.discard()
+            if host.turn is not None:
+                host.turn.abandon()
+        if self.suspects is not None:
+            self.suspects.stop()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def halt(self) -> None:
+        """Abandon all running turns, and begin none until `start`.
+
+        A handler may go on although its task is cancelled. Its turn is closed, so nothing that it does has an effect.
+        """
+        self._running = False
+        self._ready.clear()
+        self._sends.clear()
+        self._unlogged.clear()
+        self._wakes.clear()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        self._threads.halt()
+        busy, self._busy = self._busy, {}
+        for worker in busy:
+            worker.cancel()
+        for runner in self._runners.values():
+            if runner.host.turn is not None:
+                runner.host.turn.abandon()
+
+    def added(self, hosts: Sequence[AgentHost]) -> None:
+        for host in hosts:
+            if host.forgotten:
+                continue
+            runner = self._runners[host.id] = self._runner_for(host)
+            self.mailbox_bytes += sum(len(data) for _, data in host.unhandled())
+            self.note(host)
+            # Agents may arrive while the participant leaves. Then their timers must not fire behind the last cut.
+            if self._running:
+                self._take_signals(host)
+                self._note_wake(runner)
+                self._enqueue(runner)
+
+    def removed(self, hosts: Sequence[AgentHost]) -> None:
+        runners = [self._runners.pop(host.id) for host in hosts if host.id in self._runners]
+        self.mailbox_bytes -= sum(len(data) for runner in runners for _, data in runner.host.unhandled())
+        if not self._runners:
+            self.mailbox_bytes = 0  # a restore has filled the mailboxes anew since they were counted
+        self._set_aside(runners)
+        for runner in runners:
+            self._noted.pop(runner.host, None)
+
+    def drop(self, host: AgentHost) -> None:
+        """Remove an agent with its messages, its timers and its running turn."""
+        runner = self._runners.pop(host.id)
+        self._noted.pop(host, None)
+        self.mailbox_bytes -= sum(len(data) for _, data in host.unhandled())
+        if host.turn is not None:
+            host.end_calls(host.turn.context, done=True)
+            worker = next(worker for worker, each in self._busy.items() if each is host)
+            del self._busy[worker]
+            worker.cancel()
+            host.turn.abandon()
+        # With nothing to do, it does no harm in the queue and the heap. To search these each time would take long.
+        host.mailbox.clear()
+        host.away = None
+        host.timers, host.timer_keys, host.retries, host.parked = [], None, Retries(), None
+        self._dropped_wakes += len(runner.wakes)
+        if 2 * self._dropped_wakes > len(self._wakes):
+            self._dropped_wakes = 0
+            self._wakes[:] = sorted(each for each in self._wakes if self._runners.get(each[2].host.id) is each[2])
+
+    def woken(self, host: AgentHost, mailbox_bytes: int) -> None:
+        """An agent has its state now. Its mailbox had so many bytes before."""
+        self.mailbox_bytes += sum(len(data) for _, data in host.mailbox) - mailbox_bytes
+        self.note(host)
+        if host.beginning:
+            host.away = None  # `on_restored` or a migration comes first, and may change what the turn does
+        self._take_signals(host)
+        if host.id not in self.held:
+            self._go_on(self._runners[host.id])
+
+    def hold(self, shards: Shards) -> None:
+        """Let no turn begin and no timer fire in these shards. Those that were held before go on."""
+        stopped, freed, self.held = shards - self.held, self.held - shards, shards
+        if stopped:
+            self._set_aside([runner for agent, runner in self._runners.items() if agent in stopped])
+        for agent, runner in self._runners.items() if freed else ():
+            if agent in freed and runner.host not in self._threads.left_over:
+                self._go_on(runner)
+
+    def _set_aside(self, runners: Sequence[_Runner]) -> None:
+        """Take agents out of the queue and the heap. They count as queued, so nothing puts them back."""
+        aside = set(runners)
+        if any(runner.queued for runner in runners):
+            others = [runner for runner in self._ready if runner not in aside]
+            self._ready.clear()
+            self._ready.extend(others)
+        if any(runner.wakes for runner in runners):
+            self._wakes[:] = sorted(wake for wake in self._wakes if wake[2] not in aside)
+        for runner in runners:
+            runner.queued, runner.wake_at = True, 0
+            runner.wakes.clear()
+
+    def at_work(self) -> set[str]:
+        """Agents with a step under way, or with a turn that does more than wait for an answer."""
+        waiting, working = self.calls.agents_waiting(), self._threads.agents()
+        waiting.update(host.id for host in self._commits.resting.values())
+        if self._steps is not None:
+            waiting |= self._steps.agents_waiting()
+            working |= self._steps.agents_in_steps()
+        return working | {host.id for host in self._busy.values() if host.id not in waiting}
+
+    def abandon_held(self) -> None:
+        """Abandon the running turns of the shards that are held. They run again from their start."""
+        for worker, host in list(self._busy.items()):
+            if host.id in self.held and host.turn is not None:
+                del self._busy[worker]
+                worker.cancel()
+                host.turn.abandon()
+                self.note(host)
+
+    def put_away(self, hosts: Iterable[AgentHost]) -> None:
+        """Abandon the turns of these agents that only wait (`participant.runtime.execution.turns.only_waiting`), until the wait ends."""
+        workers: dict[object, _Worker] = {}
+        for host in hosts:
+            if host.turn is None or (waits := waits_of(host, self._steps, self.calls)) is None:
+                continue
+            workers = workers or {worker.task: worker for worker in self._busy}
+            worker, runner = workers[host.turn.task], self._runners[host.id]
+            del self._busy[worker]
+            worker.cancel()
+            host.state.rollback()
+            host.turn.abandon()
+            self._threads.abandon(host)
+            if host in self._threads.left_over:
+                self._set_aside([runner])
+            host.away = host.slept_in = waits
+            host.touch()
+            self.note(host)
+            self._note_wake(runner)
+            self.turns_put_away += 1
+            if host.history is not None:
+                host.history.sleeps(host)
+        self._listener.wake()
+
+    def bring_back(self, host: AgentHost) -> None:
+        """Run a turn again that was put away. If its agent still wakes, it runs after that."""
+        host.away = None
+        host.touch()
+        self.look_at(host.id)
+
+    @staticmethod
+    def only_waits(host: AgentHost) -> bool:
+        """Whether an agent's running turn comes no further by itself."""
+        return host.turn is not None and not host.beginning and only_waits(host.turn.context)
+
+    def has_thread(self, host: AgentHost) -> bool:
+        """Whether the blocking handler of an abandoned turn has not returned yet."""
+        return host in self._threads.left_over
+
+    def _runs_here(self, host: AgentHost) -> bool:
+        runner = self._runners.get(host.id)
+        return self._running and runner is not None and runner.host is host and host.id not in self.held
+
+    def _runner_for(self, host: AgentHost) -> _Runner:
+        host.steps = self._steps
+        host.caller = self.calls
+        host.in_thread = self._threads.run
+        runner = _Runner(host, self.times[host.id.partition("/")[0]])
+        # An agent that counts as queued is not put into the queue, so none of its turns begins.
+        runner.queued = host in self._threads.left_over or host.id in self.held or host.stored is not None
+        return runner
+
+    def _thread_ended(self, host: AgentHost) -> None:
+        """The thread of an abandoned turn has ended, so its agent may go on."""
+        runner = self._runners.get(host.id)
+        if runner is not None and runner.host is host and host.id not in self.held:
+            self._go_on(runner)
+        self._listener.wake()
+
+    def _go_on(self, runner: _Runner) -> None:
+        runner.queued = runner.host.stored is not None
+        if self._running:
+            self._note_wake(runner)
+            self._enqueue(runner)
+        self._listener.wake()
+
+    def resume(self, agent: AgentId) -> None:
+        """Run a parked turn again, from its start."""
+        runner = self._runners.get(agent)
+        if runner is not None and runner.host.parked is not None:
+            runner.host.parked = None
+            self._enqueue(runner)
+            self._listener.wake()
+
+    def look_at(self, agent: AgentId) -> None:
+        """Run the turns of an agent that had stopped, and may go on now."""
+        self._enqueue(self._runners[agent])
+        self._listener.wake()
+
+    def _burst(self, runner: _Runner, now: int, began: int, end: int) -> None:
+        """Run some turns of one agent. `began` and the `end` of the slice are by the stopwatch."""
+        host = runner.host
+        host.state.clock.touched[host.id] = None  # `host.touch()`, without the cost of a call
+        if host.away is not None:
+            self._note_wake(runner)
+            if host.history is not None and len(host.away.messages) < len(host.mailbox) <= SLEEPING_MESSAGES_MAX:
+                host.away = replace(host.away, messages=without_bodies(host))
+                host.history.sleeps(host)
+            return
+        if host.carried is not None:
+            self._note_wake(runner)
+            return
+        mailbox, stopwatch = host.mailbox, self._stopwatch
+        suspects, more, counts, lap = self.suspects, False, runner.times.counts, began
+        for _ in _BURST:
+            if host.retries.held and host.turn is None:
+                host.retries.keep_order(mailbox, now)
+            if not mailbox or host.turn is not None or host.dead or host.wait_until > now or host.parked is not None:
+                break
+            if mailbox[0][0].headers and why_left_out(mailbox[0][0]):
+                self._cancelling.drop(host, [mailbox[0]])
+                continue
+            if host.journals and mark_of(host, mailbox[0][0]) is not None:
+                has_run = self._cancelling.has_run(host, mailbox[0][0])
+                if has_run is None:
+                    self._go_on_when_read(runner, mailbox[0][0].turn_id)
+                    break
+                if not has_run:
+                    self._cancelling.drop(host, [mailbox[0]])
+                    continue
+            mismatch = None if self.check_version is None else self.check_version(host)
+            if mismatch is not None:
+                host.wait_until = 0  # a retry that is already due would wake the agent in a loop
+                if host.held is not None:
+                    break
+                self._not_handled(host, host.refuse(mismatch.reason, 0, now))
+                continue
+            suspect = None if suspects is None else suspects.begins(mailbox[0][0], now)
+            if not (self._turn(runner, now) if suspect is None else self._turn_of_suspect(runner, now, suspect)):
+                break
+            ended = stopwatch()
+            counts[(ended - lap).bit_length()] += 1  # `Times.add`, without the cost of a call
+            if (lap := ended) >= end:
+                more = True
+                break
+        else:
+            more = True
+        runner.times.total += lap - began
+        # Do this before the agent is queued again, so that timers fire even if it is never idle.
+        if host.timers or host.wait_until or host.retries.held or host.parked is not None:
+            self._note_wake(runner)
+        if more:
+            self._enqueue(runner)
+
+    def _turn_of_suspect(self, runner: _Runner, now: int, suspect: Suspect) -> bool:
+        """As `_turn`, for a message that may have killed an earlier process."""
+        host, suspects, turns = runner.host, self.suspects, runner.host.turns
+        assert suspects is not None, "they have named the suspect"
+        if suspect.guilty:
+            suspects.put_aside(suspect)
+            self._not_handled(host, host.refuse(verdict(suspect.mark.deaths), suspect.mark.deaths, now))
+            return True
+        watch = suspects.watch(suspect, host, now)
+        if watch is None:
+            host.wait_until, host.failure = now + _SUSPECT_PAUSE_NS, None
+            return False
+
+        def over() -> None:
+            suspects.turn_over(suspect, committed=host.turns > turns)
+
+        ended = watch.run(self._turn, runner, now, (watch, over))
+        if ended:
+            over()
+        return ended
+
+    def _turn(self, runner: _Runner, now: int, watched: tuple[Watch, Callable[[], None]] | None = None) -> bool:
+        """Run one turn. Returns False if it goes on in a worker, or later. `watched`: its watch, and what to call at its end."""
+        host = runner.host
+        try:
+            turn = host.begin_turn(now)
+        except SystemExit as error:  # a message class's own check has called it
+            self._not_handled(host, host.refuse(f"the message cannot be decoded: {contained(error)}", 0, now))
+            return True
+        if not isinstance(turn, Turn):
+            self._not_handled(host, turn)
+            return True
+        if (streams := self.calls.streams) is not None and streams.turns:
+            streams.turn_begins(turn.context)
+        variables = self._context.copy()
+        # Tasks that the user's code starts inherit this, and so belong to this turn.
+        variables.run(_set_turn, turn.context)
+        if watched is not None:
+            variables.run(WATCH.set, watched[0])
+        if self._decimals:
+            for variable, value in self._decimals:
+                variables.run(variable.set, value.copy())
+        try:
+            try:
+                if host.journals:
+                    self._cancelling.begins(turn)
+                coroutine = variables.run(Turn.start if self._hooks is None else self._hooks.start, turn)
+                if coroutine is not None:
+                    self._hand_over(runner, turn, _Worker(coroutine, watched and watched[1]), variables)
+                    return False
+                result = turn.commit(now)
+            except EXITS as error:
+                raise contained(error) from error
+        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the user's code: its failure policy decides
+            self._failed(runner, turn, error)
+            if turn.context.run is not None and turn.context.run.too_early:
+                if watched is not None:
+                    watched[1]()
+                return False
+        except BaseException as error:
+            self._ends_participant(host, turn, error)
+            raise
+        else:
+            self.mailbox_bytes -= len(turn.data)
+            self.turns += 1
+            if result.only_sends and host.history is None:
+                self._sends += result.sends
+            else:
+                self._committed(runner, turn, result)
+        return True
+
+    def _not_handled(self, host: AgentHost, outcome: DeadLettered | Stopped) -> None:
+        if isinstance(outcome, DeadLettered):
+            self.mailbox_bytes -= len(outcome.data)
+        self.turns_failed += 1
+        self.note(host)
+        self._given_up(host, outcome)
+
+    def _ends_participant(self, host: AgentHost, turn: Turn, error: BaseException) -> None:
+        """A turn has raised what no failure policy may catch, such as the panic of a library in Rust, or Ctrl-C."""
+        if host.turn is turn:
+            turn.abandon()
+            if self.suspects is not None and not isinstance(error, KeyboardInterrupt | SystemExit | GeneratorExit):
+                self.suspects.ended_by(turn.envelope)
+
+    def holds_back(self, host: AgentHost) -> bool:
+        """Whether an agent may begin no turn now."""
+        return self.paused or host.id in self.held
+
+    def commit_so_far(self, host: AgentHost, *, progress: bool) -> None:
+        turn = host.turn
+        assert turn is not None, "its handler has asked"
+        run, size, mark = run_of(turn.context), len(turn.data), mark_of(host, turn.envelope)
+        if turn.unclassified_error is not None:
+            from participant.runtime.execution.turns import retryable
+
+            retryable.save_with_commit(host, turn)
+        run.commits = True
+        try:
+            result = turn.commit(self._clock.now(), so_far=True)
+        finally:
+            run.commits = False
+        if run.cancelled:
+            mark = tidied_mark(turn.envelope.turn_id)
+            result = replace(result, steps=(*(step for step in result.steps if step.position != MARK), mark))
+        run.after_commit()
+        self.turns += 1
+        self._committed(self._runners[host.id], turn, replace(result, past=host.past), so_far=True)
+        begin_next(host, turn, progress=progress)
+        turn.began = self._clock.now()
+        put_mark(host, turn.envelope.turn_id, mark)
+        run_of(turn.context).go_on()
+        self._cancelling.begins(turn)
+        self.mailbox_bytes += len(turn.data) - size
+        self._context.copy().run(self._hand_in)
+        self._listener.wake()
+
+    def _committed(self, runner: _Runner, turn: Turn, result: TurnResult, *, so_far: bool = False) -> None:
+        if runner.host.history is not None:
+            runner.host.history.turn_committed(runner.host, turn, result)
+        if self.log_turns is not None:
+            self._unlogged.append(Committed(turn.envelope, turn.context.attempt, result, so_far))
+        if result.sends:
+            self._sends += result.sends
+        if result.freed:
+            self.mailbox_bytes -= result.freed
+        if result.outputs:
+            self._listener.outputs_emitted(runner.host, result.outputs)
+        if result.timer_due is not None:
+            self._note_wake(runner)
+        for reason in result.epoch_requests:
+            self._listener.epoch_wanted(reason)
+        if turn.context.forgets:
+            assert self.forget_agent is not None, "only agents on demand are forgotten"
+            self._hand_in()
+            self.forget_agent(runner.host)
+
+    def _failed(self, runner: _Runner, turn: Turn, error: BaseException) -> None:
+        if turn.context.run is not None and turn.context.run.too_early and self._postpone(runner, turn):
+            return
+        if (turn.context.run is not None and self._cancelling.ends(turn, error)) or self._cancelling.rejects(
+            turn, error
+        ):
+            return
+        self.turns_failed += 1
+        size = len(turn.data)
+        now = self._clock.now()
+        self.calls.attempt_failed(runner.host, error)
+        outcome = turn.rollback(error, now)
+        self.note(runner.host)
+        # The message has changed its size, since it now says how often it has failed.
+        self.mailbox_bytes += len(turn.data) - size
+        if isinstance(outcome, RetryAfter):
+            wait = (outcome.at - now) / 1e9
+            # Only the first failure is a warning. Later ones mostly say the same.
+            level = logging.WARNING if outcome.attempt == 1 else logging.INFO
+            log.log(
+                level,
+                "agent %s: %s failed at attempt %d, and is tried again at %s, in %.3g s: %s",
+                runner.host.id,
+                turn.handler_name,
+                outcome.attempt,
+                time.strftime("%H:%M:%SZ", time.gmtime(self.calls.time_of_day() / 1e9 + wait)),
+                wait,
+                outcome.reason,
+                # Participants start in any order, so a missing host is no bug in the handler.
+                exc_info=None if isinstance(error, NoHost) else error,
+            )
+            self._hand_in()
+            self._listener.turn_to_retry(turn.envelope, outcome)
+            self.calls.to_retry(turn.envelope, outcome.reason)
+            self._note_wake(runner)
+            return
+        log.info("agent %s: a turn failed: %s", runner.host.id, outcome.reason, exc_info=error)
+        if isinstance(outcome, Parked):
+            self._listener.turn_parked(outcome)
+            self._note_wake(runner)
+            return
+        if isinstance(outcome, DeadLettered):
+            self.mailbox_bytes -= len(outcome.data)
+            if len(runner.host.letters) < TRACEBACKS_MAX:
+                outcome = replace(outcome, traceback=traceback_of(error))
+        self._given_up(runner.host, outcome)
+
+    def _postpone(self, runner: _Runner, turn: Turn) -> bool:
+        """Run a turn again when the effect ledger has been read. Returns False if its state cannot be put back."""
+        try:
+            runner.host.state.rollback()
+        except Exception:  # noqa: BLE001 - a user's restore(): `Turn.rollback` stops the agent
+            return False
+        turn.abandon()
+        self._go_on_when_read(runner, turn.envelope.turn_id)
+        return True
+
+    def _go_on_when_read(self, runner: _Runner, message: bytes) -> None:
+        host, steps = runner.host, self._steps
+        assert steps is not None, "only a ledger takes time"
+        runner.queued = True
+
+        async def go_on() -> None:
+            with contextlib.suppress(SnapshotError):  # the participant ends with it
+                await steps.trails.wait_earlier(host, message)
+                if self._runners.get(host.id) is runner and host.id not in self.held:
+                    self._go_on(runner)
+
+        self._tasks.spawn(go_on(), name=f"postponed turn of {host.id}", context=self._context.copy())
+
+    def _given_up(self, host: AgentHost, outcome: DeadLettered | Stopped) -> None:
+        # Turns that committed before must come first in the log.
+        self._hand_in()
+        self._listener.turn_failed(outcome)
+        if isinstance(outcome, DeadLettered) and outcome.message.is_call:
+            self.calls.given_up(host, outcome)
+
+    # --- time ---------------------------------------------------------------------------------------------------------
+
+    def _note_wake(self, runner: _Runner) -> None:
+        """Set a wake-up for an agent's next timer or attempt."""
+        at = runner.host.next_wake()
+        # An agent in the queue needs no wake-up: this is called again after its turns.
+        if at is None or runner.queued or (runner.wake_at and runner.wake_at <= at):
+            return
+        runner.wake_at = at
+        if at in runner.wakes:
+            return
+        runner.wakes.add(at)
+        self._wake_ordinal += 1
+        heappush(self._wakes, (at, self._wake_ordinal, runner))
+        self._arm()
+
+    def _arm(self) -> None:
+        if not self._wakes or self._closing:
+            return
+        at = self._wakes[0][0]
+        if self._timer is not None:
+            if self._timer_at <= at:
+                return
+            self._timer.cancel()
+        self._timer_at = at
+        self._timer = self._clock.call_at(at, self._time_came)
+
+    def _time_came(self) -> None:
+        self._timer = None
+        now = self._clock.now()
+        wakes = self._wakes
+        while wakes and wakes[0][0] <= now:
+            at, _, runner = heappop(wakes)
+            runner.wakes.discard(at)
+            if runner.wake_at != at:
+                continue
+            runner.wake_at = 0
+            host = runner.host
+            host.ask_again(now)
+            before = len(host.mailbox)
+            if host.fire_timers(now):
+                self.mailbox_bytes += sum(len(host.mailbox[index][1]) for index in range(before, len(host.mailbox)))
+            self._enqueue(runner)
+            self._note_wake(runner)
+        self._arm()
+        self._listener.wake()
+
+    def _enqueue(self, runner: _Runner) -> None:
+        host = runner.host
+        if not runner.queued and host.turn is None and (host.mailbox or host.retries):
+            runner.queued = True
+            self._ready.append(runner)
+
+    # --- turns that await ---------------------------------------------------------------------------------------------
+
+    def _hand_over(self, runner: _Runner, turn: Turn, worker: _Worker, variables: contextvars.Context) -> None:
+        guard_tasks()
+        if worker.unmark is None and self.suspects is not None:
+            worker.unmark = self.suspects.awaits(turn.envelope)
+        self._busy[worker] = runner.host
+        worker.task = self._tasks.spawn(self._work(worker, runner, turn), name="agent turns", context=variables)
+        turn.task = worker.task
+        if turn.context.run is not None:
+            self._cancelling.begins(turn)
+        if (hooks := self._hooks) is not None:
+            # A task that is cancelled before its first step runs none of its code.
+            worker.task.add_done_callback(lambda _: hooks.end(turn, asyncio.CancelledError()), context=variables)
+
+    async def _work(self, worker: _Worker, runner: _Runner, turn: Turn) -> None:
+        task = asyncio.current_task()
+        assert task is not None, "a worker is a task"
+        self._worker_tasks.add(task)
+        # What follows the handler serves other agents, too. So it does not run with the variables of this turn.
+        outside, began = self._context.copy(), self._clock.now()
+        try:
+            try:
+                await (worker.coroutine if self._hooks is None else self._hooks.finish(turn, worker.coroutine))
+            except EXITS as error:
+                raise contained(error) from error
+        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the user's code: its failure policy decides
+            # If the turn is still open, the handler has cancelled itself, or something that it awaited was cancelled.
+            # That is a failure like any other.
+            outside.run(self._finish, runner, turn, error)
+        except BaseException as error:
+            self._ends_participant(runner.host, turn, error)
+            raise
+        else:
+            outside.run(self._finish, runner, turn, None)
+        finally:
+            runner.times.add(self._clock.now() - began)
+            self._worker_tasks.discard(task)
+            self._busy.pop(worker, None)
+            worker.over()
+
+    def _finish(self, runner: _Runner, turn: Turn, failure: BaseException | None) -> None:
+        """The handler has returned, or has raised this."""
+        if runner.host.turn is not turn:
+            return  # it was abandoned
+        if turn.context.calls is not None:
+            failure = turn.context.calls.broken or failure
+        if failure is not None:
+            self._failed(runner, turn, failure)
+        elif turn.context.run is None or not self._cancelling.ends(turn, None):
+            try:
+                result = turn.commit(self._clock.now())
+            except SystemExit as error:
+                self._failed(runner, turn, contained(error))
+            except Exception as error:  # noqa: BLE001 - the user's code: its failure policy decides
+                self._failed(runner, turn, error)
+            else:
+                self.mailbox_bytes -= len(turn.data)
+                self.turns += 1
+                self._committed(runner, turn, result)
+        self._hand_in()
+        self._enqueue(runner)
+        if runner.host.timers or runner.host.retries:
+            self._note_wake(runner)
+        self._listener.wake()
+
+
+def _is_troubled(host: AgentHost) -> bool:
+    # A message that has failed before may be anywhere in the mailbox. That of a parked turn is there, too.
+    return bool(host.mailbox or host.retries or host.letters or host.dead or host.questions)
+
+
+class _Worker:
+    """The task of one turn."""
+
+    __slots__ = ("coroutine", "task", "unmark")
+
+    def __init__(self, coroutine: Coroutine[Any, Any, None], unmark: Callable[[], None] | None) -> None:
+        self.coroutine = coroutine
+        self.unmark = unmark
+        """Takes the turn's mark away (`participant.runtime.execution.turns.suspects`)."""
+        self.task: asyncio.Task[None] | None = None
+
+    def over(self) -> None:
+        """The turn is not open any more."""
+        unmark, self.unmark = self.unmark, None
+        if unmark is not None:
+            unmark()
+
+    def discard(self) -> None:
+        """Keep the handler from beginning, if its task has not run yet."""
+        if inspect.iscoroutine(self.coroutine) and inspect.getcoroutinestate(self.coroutine) == inspect.CORO_CREATED:
+            self.coroutine.close()
+
+    def cancel(self) -> None:
+        """End the handler, whose turn is abandoned."""
+        self.discard()
+        self.over()
+        if self.task is not None:
+            self.task.cancel()

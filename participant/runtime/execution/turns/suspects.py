@@ -1,0 +1,224 @@
+"""Marks the turns that are open, and keeps the messages that were open when earlier processes died.
+
+`participant.agents.failures.deaths` has the rules. A process that ends in order leaves no marks.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from typing import TYPE_CHECKING
+
+import msgspec
+from blake3 import blake3
+
+from participant.agents.failures.deaths import NOT_COUNTED, UNKNOWN, Cause, Mark, State, after_death
+from participant.agents.failures.isolation import Isolation
+from participant.agents.messaging.messages import RESERVED_PREFIX
+from participant.runtime.execution.steps.inner import only_waits
+from participant.runtime.persistence.disk.marks import Marks, Slot
+from participant.runtime.shared.user_code.cause_of_death import CauseOfDeath
+from participant.runtime.shared.user_code.watch import Watch
+from protocol.ids import MESSAGE_ID_BYTES
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from participant.agents.hosting.host import AgentHost
+    from participant.runtime.execution.turns.shared_marks import SharedMarks
+    from protocol.envelope import Envelope
+
+log = logging.getLogger("cleancut.participant.turns")
+
+
+class Suspect(msgspec.Struct):
+    """A message whose turn is watched."""
+
+    mark: Mark
+    slot: Slot
+    watch: Watch | None = None
+
+    @property
+    def guilty(self) -> bool:
+        """Whether it must not be handled again."""
+        return self.mark.state == State.GUILTY
+
+
+class Suspects:
+    """The marks of one process. Make this once the folder is its own.
+
+    Args:
+        folder: The participant's own folder.
+        now: Driver time, nanoseconds.
+    """
+
+    def __init__(self, folder: Path, now: int) -> None:
+        marks, cause = Marks(folder), CauseOfDeath(folder)
+        self._begin(marks, cause)
+        for mark in after_death(marks.left, cause.previous):
+            self._add(mark)
+        self._isolate(cause.previous, now)
+        if self._suspects:
+            cause.prepare()
+
+    def _begin(self, marks: Marks | SharedMarks, cause: CauseOfDeath | None = None) -> None:
+        self._marks, self._cause = marks, cause
+        self._current = self._marks.take()
+        """Of the turn that the scheduler runs at this moment."""
+        self._open: dict[Slot, None] = {}
+        """Of turns that await, and are not watched."""
+        self._suspects: dict[bytes, Suspect] = {}
+        self._isolation = Isolation((), UNKNOWN, 0)
+        self._newest: Suspect | None = None
+        """The running suspect that started last."""
+        self._put_aside: dict[Slot, set[int]] = {}
+        """Marks of guilty messages, each with the epochs that have its dead letter. Until one commits, a restart may
+        bring the message back."""
+
+    def _isolate(self, cause: Cause, now: int) -> None:
+        self._isolation = Isolation([suspect.mark for suspect in self._suspects.values()], cause, now)
+        if self._isolation.active:
+            log.warning(
+                "the process has died repeatedly. The %d messages that were running now start one at a time, "
+                "to find out whether one of them is the cause",
+                len(self._suspects),
+            )
+
+    def begins(self, message: Envelope, now: int) -> Suspect | None:
+        """A turn is about to begin. Returns None if it needs no watch; it is then marked until `rest`."""
+        del now
+        key = key_of(message) if message.source == message.target else message.id
+        if self._suspects:
+            suspect = self._suspects.get(key)
+            if suspect is not None:
+                self._current.clear()
+                return suspect
+        self._current.opened(key)
+        return None
+
+    def rest(self) -> None:
+        """The scheduler runs no turn now."""
+        self._current.clear()
+
+    def awaits(self, message: Envelope) -> Callable[[], None]:
+        """Mark a turn that goes on in a task, until the returned function is called."""
+        slot = self._marks.take()
+        slot.opened(key_of(message))
+        self._open[slot] = None
+        return partial(self._closed, slot)
+
+    def _closed(self, slot: Slot) -> None:
+        if slot in self._open:
+            del self._open[slot]
+            self._marks.give_back(slot)
+
+    def watch(self, suspect: Suspect, host: AgentHost, now: int) -> Watch | None:
+        """The watch under which a suspect's turn runs. None: it has to wait for another suspect."""
+        if not self._isolation.try_start(suspect.mark.message, now):
+            return None
+        if suspect.watch is not None:
+            suspect.watch.end()
+        message = host.mailbox[0][0]
+
+        def report(running: bool) -> None:  # noqa: FBT001 - a callback
+            suspect.slot.set_steps(_progress(host, message))
+            if not running:
+                self._stopped(suspect, State.WAITS)
+            else:
+                suspect.slot.set_state(State.RUNS_NEWEST if suspect is self._newest else State.RUNS)
+
+        if self._newest is not None:
+            self._newest.slot.set_state(State.RUNS)
+        self._newest = suspect
+        suspect.watch = Watch(report, lambda: _only_waits(host))
+        return suspect.watch
+
+    def _stopped(self, suspect: Suspect, state: State) -> None:
+        suspect.slot.set_state(state)
+        self._isolation.release(suspect.mark.message)
+        if suspect is self._newest:
+            self._newest = None
+
+    def turn_over(self, suspect: Suspect, *, committed: bool) -> None:
+        """A watched turn has ended. After a failure the message stays a suspect, since its next attempt may go further."""
+        if committed:
+            if self._remove(suspect):
+                self._marks.give_back(suspect.slot)
+        elif self._suspects.get(suspect.mark.message) is suspect and suspect.watch is not None:
+            suspect.watch.end()
+            self._stopped(suspect, State.NOT_BEGUN)
+
+    def put_aside(self, suspect: Suspect) -> None:
+        """A guilty message is a dead letter now, or has stopped its agent. If somebody retries it, it runs."""
+        if self._remove(suspect):
+            self._put_aside[suspect.slot] = set()
+
+    def ended_by(self, message: Envelope) -> None:
+        """This message's turn has raised something that ends the participant. That counts as a death."""
+        suspect = self._suspects.get(key := key_of(message)) or self._add(Mark(key, State.NOT_BEGUN))
+        self._remove(suspect)
+        suspect.slot.set_state(State.ENDS)
+
+    def cut(self, epoch: int) -> None:
+        """This epoch has all dead letters so far."""
+        for epochs in self._put_aside.values():
+            epochs.add(epoch)
+
+    def committed(self, epoch: int) -> None:
+        """No restart brings back a message that is a dead letter in this epoch."""
+        for slot in [slot for slot, epochs in self._put_aside.items() if epoch in epochs]:
+            del self._put_aside[slot]
+            self._marks.give_back(slot)
+
+    def stop(self) -> None:
+        """This is no death, so open turns leave no marks."""
+        self._current.clear()
+        for slot in list(self._open):
+            self._closed(slot)
+        for suspect in list(self._suspects.values()):
+            if not suspect.guilty:
+                self.turn_over(suspect, committed=True)
+        self._marks.close()
+        if self._cause is not None:
+            self._cause.close()
+
+    def _add(self, mark: Mark) -> Suspect:
+        suspect = self._suspects[mark.message] = Suspect(mark, self._marks.take())
+        suspect.slot.write(mark)
+        return suspect
+
+    def _remove(self, suspect: Suspect) -> bool:
+        """Returns False if it was removed before."""
+        key = suspect.mark.message
+        if self._suspects.get(key) is not suspect:
+            return False
+        del self._suspects[key]
+        self._isolation.clear(key)
+        if suspect is self._newest:
+            self._newest = None
+        if not self._suspects and self._cause is not None:
+            self._cause.close()
+        if suspect.watch is not None:
+            suspect.watch.end()
+        return True
+
+
+def _progress(host: AgentHost, message: Envelope) -> int:
+    """How far a message has come: the steps of its turn, or its commits if it has some."""
+    turn = host.turn
+    commits = message.commits if turn is None else turn.envelope.commits
+    return commits % NOT_COUNTED if commits else min(len(host.journals.get(message.id, ())), NOT_COUNTED - 1)
+
+
+def _only_waits(host: AgentHost) -> bool:
+    """Whether an agent's turn is in questions, calls or ``ctx.sleep``, and no step of it is at work."""
+    turn = host.turn
+    return turn is not None and turn.context.run is not None and only_waits(turn.context)
+
+
+def key_of(message: Envelope) -> bytes:
+    """What names a message in all processes. Those for `on_start` and `on_restored` may have another id in each."""
+    if not message.type.startswith(RESERVED_PREFIX):
+        return message.id
+    return blake3(f"{message.type}\0{message.target}".encode()).digest(length=MESSAGE_ID_BYTES)

@@ -1,0 +1,1 @@
+"""Assembles a participant from its parts, starts it, and shuts it down."""

@@ -1,0 +1,244 @@
+"""Lets a worker that was replaced join again, inside the same `Participant`.
+
+Its driver ends as any fenced one does, and a stand-in hands its agents over. Then everything is opened anew under another id, as in
+a new process. What the program is waiting for meanwhile is asked again, and a token lets it count once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+import secrets
+from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from participant.agents.calls.errors import CallTimeout
+from participant.events import Lost
+from participant.runtime.api.calling.api_link import UNKNOWN_OUTCOME
+from participant.runtime.base.backoff import Backoff
+from participant.runtime.shared.lifetime import Lifetime
+from protocol.calls import ONCE
+from protocol.errors import FencedError, Refused, SnapshotError, StoreError
+from protocol.system.disk_space import SERVER_OLDER
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable
+
+    from participant.agents.streaming import Event
+    from participant.runtime.api.calling.remote import Feed
+    from participant.runtime.base.news import News
+    from participant.runtime.lifecycle.driver import Driver
+    from participant.runtime.shared.event_stream import EventStream
+
+log = logging.getLogger("cleancut.participant")
+
+T = TypeVar("T")
+_LOOK_SECONDS: Final = 0.1
+
+_PAUSE_SECONDS_MAX: Final = 10.0
+"""The pauses of a worker that is replaced again and again grow to this. One that has lasted so long begins with a short one."""
+
+
+class Rejoin:
+    """The drivers of one worker, one after the other.
+
+    Args:
+        lifetime: The participant's. Each driver has its own.
+        events: The participant's.
+        start: Opens everything anew, and starts another driver.
+    """
+
+    driver: Driver
+    """The newest one."""
+
+    def __init__(self, lifetime: Lifetime, events: EventStream, start: Callable[[], Awaitable[None]]) -> None:
+        self._lifetime, self._events, self._start = lifetime, events, start
+        self._context = contextvars.copy_context()
+        self._clock = asyncio.get_running_loop().time
+        self._backoff = Backoff(first=0.05, most=_PAUSE_SECONDS_MAX)
+        self._since: float | None = None
+        """When the driver had started; None: it has not."""
+        self._leaving = self._replaced = 0
+        self._cleared: Driver | None = None
+        self._joining: asyncio.Task[None] | None = None
+
+    def new_lifetime(self, worker: str) -> Lifetime:
+        """For the next driver."""
+        lifetime = Lifetime(worker)
+        lifetime.member = self._lifetime.member
+        return lifetime
+
+    def adopt(self, driver: Driver) -> None:
+        """Call this before the driver starts."""
+        self.driver, driver.has_successor = driver, self._ends
+
+    def started(self) -> None:
+        """Call this afterwards."""
+        self.driver.lifetime.check()
+        self._since = self._clock()
+
+    def _ends(self, error: SnapshotError | None) -> bool:
+        if self._joining is not None:
+            return True  # its start raises the error
+        is_ahead = isinstance(error, StoreError) and error.errno_name == SERVER_OLDER
+        if not (is_ahead or isinstance(error, FencedError)) or self._since is None:
+            self._end(error)
+            return False
+        if self._leaving:
+            log.warning("%s was replaced while it left, and others go on with its agents: %s", self.driver.id, error)
+            self._end(None)
+            return True
+        log.warning("%s was replaced, and joins again under another id: %s", self.driver.id, error)
+        if self._clock() - self._since > _PAUSE_SECONDS_MAX:
+            self._backoff.reset()
+        self._replaced += 1
+        self._lifetime.member.clear()
+        self._events.tell(Lost(reason=f"{self.driver.id} was replaced, and joins again: {error}"))
+        self._joining = asyncio.create_task(self._join(), name="join again", context=self._context.copy())
+        return True
+
+    def _end(self, error: SnapshotError | None) -> None:
+        if not self._lifetime.ended.is_set():
+            self._lifetime.failure = error
+            self._lifetime.ended.set()
+            self._events.end()
+
+    async def _join(self) -> None:
+        try:
+            while True:
+                await self._clear()
+                await asyncio.sleep(self._backoff.next())
+                try:
+                    return await self._start()
+                except (FencedError, StoreError) as error:
+                    log.warning("this worker has not joined again, and tries on: %s", error)
+        except Exception as error:  # the program must learn of it
+            log.exception("this worker cannot join again")
+            self._end(error if isinstance(error, SnapshotError) else Refused("internal", repr(error)))
+        finally:
+            self._joining = None
+
+    async def _clear(self) -> None:
+        """Close the last driver, and leave agents and sinks as the program has made them."""
+        driver = self.driver
+        if driver is not self._cleared:
+            self._cleared, driver.output_delivery.closes_sinks = driver, False
+            try:
+                await driver.close()
+            finally:
+                driver.output_delivery.closes_sinks = True  # if no other follows, the participant closes it once more
+            driver.roster.detach()
+            driver.restorer.forget()
+
+    @asynccontextmanager
+    async def leaving(self) -> AsyncIterator[None]:
+        """The worker does not join again meanwhile. If it is replaced, or was, it has left."""
+        self._leaving += 1
+        try:
+            if (joining := self._joining) is not None:
+                joining.cancel()
+                await asyncio.wait({joining})
+                self._joining = None
+                self._end(None)
+                self.driver.end(None)
+            with suppress(FencedError):
+                yield
+        finally:
+            self._leaving -= 1
+
+    # --- what the program asks ----------------------------------------------------------------------------------------
+
+    @property
+    def is_away(self) -> bool:
+        """Whether the worker was replaced, and is no member again yet."""
+        lifetime = self._lifetime
+        return self._replaced > 0 and not lifetime.member.is_set() and not lifetime.ended.is_set()
+
+    async def again(self, what: str, work: Callable[[float | None], Awaitable[T]], seconds: float | None) -> T:
+        """Do something that may be done twice, until one driver has seen it through. `work` gets the seconds that are left."""
+        began, left = self._clock(), seconds
+        while True:
+            while self.is_away:
+                try:
+                    async with asyncio.timeout_at(None if seconds is None else began + seconds):
+                        await self._lifetime.wait(self._lifetime.member)
+                except TimeoutError:
+                    text = f"{what} has no answer after {seconds:g} s: this worker was replaced, and is joining again"
+                    raise (CallTimeout(text) if what == "call" else Refused(UNKNOWN_OUTCOME, text)) from None
+                left = None if seconds is None else max(0.001, round(began + seconds - self._clock(), 3))
+            before = self._replaced
+            try:
+                return await work(left)
+            except SnapshotError:
+                if self._replaced == before:
+                    raise
+
+    async def ask(self, method: Callable[..., Awaitable[Any]], *arguments: object, **settings: Any) -> Any:  # noqa: ANN401 - the method's own
+        """Call a method of the participant with `again`."""
+        name, defaults, tried = method.__name__, method.__kwdefaults__ or {}, False
+        if minted := "token" in defaults and not settings.get("token"):
+            settings["token"] = mint_token()
+
+        def work(seconds: float | None) -> Awaitable[Any]:
+            nonlocal tried
+            if tried and name == "cancel" and not any((*arguments[2:], settings.get("token"))):
+                raise Refused(
+                    UNKNOWN_OUTCOME, "this worker was replaced, and a second order might cancel the next turn"
+                )
+            tried = True
+            return method(*arguments, **settings | ({} if seconds is None else {"timeout": seconds}))
+
+        found = await self.again(name, work, settings.get("timeout", defaults.get("timeout")))
+        return found._replace(duplicate=False) if minted and name == "ingest" and found.duplicate else found
+
+
+class RejoiningStream:
+    """The three functions of a `Stream`, at whichever driver there is. `how` is for `OutsideCaller.call`."""
+
+    def __init__(self, rejoin: Rejoin, agent: str, message: object, token: str, **how: Any) -> None:  # noqa: ANN401 - as said
+        self._rejoin, self._agent, self._message, self._how = rejoin, agent, message, how
+        self._token = token or mint_token()
+        self._feeds: dict[Driver, Feed] = {}
+
+    async def call(self, told: Callable[[bytes], None]) -> Any:  # noqa: ANN401 - the handler's own type
+        """See `Stream`."""
+        untold = [told]
+
+        def taken(request: bytes) -> None:
+            if untold:
+                untold.pop()(request)
+
+        def work(seconds: float | None) -> Awaitable[Any]:
+            driver, how = self._rejoin.driver, self._how | {"seconds": seconds, "token": self._token}
+            return driver.caller.call(self._agent, self._message, told=taken, feed=self._feed(driver), **how)
+
+        return await self._rejoin.again("call", work, self._how["seconds"])
+
+    async def read(self, request: bytes, after: str, seconds: float, news: News) -> list[Event] | None:
+        """See `Stream`."""
+
+        def work(_: object) -> Awaitable[list[Event] | None]:
+            driver = self._rejoin.driver
+            return driver.caller.read_stream(self._agent, self._feed(driver), request, after, seconds, news)
+
+        if seconds and self._rejoin.is_away:  # the call may reach its time limit before the worker is back
+            await news.wait(_LOOK_SECONDS)
+            return None
+        return await self._rejoin.again("call", work, None)
+
+    def close(self) -> None:
+        """See `Stream`."""
+        while self._feeds:
+            self._feeds.popitem()[1].close()
+
+    def _feed(self, driver: Driver) -> Feed:
+        if driver not in self._feeds:
+            self.close()
+            self._feeds[driver] = driver.caller.feed(self._agent, self._token)
+        return self._feeds[driver]
+
+
+def mint_token() -> str:
+    """For a message to which the program has given none."""
+    return ONCE + secrets.token_hex(16)

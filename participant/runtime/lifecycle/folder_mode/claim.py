@@ -1,0 +1,82 @@
+"""Takes a folder for this process, and sets it up if it is new."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from participant.agents.persistence.history import redactor_of
+from protocol.errors import ConfigError
+from protocol.restore.last_program import LastProgram, write_last_program
+from protocol.system.folder import COORDINATOR_NAME, STORE_NAME, FolderLock, begin_folder, how_to_grow
+from protocol.system.fsync import sync
+
+if TYPE_CHECKING:
+    from participant.config import ParticipantConfig
+    from participant.runtime.lifecycle.folder_mode.settings import NamedFolder
+    from participant.runtime.shared.program import Program
+
+_WEB_WORKERS: Final = "A process that only talks to the agents, as a web worker does, needs only Client(folder=...)"
+_DYING_SECONDS: Final = 0.5
+"""A process that was just killed keeps its lock until the system has freed its memory."""
+_LOOK_SECONDS: Final = 0.01
+
+
+class FolderInUse(ConfigError):
+    """Another process has the folder's lock."""
+
+
+async def lock(folder: NamedFolder) -> FolderLock:
+    """Take the folder's lock.
+
+    Raises:
+        FolderInUse: Another process has it.
+        OSError: The folder cannot be used.
+    """
+    folder.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    wanted = FolderLock(folder.path)
+    for _ in range(round(_DYING_SECONDS / _LOOK_SECONDS)):
+        if wanted.acquire():
+            return wanted
+        await asyncio.sleep(_LOOK_SECONDS)
+    way = how_to_grow(folder.path) if folder.alone else "give each further participant a name of its own with id="
+    raise FolderInUse("folder", f"{folder.path} is in use by {wanted.holder}; {way}. {_WEB_WORKERS}")
+
+
+def set_up(folder: NamedFolder, config: ParticipantConfig, program: Program) -> None:
+    """Make what a program that runs alone needs. Each step is safe to repeat after a crash. Blocks.
+
+    Raises:
+        ConfigError: The folder is not this program's.
+        OSError: The folder cannot be used.
+    """
+    path, described = folder.path, folder.read()
+    if "grown_into" in described:
+        raise ConfigError(
+            "folder",
+            f"{path} has grown into a cluster; go on with folder={described['grown_into']!r}, or steps happen twice",
+        )
+    for setting, key, value in (("cluster", "cluster", config.cluster), ("id", "participant", config.id)):
+        if described and described.get(key) != value:
+            raise ConfigError(
+                setting, f"{path} belongs to {key} {described.get(key)}, not {value}; {how_to_grow(path)}"
+            )
+    if not described:
+        begin_folder(path, config.cluster, config.id)
+    for name in (STORE_NAME, COORDINATOR_NAME):
+        (path / name).mkdir(mode=0o700, exist_ok=True)
+    sync(path)
+    write_last_program(path, describe_program(program, config.id))
+
+
+def describe_program(program: Program, participant: str) -> LastProgram:
+    """What commands need to know while it does not run."""
+    codes = tuple(cls.__cleancut_code__() for cls in program.classes)
+    history = {cls.kind: True for cls in program.classes}
+    for cls in program.classes:  # several classes may have one kind
+        if redactor_of(cls) is not None:
+            history.pop(cls.kind, None)
+        elif cls.__cleancut_history__ is False:
+            history[cls.kind] = False
+    here = dict.fromkeys(program.declared, participant)
+    return LastProgram(codes=codes, here=here, hosts=program.hosted, history=history)

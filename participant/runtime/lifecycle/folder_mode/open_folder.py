@@ -1,0 +1,142 @@
+"""What a participant has open for its ``folder=``: the lock, and the coordinator if it runs alone."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import AsyncExitStack, aclosing
+from typing import TYPE_CHECKING, Final
+
+from participant.hidden import demand_package
+from participant.machine.events import EpochWanted
+from participant.runtime.base.plain_log import PLACES
+from participant.runtime.lifecycle.folder_mode.claim import FolderInUse, lock, set_up
+from participant.runtime.network.connection.local import LocalControl
+from participant.runtime.network.transports.memory import MemoryHub, MemoryTransport
+from protocol.errors import ConfigError, SnapshotError
+from protocol.lazy import import_quickly
+from protocol.system.disk_space import start_with_room
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from participant.config import ParticipantConfig
+    from participant.runtime.lifecycle.driver import Driver
+    from participant.runtime.lifecycle.folder_mode.settings import NamedFolder
+    from participant.runtime.shared.program import Program
+    from protocol.control.embedded import ApiPort, RunningFolder
+
+log = logging.getLogger("cleancut.participant")
+
+_COORDINATOR: Final = "coordinator.runtime.embedded.folder"
+"""Loaded by name when it is needed, because the two packages do not import each other."""
+FIRST_EPOCH_SECONDS: Final = 1.0
+"""An epoch follows so soon after each start. A program that never runs for a whole interval gets epochs, too."""
+
+
+class OpenFolder:
+    """See the module.
+
+    Args:
+        folder: What the program has named.
+        named: The program has given an id, so others may share a cluster's folder with it.
+        port: Where a program that runs alone offers the API; None: only in its folder.
+    """
+
+    def __init__(self, folder: NamedFolder, *, named: bool, port: ApiPort | None) -> None:
+        self._folder = folder
+        self._port = port
+        self.alone = folder.alone
+        self.http_address = ""
+        self._exclusive = folder.alone or not named
+        self._opened = AsyncExitStack()
+        self._coordinator: RunningFolder | None = None
+
+    async def open(self, config: ParticipantConfig, program: Program, given_up: Callable[[], bool]) -> None:
+        """Take the folder. Call `close` after an error, too.
+
+        While its disk is full, the folder is free between the attempts, so that `cleancut store gc` can make room.
+
+        Raises:
+            SnapshotError: It is in use, or cannot be used.
+        """
+
+        async def attempt() -> None:
+            try:
+                await self._open(config, program)
+            except SnapshotError:
+                await self.close()
+                raise
+
+        await start_with_room(asyncio.sleep, attempt, given_up, meanwhile=(FolderInUse,))
+
+    async def _open(self, config: ParticipantConfig, program: Program) -> None:
+        folder = self._folder
+        PLACES.append(("--dir", str(folder.path)))
+        self._opened.callback(PLACES.remove, ("--dir", str(folder.path)))
+        try:
+            if self._exclusive:
+                self._opened.callback((await lock(folder)).release)
+            if folder.alone:
+                await asyncio.to_thread(set_up, folder, config, program)
+                demand_package("coordinator", "certificate_ends")
+                coordinator = await import_quickly(_COORDINATOR).start(folder.path, config.durability, self._port)
+                self._opened.push_async_callback(coordinator.close)
+                self._coordinator, self.http_address = coordinator, coordinator.http_address
+        except OSError as error:
+            why = "it is a file" if isinstance(error, FileExistsError) else error.strerror
+            raise ConfigError("folder", f"{error.filename or folder.path} cannot be used: {why}") from None
+
+    def connections(self, config: ParticipantConfig) -> tuple[LocalControl, MemoryTransport] | None:
+        """A new control connection and transport for a program that runs alone; None: the settings name them."""
+        if self._coordinator is None:
+            return None
+        return LocalControl(self._coordinator), MemoryTransport(config.id, MemoryHub())
+
+    @property
+    def declared_before(self) -> tuple[str, ...] | None:
+        """The agents that the last process of a program that runs alone had declared; None: it does not run alone."""
+        return None if self._coordinator is None else self._coordinator.declared_before
+
+    async def started(self, driver: Driver, *, wait: bool) -> None:
+        """The driver has started. With `wait`, return when the agents of a program that runs alone have their state.
+
+        Raises:
+            SnapshotError: The participant has ended instead.
+        """
+        if self._coordinator is None:
+            return
+        self._coordinator.add_metrics(driver.host_api.measure)
+        driver.tasks.spawn(_first_epoch(driver), name="first epoch")
+        if wait:
+            with driver.events.kept():
+                await _wait_for_agents(driver)
+            driver.lifetime.check()
+
+    async def leave(self, driver: Driver, seconds: float) -> None:
+        """Let a program that runs alone end with an epoch, so that other code can go on from there."""
+        if self._coordinator is None or driver.lifetime.ended.is_set() or driver.machine.topology is None:
+            return
+        try:
+            await driver.departure.hand_over(seconds=seconds, drain=False)
+        except TimeoutError:
+            log.warning("%s has no last epoch; the next start is as after a crash", self._folder.path)
+
+    async def close(self) -> None:
+        """End the coordinator, then free the folder."""
+        await self._opened.aclose()
+
+
+async def _first_epoch(driver: Driver) -> None:
+    await driver.lifetime.member.wait()
+    await asyncio.sleep(FIRST_EPOCH_SECONDS)
+    driver.feed(EpochWanted(reason="the program has started"))
+
+
+async def _wait_for_agents(driver: Driver) -> None:
+    """Agents that had left in order come with a later topology than the first."""
+    declared = set(driver.program.declared)
+    async with aclosing(driver.events.listen()) as events:
+        while not (driver.lifetime.member.is_set() and declared <= driver.roster.by_id.keys()):
+            if await anext(events, None) is None:
+                return

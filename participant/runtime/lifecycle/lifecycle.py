@@ -1,0 +1,278 @@
+"""Starts and ends a participant: opens what its settings name, makes its driver, and leaves in order.
+
+One life may have several drivers, one after the other: for the log of an earlier program, for the cluster's durability
+if that turns out to be another, and for a worker that joins again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections.abc import Callable
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from participant.agents.messaging import redefinition
+from participant.config import ParticipantConfig
+from participant.runtime.api.ingress.measures import measures
+from participant.runtime.base.clock import Clock
+from participant.runtime.base.own_loop import OwnLoop
+from participant.runtime.cluster.control.durability import SecondStart, clusters_durability, has_log_of_turns
+from participant.runtime.lifecycle.driver import Driver
+from participant.runtime.lifecycle.folder_mode.open_folder import OpenFolder
+from participant.runtime.network.connection.client import Control
+from participant.runtime.persistence.disk.folder import LocalFolder
+from participant.runtime.persistence.disk.processes import NOTED
+from participant.runtime.shared.event_stream import EventStream
+from participant.runtime.shared.lifetime import Lifetime
+from participant.runtime.shared.observer import Observer
+from participant.runtime.shared.program import Program
+from participant.runtime.shared.resources import Resources, open_resources
+from protocol.errors import Refused, SnapshotError
+from protocol.ids import ParticipantId
+from protocol.limits import LEAVE_SECONDS
+from protocol.ports import Transport
+from protocol.system.disk_space import start_with_room
+
+if TYPE_CHECKING:
+    from contextlib import AbstractAsyncContextManager
+
+    from participant.runtime.lifecycle.database_mode.open_database import OpenDatabase
+    from participant.runtime.lifecycle.database_mode.rejoin import Rejoin
+
+log = logging.getLogger("cleancut.participant")
+
+
+class Life:
+    """The base of `participant.runtime.participant.Participant`, which has all that users call."""
+
+    def __init__(
+        self,
+        config: ParticipantConfig,
+        program: Program,
+        *,
+        own_folder: OpenFolder | None,
+        own_database: OpenDatabase | None,
+        names_durability: bool,
+        control: Control | None,
+        wire: Transport | None,
+        clock: Clock | None,
+        folder: LocalFolder | None,
+        boot_id: str,
+        observer: Observer | None,
+    ) -> None:
+        self.config = config
+        self.id: ParticipantId = config.participant_id
+        self._program = program
+        self._open_folder = own_folder
+        self._open_database = own_database
+        self._names_durability = names_durability
+        self._control = control
+        self._wire = wire
+        self._clock = clock
+        self._folder = folder
+        self._boot_id = boot_id
+        self._own_loop: OwnLoop | None = None
+        self._observer = observer
+        self._lifetime = Lifetime(self.id)
+        self._events = EventStream()
+        self._entered = False
+        self._closed = False
+        self._signalled = False
+        """It has begun to leave, and its process ends. If that took too long, its end does not try again."""
+        self._given_up: Callable[[], bool] = lambda: False
+        """Whether a signal has come, for a start that waits on a full disk."""
+        self._paused = False
+        """Its agents are loaded, and run no turn (``cleancut check``)."""
+        self._serves = False
+        """`run` starts this participant, so nobody waits to see its agents."""
+        self._driver: Driver | None = None
+        self._second_start: SecondStart | None = None
+        self._rejoin: Rejoin | None = None
+        self._earlier: Driver | None = None
+        """See `participant.runtime.lifecycle.previous_program`. It comes and goes before `_driver`."""
+
+    @property
+    def _is_real(self) -> bool:
+        return self._control is None and self._clock is None
+
+    async def _open(self) -> Resources:
+        pair = None if self._open_folder is None else self._open_folder.connections(self.config)
+        control, wire = pair or (self._control, self._wire)
+        if self._open_database is not None:
+            control = self._open_database.control(self.config)
+        opening = partial(
+            open_resources,
+            self.config,
+            self._program.sinks,
+            control=control,
+            wire=wire,
+            clock=self._clock,
+            folder=self._folder,
+            identity=lambda: (self._earlier or self._running()).core.cluster_identity(),  # noqa: PLW0108 - made later
+        )
+        return await start_with_room(asyncio.sleep, opening, self._given_up)
+
+    async def _start(self) -> None:
+        folder, database = self._open_folder, self._open_database
+        if database is not None:
+            from participant.runtime.lifecycle.database_mode import rejoin
+
+            self.config = await database.open(self._given_up)
+            self.id = self.config.participant_id
+            self._rejoin = self._rejoin or rejoin.Rejoin(self._lifetime, self._events, self._start_again)
+        if folder is not None:
+            await folder.open(self.config, self._program, self._given_up)
+        resources, alone = await self._open(), folder is not None and folder.alone
+        self._program.alone = alone
+        if database is not None:
+            await database.describe(self._program, resources.folder)
+        if not self._names_durability and self._is_real and database is None:
+            told = await clusters_durability(self.config, resources, self._given_up)
+            self.config = self.config if told == self.config.durability else replace(self.config, durability=told)
+            self._program.check_durability(told)
+            # What the program has given as an object cannot be opened twice.
+            opens_again = self._wire is None and self._folder is None and isinstance(self.config.effects, str)
+            if opens_again and not alone and resources.folder is not None and not await has_log_of_turns(resources):
+                self._second_start = SecondStart(self._start_anew)
+        if self._is_real and self._wire is None and self.config.durability == "turn":
+            from participant.runtime.lifecycle.previous_program import earlier_driver, hand_over_logged_agents
+
+            before = None if folder is None else folder.declared_before
+            self._earlier = await earlier_driver(self.config, self._program, resources, before)
+            if self._earlier is not None:
+                await hand_over_logged_agents(self._earlier)
+                self._earlier, resources = None, await self._open()
+        driver = await self._start_driver(resources, self._second_start)
+        if folder is not None:
+            await folder.started(driver, wait=not self._serves)
+            if driver.steps is not None:
+                await driver.steps.questions.wait_checked()
+
+    async def _start_driver(self, resources: Resources, second_start: SecondStart | None = None) -> Driver:
+        driver = self._driver = Driver(
+            self.config,
+            self._program,
+            resources,
+            boot_id=self._boot_id,
+            lifetime=self._lifetime if self._rejoin is None else self._rejoin.new_lifetime(self.id),
+            events=self._events,
+            observer=self._observer,
+        )
+        driver.scheduler.paused = self._paused
+        if self._rejoin is not None:
+            self._rejoin.adopt(driver)
+        driver.coordinators.other_durability = None if second_start is None else second_start.begin
+        self._program.hooks.incarnation = lambda: driver.machine.incarnation
+        driver.host_api.measure = lambda: measures(
+            driver.statistics(), driver.roster.hosts, driver.scheduler, driver.steps
+        )
+        if self._open_database is not None and self._open_database.coordinator is not None:
+            self._open_database.coordinator.add_metrics(driver.host_api.measure)
+        if resources.shared_log is not None:
+            from participant.runtime.lifecycle.recovery_worker import StandIns
+
+            await start_with_room(asyncio.sleep, StandIns(driver, resources).begin, self._given_up)
+        await driver.start(self._given_up)
+        if self._rejoin is not None:
+            self._rejoin.started()
+        return driver
+
+    async def _start_again(self) -> None:
+        """See `Rejoin`."""
+        assert self._open_database is not None, "only a worker joins again"
+        await self._open_database.close()
+        self._boot_id = secrets.token_hex(16) + NOTED
+        await self._start()
+
+    def _leaving(self) -> AbstractAsyncContextManager[None]:
+        return nullcontext() if self._rejoin is None else self._rejoin.leaving()
+
+    async def _start_anew(self) -> None:
+        """See `SecondStart`."""
+        first, other = self._running(), "epoch" if self.config.durability == "turn" else "turn"
+        log.info("%s takes the cluster's durability, %s", self.id, other)
+        try:
+            await first.give_way(
+                Refused("not-started", f"{self.id} has started anew with durability {other}: try again")
+            )
+            self._program.check_durability(other)
+            self.config = replace(self.config, durability=other)
+            await self._start_driver(await self._open())
+        except SnapshotError as error:
+            self._running().end(error)
+            self._lifetime.failure, self._lifetime.closed = error, True
+            self._lifetime.ended.set()
+            self._events.end()
+
+    async def _close(self, *, leave: bool = True) -> None:
+        if self._second_start is not None:
+            self._running().coordinators.other_durability = None
+            await self._second_start.wait()
+        driver = self._running()
+        if self._closed:
+            return
+        self._closed = True
+        try:
+            if leave and not self._signalled:
+                await self._end_in_order(driver)
+            await driver.input.finish()
+        finally:
+            await self._release()
+
+    async def _end_in_order(self, driver: Driver) -> None:
+        if self._open_folder is not None and self._open_folder.alone:
+            await self._open_folder.leave(driver, LEAVE_SECONDS)
+        elif not self._is_real or driver.machine.topology is None or self._lifetime.ended.is_set():
+            return
+        elif not (self.config.local or self.config.log):
+            # Programs without local files count on the rollback, and wait for `Restored` at their next start.
+            if not self._program.agentless:
+                log.warning(
+                    "%s has no local files, so it stops as in a crash: call leave() first, or give local=", self.id
+                )
+        else:
+            try:
+                await self._leave_if_there(LEAVE_SECONDS, after_signal=False)
+            except TimeoutError as error:
+                log.warning("%s", error)
+            except SnapshotError:
+                pass  # it is the participant's end, which `Lifetime.check` raises
+
+    async def _release(self) -> None:
+        redefinition.ends(self)
+        try:
+            async with self._leaving():
+                if self._driver is not None:
+                    await self._driver.close()
+        finally:
+            if self._open_folder is not None:
+                await self._open_folder.close()
+            if self._open_database is not None:
+                await self._open_database.close()
+
+    async def _leave_if_there(self, seconds: float, *, after_signal: bool = True) -> None:
+        async with self._leaving():
+            if self._driver is not None and self._driver.machine.session and not self._lifetime.ended.is_set():
+                self._signalled = True
+                driver = self._running()
+                driver.heartbeats.say_ending()
+                # A pause of the leader or a database failover can hide the coordinators for many seconds.
+                patient = bool(self.config.database or self.config.log)
+                await driver.departure.hand_over(
+                    seconds=seconds, drain=after_signal, last=not patient, lead_in=not after_signal
+                )
+
+    async def _terminate(self) -> None:
+        try:
+            await self._leave_if_there(LEAVE_SECONDS)
+        finally:
+            await self._close()
+
+    def _running(self) -> Driver:
+        if self._driver is None:
+            raise Refused("not-started", f"participant {self.id} has not been started: use it inside `async with`")
+        return self._driver

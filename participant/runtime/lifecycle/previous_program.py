@@ -1,0 +1,124 @@
+"""Keeps the logged turns of a program that was killed, and is started with other agents, kinds or targets.
+
+A log of turns goes on only in the member that wrote it. So that member first comes back as it was, made of the code that is
+here, runs no turn, and leaves in order. Then the whole program starts as after a deploy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import logging
+import secrets
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final, cast
+
+from participant.agents.hosting.host import AgentHost
+from participant.agents.persistence.carried import MissingKind
+from participant.logs.segment import CorruptLog
+from participant.runtime.lifecycle.driver import Driver
+from participant.runtime.persistence.disk.processes import NOTED
+from participant.runtime.persistence.disk.turn_base import Outline, read_base
+from participant.runtime.shared.event_stream import EventStream
+from participant.runtime.shared.lifetime import Lifetime
+from participant.runtime.shared.program import make_agent
+from participant.runtime.shared.roster import Roster
+from protocol.errors import RecoveryError
+
+if TYPE_CHECKING:
+    from participant.config import ParticipantConfig
+    from participant.runtime.shared.program import Program
+    from participant.runtime.shared.resources import Resources
+    from participant.sinks.base import Sink
+
+log = logging.getLogger("cleancut.participant")
+
+_LEAVE_SECONDS: Final = 30.0
+"""After so long the whole program starts anyway. The coordinators then refuse it, and say what the log waits for."""
+
+
+async def earlier_driver(
+    config: ParticipantConfig, program: Program, resources: Resources, declared_before: tuple[str, ...] | None
+) -> Driver | None:
+    """A driver of the program that has left the log of turns, with these resources; None: it is this one, or cannot be made.
+
+    Args:
+        config: The settings.
+        program: The whole program.
+        resources: They are the driver's, if there is one.
+        declared_before: The agents that the last process had declared, for a log that does not say so; None: unknown.
+    """
+    # An effect ledger that the program has given as an object cannot be opened twice.
+    if config.durability != "turn" or resources.folder is None or not isinstance(config.effects, str):
+        return None
+    try:
+        base = await asyncio.to_thread(read_base, resources.folder)
+    except CorruptLog:
+        return None  # the start that follows names the damage
+    now = program.outline(config.targets)
+    if base is None or base.left or (base.outline is None and declared_before is None):
+        return None
+    before = base.outline or now._replace(declared=tuple(sorted(declared_before or ())))
+    if before._replace(hosts=()) == now._replace(hosts=()) and {*before.hosts} <= {*now.hosts}:
+        return None
+    try:
+        earlier = _as_it_was(program, before, carries=resources.shared_log is not None)
+    except RecoveryError as error:
+        log.warning("%s cannot come back with the agents that it had: %s", config.id, error)
+        return None
+    return Driver(
+        replace(config, targets=before.targets),
+        earlier,
+        replace(resources, sinks=tuple(cast("Sink", _KeptOpen(sink)) for sink in resources.sinks)),
+        boot_id=secrets.token_hex(16) + NOTED,
+        lifetime=Lifetime(config.id),
+        events=EventStream(),
+        observer=None,
+    )
+
+
+async def hand_over_logged_agents(driver: Driver) -> None:
+    """Let an `earlier_driver` leave in order, and close it. Afterwards the program's agents are as it has made them."""
+    driver.scheduler.paused = True
+    try:
+        await driver.start()
+        if driver.machine.resumption is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_LEAVE_SECONDS):
+                    await driver.departure.pass_on()
+    finally:
+        await driver.close()
+    driver.restorer.forget()
+
+
+def _as_it_was(program: Program, before: Outline, *, carries: bool) -> Program:
+    """Raises `RecoveryError` if an agent that it declared cannot be made. With `carries`, it needs no class."""
+    hosts = {str(host.id): host for host in program.roster.declared}
+    factories = {kind: cls for cls in program.classes for kind in cls.__cleancut_kinds__} | program.factories
+    for agent in sorted({*before.declared} - hosts.keys()):
+        kind = agent.partition("/")[0]
+        if kind in factories:
+            made = make_agent(factories[kind], agent)
+        elif carries:
+            made = MissingKind(agent)
+        else:
+            raise RecoveryError(f"this code has no class for {agent}")
+        hosts[agent] = AgentHost(made, program.registry, program.cut_clock)
+    earlier = copy.copy(program)
+    earlier.roster = Roster(hosts[agent] for agent in before.declared)
+    earlier.agents, earlier.hosted = tuple(host.agent for host in earlier.roster.declared), before.hosts
+    return earlier
+
+
+class _KeptOpen:
+    """A sink that the program still needs."""
+
+    def __init__(self, sink: Sink) -> None:
+        self._sink = sink
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._sink, name)
+
+    async def close(self) -> None:
+        """The whole program closes it."""

@@ -1,0 +1,655 @@
+"""Makes the machine and the parts of a participant's driver, and connects them.
+
+No part has the driver. A part gets the `Core`, and names in its constructor the other parts that it needs. So each can be
+read alone. To add a part, subclass `Part`, make it here, and put it into the list of parts.
+"""
+
+# ruff: noqa: PLW0108 - a lambda puts off the look for a part that is made later
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from functools import partial
+from typing import TYPE_CHECKING, cast
+
+from participant.effects.reach import NONE, covered_by_none
+from participant.logs.inputs import digests_with
+from participant.machine.machine import ParticipantMachine
+from participant.runtime.api.calling.caller import OutsideCaller
+from participant.runtime.api.ingress.backpressure import Backpressure
+from participant.runtime.api.ingress.host_api import HostApi
+from participant.runtime.api.ingress.input_gate import InputGate
+from participant.runtime.api.ingress.reads import Reads
+from participant.runtime.api.ingress.replies import Replies
+from participant.runtime.api.ingress.streams import Streams
+from participant.runtime.base.clock import LoopClock
+from participant.runtime.base.scratch import ScratchFile
+from participant.runtime.base.tasks import TaskSet
+from participant.runtime.cluster.control.activity import ActivityReporter
+from participant.runtime.cluster.control.coordinator_link import CoordinatorLink
+from participant.runtime.cluster.control.heartbeats import Heartbeats
+from participant.runtime.cluster.control.membership import Membership
+from participant.runtime.cluster.control.requests import Requests
+from participant.runtime.cluster.control.retention import Retention
+from participant.runtime.cluster.hosting.admission import Admission
+from participant.runtime.cluster.hosting.arrival import Arrival
+from participant.runtime.cluster.hosting.departure import Departure
+from participant.runtime.cluster.hosting.folder_check import FolderCheck
+from participant.runtime.cluster.hosting.forgetting import Forgetting
+from participant.runtime.cluster.hosting.on_demand import OnDemand
+from participant.runtime.cluster.hosting.release import ShardRelease
+from participant.runtime.cluster.hosting.restorer import Restorer
+from participant.runtime.cluster.hosting.scrubber import Scrubber
+from participant.runtime.cluster.operators.agent_list import list_agents
+from participant.runtime.cluster.operators.answers import OperatorAnswers
+from participant.runtime.cluster.operators.failures import Failures
+from participant.runtime.cluster.operators.inspection import Inspection
+from participant.runtime.execution.history import Recorder
+from participant.runtime.execution.outputs import OutputDelivery
+from participant.runtime.execution.sleep.sleepers import Sleepers
+from participant.runtime.execution.sleep.sleeping_turns import SleepingTurns
+from participant.runtime.execution.sleep.waker import Waker
+from participant.runtime.execution.steps.gaps import GapWatch
+from participant.runtime.execution.steps.runner import StepRunner
+from participant.runtime.execution.turns.held_messages import HeldMessages
+from participant.runtime.execution.turns.process_end import ProcessEnd
+from participant.runtime.execution.turns.scheduler import TurnScheduler
+from participant.runtime.execution.turns.targets import TargetCheck
+from participant.runtime.lifecycle.listeners import (
+    CallSurroundings,
+    DeliveryOutcomes,
+    EpochOutcomes,
+    StepOutcomes,
+    TurnLogOutcomes,
+    TurnOutcomes,
+)
+from participant.runtime.network.connection.client import ControlClient
+from participant.runtime.network.connection.loop_watch import LoopWatch
+from participant.runtime.network.transports.peer_link import PeerLink
+from participant.runtime.network.transports.peer_watch import PeerWatch, Watched
+from participant.runtime.persistence.disk.original import Original
+from participant.runtime.persistence.epochs.writer import EpochWriter
+from participant.runtime.shared.alerts import AlertCollector, disk_alerts
+from participant.runtime.shared.core import Core
+from participant.runtime.shared.event_stream import EventStream
+from participant.runtime.shared.lease import LeaseKeeper
+from participant.runtime.shared.lifetime import Lifetime
+from participant.runtime.shared.observer import observed_input
+from protocol.channels.frames import FrameCodec
+from protocol.system.disk_space import DiskSpace
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from participant.config import ParticipantConfig
+    from participant.machine.events import Delivery, Event
+    from participant.runtime.base.part import Part
+    from participant.runtime.execution.turn_log.log import TurnLog
+    from participant.runtime.persistence.postgres.folder import DatabaseFolder
+    from participant.runtime.shared.observer import Observer
+    from participant.runtime.shared.program import Program
+    from participant.runtime.shared.resources import Resources
+    from protocol.control.alerts import Restart
+    from protocol.errors import SnapshotError
+
+
+class Wiring(ABC):
+    """The base of `participant.runtime.lifecycle.driver.Driver`, which describes the arguments."""
+
+    def __init__(
+        self,
+        config: ParticipantConfig,
+        program: Program,
+        resources: Resources,
+        *,
+        boot_id: str,
+        lifetime: Lifetime,
+        events: EventStream,
+        observer: Observer | None,
+    ) -> None:
+        self._outputs_news = asyncio.Event()
+        self.id = config.participant_id
+        self.config = config
+        self.program = program
+        self.roster = program.roster
+        self.sinks, self.store = resources.sinks, resources.store
+        self.dry_run = resources.dry_run
+        self.clock = resources.clock
+        self.lifetime = lifetime
+        self.events = events
+        self.observer = observer
+        self.tasks = TaskSet(self._crashed)
+        self.machine = ParticipantMachine(
+            self.id,
+            max_concurrent_epochs=config.max_concurrent_epochs,
+            recording_bytes_max=config.recording_bytes_max,
+            entered=resources.entered,
+            has_disk=config.local is not None or bool(config.log),
+            logged=config.durability == "turn",
+            digests=digests_with(program.registry, program.versions),
+        )
+        self.core = Core(
+            id=self.id,
+            cluster=config.cluster,
+            machine=self.machine,
+            clock=self.clock,
+            tasks=self.tasks,
+            roster=self.roster,
+            lifetime=lifetime,
+            feed=self.feed,
+            wake=self.wake,
+            end=self.end,
+        )
+        self.space = DiskSpace() if resources.folder is None else resources.folder.space
+        folder = self._folder = resources.folder
+        self.log = resources.log
+        self.wire = wire = resources.wire
+        self.peers = PeerLink(
+            self.id,
+            codec=FrameCodec(config.cluster_name, resources.keys),
+            wire=resources.wire,
+            feed=self.feed,
+        )
+        self.control = resources.control
+        self._loop_watch = LoopWatch(
+            self.id,
+            boot_id,
+            coordinators=resources.control.urls if isinstance(resources.control, ControlClient) else (),
+            token=resources.keys.participant_token(self.id),
+            ca_file=config.ca_file,
+            authority=getattr(resources.control, "authority", None),
+            wake=self.wake,
+            running=lambda task: self.scheduler.running_in(task),
+            rests=isinstance(resources.clock, LoopClock),
+        )
+        if not program.alone:
+            program.allow_carrying(named=resources.shared_log is not None)
+        # A part gets the parts that were made before it. Of a later one it gets a single function, in a lambda.
+        self._make_effects(resources)
+        self._make_turns(resources, boot_id)
+        self.folder_check = None
+        if folder is not None and resources.log is not None and self.input.log is not None:
+            effects = None if self.steps is None else self.steps.extras
+            self.folder_check = FolderCheck(
+                self.core,
+                folder,
+                resources.log.effects,
+                input_log=self.input.log,
+                effects=effects,
+                boot_id=boot_id,
+                say_alerts=lambda: self.heartbeats.say_who_waits(),
+            )
+        self._make_hosting(resources)
+        self._make_control(resources, boot_id)
+        path = None if folder is None else folder.path
+        self._original = None if path is None or observer is not None else Original(path, self.tasks)
+        parts = (
+            self.membership,  # first, since the agents start when it enters a topology
+            self.lease,
+            self.targets,
+            self.held_messages,
+            self.steps,
+            self.gaps,
+            self.admission,
+            self.restorer,
+            self.arrival,
+            self.sleepers,
+            self.sleeping,
+            self.waker,
+            self.release,
+            self.forgetting,
+            self.scheduler,
+            ProcessEnd(self.scheduler, self.clock, path) if observer is None else None,  # not in a simulated world
+            self.epoch_writer,
+            self.scrubber,
+            self.output_delivery,
+            self.turn_log,
+            self.history,
+            self.input.log,
+            self.failures,  # after the scheduler, which must have an added agent before this starts it again
+            self.replies,
+            self.reads,
+            self.streams,
+            self.caller,
+            self.host_api,
+            self.activity,
+            self.retention,
+            self.folder_check,
+            self._original,
+            PeerWatch(self.id, wire, self.clock, self.heartbeats.say_who_waits) if isinstance(wire, Watched) else None,
+            program.hooks,
+        )
+        self._parts: list[Part] = [part for part in parts if part is not None]
+        """In the order in which they learn of agents, epochs and rollbacks. They are closed in the reverse order."""
+        self.alerts.sources += (partial(disk_alerts, self.space), *(part.alerts for part in self._parts))
+        self.roster.on_files = partial(self._keep_files, resources)
+        if any(hasattr(cls, "__cleancut_files__") for cls in program.classes):
+            self._keep_files(resources)
+        self.roster.serve(self._parts)
+
+    def _awake(self, agent: str) -> None:
+        self.roster.woken(agent)
+        self.replies.look_again(agent)
+        self.release.woken(agent)
+
+    def _keep_files(self, resources: Resources) -> None:
+        """Add the part for workspaces. The class of a factory's agents is known only when the first one comes."""
+        from participant.runtime.workspaces.service import WorkspaceService
+
+        service = WorkspaceService(
+            self.core, self.config, self.program, resources, epoch_writer=self.epoch_writer, sleepers=self.sleepers,
+            retention=self.retention, simulated=self.observer is not None,
+        )  # fmt: skip
+        self.epoch_writer.write_files, self.forgetting.files_forgotten = service.write, service.forgotten
+        self.roster.on_files = None
+        self.roster.add_workspaces = service.added
+        self.roster.save_outside_edits = self.operator_answers.save_outside_edits = service.save_outside_edits
+        self.alerts.sources += (service.alerts,)
+        self._parts.append(service)
+
+    def _make_effects(self, resources: Resources) -> None:
+        """The parts through which turns reach the world outside: steps and outputs."""
+        core = self.core
+        self.lease = LeaseKeeper(core, control=self.control, store=resources.store, shared_log=resources.shared_log)
+        self.steps: StepRunner | None = None
+        """None: there is no effect ledger."""
+        self.gaps: GapWatch | None = None
+        if resources.effects is not None:
+            waits = self.config.durability == "turn" and self.config.effects != ""
+            self.steps = StepRunner(
+                resources.effects,
+                self.roster.hosts,
+                cluster=core.cluster_identity,
+                fence=lambda: self.machine.fence,
+                epoch=lambda: self.machine.newest_epoch,
+                clock=self.clock,
+                listener=StepOutcomes(core, settled=self.settled, events=self.events),
+                hooks=self.program.hooks,
+                lease=self.lease,
+                input_durable=self.log.inputs.wait_durable if self.log is not None and waits else None,
+                before_open=self._check_folder,
+            )
+            self.steps.extras.follow(lambda: self.machine.topology is not None)
+            self.gaps = GapWatch(core, self.steps, lambda: self.heartbeats.say_who_waits(), looks=self.observer is None)
+        self.output_delivery = OutputDelivery(
+            resources.sinks,
+            self.roster,
+            cluster=core.cluster_identity,
+            fenced_as=core.minted_identity,
+            participant=self.id,
+            durability="turn" if self.config.durability == "turn" else "epoch",
+            clock=self.clock,
+            tasks=self.tasks,
+            listener=DeliveryOutcomes(core, events=self.events),
+            changed=self._outputs_news.set,
+            delivered=self._outputs_delivered,
+            stands_in=bool(self.program.stands_in),
+            lease=self.lease,
+        )
+
+    async def _check_folder(self) -> None:
+        """An operator who lists steps opens the ledger before this is a member. Afterwards nothing would give a copy away."""
+        if self.folder_check is not None and self.machine.folder_lacks:
+            await self.folder_check.check(late=self.machine.returning)
+
+    def _make_turns(self, resources: Resources, boot_id: str) -> None:
+        """The parts that run turns, bring their input, and save what they did."""
+        core, config = self.core, self.config
+        self.turn_log: TurnLog | None = None
+        """Set with durability ``turn``."""
+        if config.durability == "turn":
+            from participant.runtime.execution.turn_log import log as turns_log
+
+            assert resources.folder is not None, "the configuration was checked"
+            assert resources.log is not None, "it is in the folder"
+            turn_log: TurnLog = turns_log.TurnLog(
+                resources.folder,
+                resources.log,
+                cluster=config.cluster,
+                participant=self.id,
+                listener=TurnLogOutcomes(
+                    core,
+                    output_delivery=self.output_delivery,
+                    outputs_through=lambda number: turn_log.outputs_through(number),
+                ),
+                tasks=self.tasks,
+                outline=self.program.outline(config.targets),
+                ledger=self._ledger,
+                wants_epoch_bytes=config.own_checkpoints,
+                observer=self.observer,
+            )
+            self.turn_log = turn_log
+        self.activity = ActivityReporter(
+            core, control=self.control, turns=lambda: self.scheduler.turns, logged=self.turn_log is not None
+        )
+        outcomes = TurnOutcomes(
+            core,
+            step=self.step,
+            output_delivery=self.output_delivery,
+            activity=self.activity,
+            steps=self.steps,
+            turn_log=self.turn_log,
+            failed=lambda outcome: self.failures.turn_failed(outcome),
+            say_who_waits=lambda: self.heartbeats.say_who_waits(),
+            events=self.events,
+            observer=self.observer,
+        )
+        self.scheduler: TurnScheduler = TurnScheduler(
+            clock=self.clock, listener=outcomes, tasks=self.tasks, steps=self.steps, hooks=self.program.hooks
+        )
+        if self.turn_log is not None:
+            self.scheduler.log_turns = lambda turns: turn_log.turns(turns, self.machine)
+        self.history = Recorder(core, resources.store, self.turn_log, self.scheduler.troubled)
+        self.targets = TargetCheck(self.program, self.machine.router, self.scheduler.look_at)
+        self.held_messages = HeldMessages(self.program.versions, self.scheduler, self.clock)
+        self.input = InputGate(
+            core,
+            program=self.program,
+            backpressure=Backpressure(core, scheduler=self.scheduler, bytes_max=config.in_flight_bytes_max),
+            turn_log=self.turn_log,
+            about=lambda agent, message: self.failures.about(agent, message),
+            repeated=lambda agent, request: self.replies.repeated(agent, request, self.failures.retry_rejected),
+            taken=lambda: self.departure.look(),
+            wait_idle=self.wait_idle,
+            deliver_here=observed_input(self.observer, self._deliver_here),
+            config=config,
+            folder=resources.folder,
+            log=resources.log,
+            boot_id=boot_id,
+            vouched=None if resources.shared_log is None else self.lease.wait_vouched,
+        )
+        self.epoch_writer = EpochWriter(
+            hosts=self.roster.hosts,
+            cut_clock=self.program.cut_clock,
+            cluster=config.cluster_name,
+            participant=self.id,
+            store=resources.store,
+            clock=self.clock,
+            tasks=self.tasks,
+            listener=EpochOutcomes(core, input_log=self.input.log, turn_log=self.turn_log),
+            ledger=self._ledger,
+            before_report=None if self.steps is None else self.steps.wait_rollbacks_known,
+            history=self.history.wait_stored,
+        )
+
+    def _make_hosting(self, resources: Resources) -> None:
+        """The parts with which agents come and go."""
+        core, config, program, store = self.core, self.config, self.program, resources.store
+        scheduler, steps, turn_log, observer = self.scheduler, self.steps, self.turn_log, self.observer
+        gate, epoch_writer, output_delivery = self.input, self.epoch_writer, self.output_delivery
+        self.waker = Waker(
+            core,
+            program=program,
+            scheduler=scheduler,
+            turn_log=turn_log,
+            observer=observer,
+            awake=self._awake,
+            store=store,
+            allow_cloudpickle=config.allow_cloudpickle,
+        )
+        sleepers = self.sleepers = Sleepers(
+            core,
+            program=program,
+            scheduler=scheduler,
+            epoch_writer=epoch_writer,
+            waker=self.waker,
+            observer=observer,
+            steps=steps,
+            busy=lambda: self.busy,
+            guarded=self.guarded,
+            idle_after=config.idle_after,
+            new_scratch=partial(
+                ScratchFile, getattr(resources.folder, "path", None), encrypted=getattr(store, "encrypted", False)
+            ),
+        )
+        self.sleeping = SleepingTurns(core, scheduler, sleepers, self.waker, steps)
+        gate.asleep, self.history.asleep = sleepers.messages_of, self.sleeping.copies
+        if steps is not None:
+            steps.questions.sleeping = self.sleeping
+        self.replies: Replies = Replies(
+            core,
+            scheduler=scheduler,
+            sleepers=sleepers,
+            sleeping=self.sleeping,
+            gate=gate,
+            turn_log=turn_log,
+            store=store,
+        )
+        self.forgetting = Forgetting(
+            core,
+            steps=steps,
+            scheduler=scheduler,
+            sleepers=sleepers,
+            replies=self.replies,
+            turn_log=turn_log,
+            history=self.history,
+            observer=observer,
+        )
+        self.departure: Departure = Departure(
+            core,
+            program=program,
+            scheduler=scheduler,
+            sleepers=sleepers,
+            gate=gate,
+            output_delivery=output_delivery,
+            steps=steps,
+            turn_log=turn_log,
+            drained=self._drained,
+            left=lambda: self.retention.left(),
+        )
+        self.release = ShardRelease(
+            core, program=program, scheduler=scheduler, departure=self.departure, steps=steps, turn_log=turn_log
+        )
+        self.on_demand = OnDemand(
+            core,
+            program=program,
+            sleepers=sleepers,
+            forgetting=self.forgetting,
+            turn_log=turn_log,
+            released=self.release.done,
+        )
+        self.failures: Failures = Failures(
+            core,
+            versions=program.versions,
+            scheduler=scheduler,
+            on_demand=self.on_demand,
+            sleepers=sleepers,
+            forgetting=self.forgetting,
+            turn_log=turn_log,
+            events=self.events,
+            say_who_waits=lambda: self.heartbeats.say_who_waits(),
+        )
+        self.admission = Admission(core, program, resources, allow_cloudpickle=config.allow_cloudpickle)
+        self.restorer = Restorer(
+            core,
+            admission=self.admission,
+            program=program,
+            config=config,
+            sleepers=sleepers,
+            epoch_writer=epoch_writer,
+            output_delivery=output_delivery,
+            input_log=gate.log,
+            turns=turn_log,
+            covers=self._covers,
+            folder_check=self.folder_check,
+            store=store,
+            keys=resources.keys,
+        )
+        self.arrival = Arrival(
+            core,
+            restorer=self.restorer,
+            sleepers=sleepers,
+            output_delivery=output_delivery,
+            steps=steps,
+            turn_log=turn_log,
+            shared_log=resources.shared_log,
+        )
+        if config.database and observer is None:
+            from participant.runtime.execution.turns.shared_suspects import SharedSuspects
+
+            folder = cast("DatabaseFolder", resources.shared_log)
+            scheduler.suspects = self.arrival.suspects = SharedSuspects(core, folder)
+        self.scrubber = Scrubber(core, scheduler=scheduler, epoch_writer=epoch_writer, sleepers=sleepers, store=store)
+        self._restart_time: Callable[[], Restart] | None = None
+        if turn_log is not None:
+            from participant.runtime.cluster.control.restart_time import estimate
+
+            self._restart_time = partial(
+                estimate,
+                core,
+                turn_log,
+                epoch_writer=epoch_writer,
+                sleepers=sleepers,
+                restorer=self.restorer,
+                gate=gate,
+            )
+        scheduler.begin_agent = self.on_demand.begin
+        scheduler.forget_agent = self.forgetting.after_turn
+        self.reads = gate.reads = Reads(
+            core, program, scheduler, sleepers, store, allow_cloudpickle=config.allow_cloudpickle
+        )
+        scheduler.calls.around = CallSurroundings(core, replies=self.replies, reads=self.reads, turn_log=turn_log)
+
+    def _make_control(self, resources: Resources, boot_id: str) -> None:
+        """The parts that obey the coordinators, and answer them."""
+        core, config, program, control = self.core, self.config, self.program, self.control
+        scheduler, steps, turn_log, gate = self.scheduler, self.steps, self.turn_log, self.input
+        inspection = Inspection(program, resources, steps, allow_cloudpickle=config.allow_cloudpickle)
+        self.retention = Retention(
+            core,
+            output_delivery=self.output_delivery,
+            steps=steps,
+            turn_log=turn_log,
+            shared_log=resources.shared_log,
+            expire_keys=config.expire_keys,
+        )
+        self.membership = Membership(
+            core,
+            program=program,
+            restorer=self.restorer,
+            scheduler=scheduler,
+            failures=self.failures,
+            gate=gate,
+            output_delivery=self.output_delivery,
+            retention=self.retention,
+            steps=steps,
+            turn_log=turn_log,
+            inspection=inspection,
+            wire=self.wire,
+            events=self.events,
+        )
+        self.streams = scheduler.calls.streams = Streams(core, self.peers, self.sleepers, boot_id)
+        self.host_api = HostApi(core, resources, self.lease, gate, self.replies, self.streams, self.admission.unready)
+        self.caller = OutsideCaller(
+            core, gate=gate, replies=self.replies, streams=self.streams, control=control, host_api=self.host_api
+        )
+        self.operator_answers = OperatorAnswers(
+            self.roster.hosts,
+            steps,
+            participant=self.id,
+            folder=None if resources.folder is None else resources.folder.path,
+            resume=scheduler.resume,
+            running=lambda: scheduler.running,
+            sleeping=self.sleeping,
+            failures=self.failures,
+            list_agents=partial(list_agents, core, scheduler, self.sleepers),
+            clock=self.clock,
+        )
+        self.operator_answers.records = self.history.unstored
+        self.alerts = AlertCollector(scheduler.troubled, self.machine, self.clock)
+        self.heartbeats: Heartbeats = Heartbeats(
+            core,
+            sleeping=self.sleeping,
+            folder_check=self.folder_check,
+            control=control,
+            scheduler=scheduler,
+            alerts=self.alerts,
+            scrubber=self.scrubber,
+            retention=self.retention,
+            replies=self.replies,
+            restart=self._restart_time,
+        )
+        requests = Requests(
+            core,
+            control=control,
+            gate=gate,
+            inspection=inspection,
+            replies=self.replies,
+            streams=self.streams,
+            operator_answers=self.operator_answers,
+            heartbeats=self.heartbeats,
+        )
+        self.coordinators = CoordinatorLink(
+            core,
+            config=config,
+            program=program,
+            heartbeats=self.heartbeats,
+            requests=requests,
+            retention=self.retention,
+            activity=self.activity,
+            history=self.history,
+            lease=self.lease,
+            departure=self.departure,
+            output_delivery=self.output_delivery,
+            input_log=gate.log,
+            held_messages=self.held_messages,
+            gaps=self.gaps,
+            turn_log=turn_log,
+            events=self.events,
+            resources=resources,
+            boot_id=boot_id,
+        )
+
+    def settled(self, token: str) -> None:
+        """A step was settled. If a turn is parked on it, let that turn run again."""
+        for host in self.roster.hosts:
+            if host.parked is not None and host.parked.token == token:
+                self.scheduler.resume(host.id)
+
+    def _outputs_delivered(self, outputs: Sequence[bytes]) -> None:
+        self.departure.look()
+        if self.turn_log is not None and outputs:
+            self.turn_log.delivered(outputs)
+
+    def _ledger(self) -> str:
+        """Name of the effect ledger at hand."""
+        return NONE if self.steps is None else self.steps.extras.ledger_name
+
+    def _covers(self, ledger: str) -> bool:
+        """Whether the effect ledger at hand knows all steps of this one, or this one need not be asked any more."""
+        covers = covered_by_none if self.steps is None else self.steps.extras.covers
+        return ledger in self.config.settled_ledgers or covers(ledger)
+
+    # --- what the parts need of the driver ----------------------------------------------------------------------------
+
+    @abstractmethod
+    def end(self, error: SnapshotError | None) -> None: ...
+
+    @abstractmethod
+    def _crashed(self, error: BaseException) -> None: ...
+
+    @abstractmethod
+    def feed(self, event: Event) -> None: ...
+
+    @abstractmethod
+    def _deliver_here(self, delivery: Delivery) -> None: ...
+
+    @abstractmethod
+    def guarded(self, callback: Callable[[], None]) -> Callable[[], None]: ...
+
+    @abstractmethod
+    def step(self, event: Event) -> None: ...
+
+    @abstractmethod
+    def wake(self) -> None: ...
+
+    @property
+    @abstractmethod
+    def busy(self) -> bool: ...
+
+    @abstractmethod
+    async def wait_idle(self, *, retries: bool = False) -> None: ...
+
+    @abstractmethod
+    async def _drained(self) -> None: ...

@@ -1,0 +1,1 @@
+"""Network I/O: transports between participants, and the connection to the leader."""

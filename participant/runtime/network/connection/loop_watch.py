@@ -1,0 +1,169 @@
+"""Notices that the event loop of a participant is held, by a timer that comes late.
+
+Three things follow. The watchdog keeps the session. The log and the coordinators learn which code holds the loop. And no
+turn begins for a moment afterwards: a new connection or an epoch needs many rounds of the loop, and would otherwise get
+one round for each long turn.
+
+The monitor thread reads only what the scheduler publishes. Reading a running thread's frames can crash the interpreter.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from time import monotonic
+from typing import TYPE_CHECKING, Final
+
+from participant.runtime.network.connection.monitor import MONITOR
+from participant.runtime.network.connection.watchdog import BUSY_SECONDS_MAX, NAMED_SECONDS, SILENT_SECONDS, Report
+from protocol.control.alerts import one_line
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+log = logging.getLogger("cleancut.participant.loop")
+
+PULSE_SECONDS: Final = 0.2
+LATE_SECONDS: Final = 0.05
+"""A timer that is later than this was held up."""
+REST_SHARE: Final = 0.05
+"""Turns rest for this part of the time for which the loop was held."""
+REST_SECONDS_MIN: Final = 0.01
+REST_SECONDS_MAX: Final = 1.0
+CATCH_UP_SECONDS: Final = 1.0
+"""The watchdog goes on for this long after the loop is free, while the participant reads what has come meanwhile."""
+REPEAT_SECONDS: Final = 60.0
+"""The log names the same handler at most this often."""
+
+
+class LoopWatch:
+    """Watches the running loop for one participant.
+
+    Args:
+        participant: Its id.
+        boot_id: Hex digits that name this process.
+        coordinators: URLs of those that the watchdog tells; without any, only the log is told. The list may change.
+        token: Bearer token of role ``participant``.
+        ca_file: The authority of HTTPS coordinators; None: those that this machine trusts.
+        authority: The same as PEM, in place of a file.
+        wake: Called when turns may begin again.
+        running: Returns the agent and the handler that run in a task, or outside of tasks for None. Both are empty
+            for other code. It is called in the monitor thread.
+        rests: Whether turns rest after the loop was held. On a test's clock they do not: a pause of the process would
+            decide what the test sees.
+    """
+
+    def __init__(
+        self,
+        participant: str,
+        boot_id: str,
+        *,
+        coordinators: Sequence[str],
+        token: str,
+        ca_file: str | None,
+        authority: str | None = None,
+        wake: Callable[[], None],
+        running: Callable[[asyncio.Task[object] | None], tuple[str, str]],
+        rests: bool,
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._running = running
+        self._wake = wake
+        self._rests = rests
+        self._free = Report(
+            coordinators=coordinators,
+            token=token,
+            ca_file=None if ca_file is None else os.path.abspath(ca_file),
+            authority=authority,
+            busy=False,
+            message={"participant": participant, "boot_id": boot_id, "sentence": ""},
+        )
+        self._timer: asyncio.TimerHandle | None = None
+        self._rest: asyncio.TimerHandle | None = None
+        self._late_at = float("inf")
+        self._ran_at = self._punctual_at = monotonic()
+        self._busy_until = 0.0
+        self._blocker: dict[str, str] = {}
+        """The `agent` and `sentence` to report while the loop is busy."""
+        self._checked_at = 0.0
+        self._logged_at: dict[str, float] = {}
+
+    def start(self) -> None:
+        """Begin to watch."""
+        self._pulse()
+        MONITOR.add(self._look)
+
+    def stop(self) -> None:
+        """Watch no longer."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer, self._late_at = None, float("inf")
+            MONITOR.remove(self._look)
+
+    def resting(self) -> bool:
+        """Whether turns have to wait, because the loop was held a moment ago."""
+        if monotonic() > self._late_at:
+            self._pulse()
+        return self._rest is not None
+
+    def _pulse(self) -> None:
+        now = monotonic()
+        if now <= self._late_at:
+            self._punctual_at = now
+        elif self._rests and self._rest is None:
+            seconds = min(max((now - self._ran_at) * REST_SHARE, REST_SECONDS_MIN), REST_SECONDS_MAX)
+            self._rest = self._loop.call_later(seconds, self._rested)
+        if self._timer is not None:
+            self._timer.cancel()
+        self._ran_at, self._late_at = now, now + PULSE_SECONDS + LATE_SECONDS
+        self._timer = self._loop.call_later(PULSE_SECONDS, self._pulse)
+
+    def _rested(self) -> None:
+        self._rest = None
+        self._wake()
+
+    # --- in the monitor's thread ------------------------------------------------------------------------------------------
+
+    def _look(self) -> Report:
+        now = monotonic()
+        held = now - self._ran_at
+        behind = now - self._punctual_at
+        was_late = self._checked_at > self._late_at
+        self._checked_at = now
+        if behind > SILENT_SECONDS and held < BUSY_SECONDS_MAX and not self._loop.is_closed():
+            self._busy_until = now + CATCH_UP_SECONDS
+        if now >= self._busy_until:
+            self._blocker = {}
+            return self._free
+        if behind > NAMED_SECONDS and now > self._late_at:
+            task = asyncio.current_task(self._loop)
+            agent, handler = self._running(task)
+            if agent:
+                self._name_blocker(agent, handler, behind, now)
+            elif held > NAMED_SECONDS and was_late:
+                # An overloaded machine causes short delays too, and a paused process is late for a single check.
+                self._name_blocker("", _describe(task), behind, now)
+        report = self._free.copy()
+        report["busy"] = True
+        report["message"] = report["message"] | self._blocker
+        return report
+
+    def _name_blocker(self, agent: str, function: str, seconds: float, now: float) -> None:
+        sentence = one_line(f"{function} holds the event loop")
+        self._blocker = {"agent": agent, "sentence": sentence}
+        if now - self._logged_at.get(function, -REPEAT_SECONDS) >= REPEAT_SECONDS:
+            self._logged_at[function] = now
+            log.warning(
+                "%s%s, for %.1f s so far. Other agents here and epochs wait meanwhile: use @handler(blocking=True), "
+                "ctx.step or asyncio.to_thread",
+                f"agent {agent}: " if agent else "",
+                sentence,
+                seconds,
+            )
+
+
+def _describe(task: asyncio.Task[object] | None) -> str:
+    if task is None:
+        return "code outside of handlers"
+    return f"the task {getattr(task.get_coro(), '__qualname__', task.get_name())}"

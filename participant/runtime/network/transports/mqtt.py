@@ -1,0 +1,569 @@
+"""Carries frames over an MQTT 5 broker (aiomqtt), for participants that cannot reach each other directly.
+
+Each channel has the topic ``cleancut/<cluster>/ch/<source>/<target>``. So a broker's ACL can let each participant write
+only under its own name, and read only what is meant for it. Frames have QoS 0, since the channel machine numbers,
+acknowledges and repeats items itself. No QoS could replace that: a broker drops messages silently when a queue is full,
+and acknowledges before our code has a message.
+
+Frames travel in pieces (`large_frames`) if they are larger than the broker allows (`packet_size`).
+
+Without TCP_NODELAY, a connection carries only 23 messages a second. Each client object serves one connection, since its
+queue is lost with the connection. Protocol 5 is no default and must be set.
+
+A connection to the broker says nothing about a peer. So an empty payload on a channel's topic is a greeting: "I am
+(back) on the broker". The peer then sends again what is not acknowledged, instead of waiting for its timeout.
+
+A broker's access rules close no connection. A refused subscription is told in the SUBACK. A refused message is told only in a
+PUBACK, so greetings have QoS 1. A refused delivery is not told at all, so each participant also greets itself, with each ping.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import socket
+import ssl
+from collections import defaultdict, deque
+from typing import TYPE_CHECKING, Any, Final, Self
+from urllib.parse import SplitResult, unquote, urlsplit
+
+import aiomqtt
+import msgspec
+
+from participant.runtime.base.backoff import Backoff
+from participant.runtime.base.pings import Pings
+from participant.runtime.base.tasks import TaskSet
+from participant.runtime.network.transports.large_frames import (
+    LARGE_BYTES,
+    PIECE,
+    Joiner,
+    Repeats,
+    keep_buffer_short,
+    pieces,
+)
+from participant.runtime.network.transports.packet_size import SMALL_BYTES, PacketSize
+from protocol.errors import ConfigError
+from protocol.ids import NAME_PATTERN, ClusterName, ParticipantId
+from protocol.keys import trust
+from protocol.limits import CHANNEL_WINDOW_BYTES, FRAME_BYTES_MAX, MIB, SEND_BUFFER_BYTES
+from protocol.system.descriptors import keep_from_children
+from protocol.system.slow_links import seconds_for
+
+if TYPE_CHECKING:
+    from protocol.ports import FrameSink
+
+log = logging.getLogger("cleancut.participant.mqtt")
+
+KEEPALIVE_SECONDS: Final = 1_200
+"""The most that hosted brokers allow. With a short time the broker would cut a participant whose event loop is held."""
+PING_SECONDS: Final = 6.0
+"""Time between two pings of our own. A broker that is gone is noticed after about 1.5 times this."""
+CLOSE_SECONDS: Final = 1.0
+FIRST_CONNECT_SECONDS: Final = 10.0
+"""If a broker does not answer for this long at the start, the setting is taken to be wrong, and starting fails."""
+OUTBOX_FRAMES_MAX: Final = 1_024
+"""So many frames may wait for the client. More are dropped, and sent again later. The client needs much time for each
+frame, whatever its size, and each frame waits for all before it, even for those of an old incarnation. Without this
+limit, a busy computer falls half a minute behind."""
+PUBLISHED_AT_ONCE: Final = 64
+READ_AT_ONCE: Final = 128
+"""Packets in one round of the event loop. The client alone takes one in several rounds, and each round may run turns."""
+STEADY_SECONDS: Final = 10.0
+"""After a shorter connection the pause before the next one grows."""
+GREETING_SECONDS: Final = 0.2
+"""Greetings of one peer count only once in this time. Each makes us send items again, and anybody on the broker can
+write one."""
+
+
+class MqttSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """How to reach the broker."""
+
+    host: str
+    port: int = 1883
+    username: str | None = None
+    password: str | None = None
+    tls: ssl.SSLContext | None = None
+    """None: plain TCP."""
+
+    def __repr__(self) -> str:
+        return f"MqttSettings({self.host}:{self.port}, username={self.username!r}, tls={self.tls is not None})"
+
+    @classmethod
+    def from_url(
+        cls,
+        url: str,
+        *,
+        username: str | None = None,
+        password: str | None = None,
+        tls: ssl.SSLContext | None = None,
+    ) -> MqttSettings:
+        """Read ``mqtt://[user:password@]host[:port]`` or ``mqtts://`` (port 8883, the system's certificates).
+
+        Raises:
+            ConfigError: The URL has another form.
+        """
+        try:
+            parts: SplitResult = urlsplit(url)
+            port = parts.port
+        except ValueError as error:
+            raise ConfigError("transport", f"{error}; write mqtt://host:1883") from None
+        if parts.scheme not in {"mqtt", "mqtts"} or not parts.hostname or parts.path not in {"", "/"} or parts.query:
+            raise ConfigError("transport", "write mqtt://host:1883 or mqtts://host:8883")
+        if parts.scheme == "mqtts" and tls is None:
+            tls = ssl.create_default_context()
+        return cls(
+            host=parts.hostname,
+            port=port or (1883 if tls is None else 8883),
+            username=username or (unquote(parts.username) if parts.username else None),
+            password=password or (unquote(parts.password) if parts.password else None),
+            tls=tls,
+        )
+
+
+def client_tls(*, ca_file: str | None, cert_file: str | None, key_file: str | None) -> ssl.SSLContext:
+    """The TLS settings for an ``mqtts://`` broker: how its certificate is checked, and which one it is shown.
+
+    Raises:
+        ConfigError: A file cannot be used.
+    """
+    context = ssl.create_default_context() if ca_file is None else trust("mqtt_ca_file", ca_file)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    if cert_file is not None:
+        assert key_file is not None, "the configuration was checked"
+        try:
+            # With an empty password, a key that needs one is an error. Without it, OpenSSL would ask for the password
+            # on the terminal.
+            context.load_cert_chain(cert_file, key_file, password="")
+        except (ssl.SSLError, OSError) as error:
+            why = error.strerror if not isinstance(error, ssl.SSLError) else "not a certificate and its key, in PEM"
+            raise ConfigError("mqtt_cert_file", f"{cert_file!a} with {key_file!a} cannot be used: {why}") from None
+    return context
+
+
+class _NotSubscribed(aiomqtt.MqttError):
+    """The broker has refused the subscription, and has kept the connection."""
+
+
+class _Client(aiomqtt.Client):
+    """Reads many packets at once, and shows some things that aiomqtt does not."""
+
+    packet_bytes: int | None = None
+    """The Maximum Packet Size in the broker's CONNACK."""
+
+    def __init__(self, *arguments: Any, **more: Any) -> None:  # noqa: ANN401 - as aiomqtt's
+        super().__init__(*arguments, **more)
+        self.delivered = False
+        """Set whenever a message arrives. The owner may clear it."""
+        self.refused: set[str] = set()
+        """Topics whose last greeting the broker has refused."""
+        self._greetings: dict[int, str] = {}
+        """Packet id -> topic, until the PUBACK comes."""
+        self._greeting_qos = 1
+
+    async def __aenter__(self) -> Self:
+        try:
+            return await super().__aenter__()
+        except (aiomqtt.MqttError, asyncio.CancelledError):
+            # aiomqtt leaves the socket open if it gives up waiting for the CONNACK, and keeps it alive if that comes later.
+            self._client.on_disconnect = None  # its own one raises after a cancellation
+            self._client.disconnect()
+            raise
+
+    def _on_connect(self, *arguments: Any, **more: Any) -> None:  # noqa: ANN401 - as paho's
+        self.packet_bytes = getattr(arguments[-1], "MaximumPacketSize", None)
+        # Paho keeps to neither of these limits by itself, and a broker disconnects whoever goes beyond them.
+        self._greeting_qos = getattr(arguments[-1], "MaximumQoS", 1)
+        self._client._max_inflight_messages = getattr(arguments[-1], "ReceiveMaximum", 20)  # noqa: SLF001 - its setter refuses now
+        self._client.loop_read = self._read_many  # type: ignore[method-assign]  # aiomqtt calls it for a readable socket
+        super()._on_connect(*arguments, **more)
+
+    def greet(self, topic: str) -> None:
+        """Publish an empty payload. If the broker refuses it, that is logged, and noted in `refused`."""
+        self._greetings[self._client.publish(topic, b"", qos=self._greeting_qos).mid] = topic
+
+    def _on_publish(self, client: Any, userdata: Any, mid: int, reason_code: Any, properties: Any) -> None:  # noqa: ANN401 - as paho's
+        topic = self._greetings.pop(mid, "")
+        if not reason_code.is_failure:
+            self.refused.discard(topic)
+        elif topic not in self.refused:
+            self.refused.add(topic)
+            log.warning(
+                "the MQTT broker refuses our messages to %s (%s); allow them in its access rules", topic, reason_code
+            )
+        super()._on_publish(client, userdata, mid, reason_code, properties)
+
+    def _read_many(self, max_packets: int = 1) -> Any:  # noqa: ANN401 - as paho's
+        code = None
+        for _ in range(READ_AT_ONCE):
+            waiting = len(self.messages)
+            code = type(self._client).loop_read(self._client, max_packets)
+            if len(self.messages) == waiting:
+                break
+            self.delivered = True
+        return code
+
+    def take_waiting(self) -> list[aiomqtt.Message]:
+        """The messages that have been read already."""
+        return [self._queue.get_nowait() for _ in range(len(self.messages))]
+
+    @property
+    def bytes_to_come(self) -> int:
+        """What is missing of the packet that arrives now."""
+        return self._client._in_packet["to_process"]  # noqa: SLF001 - paho does not show it
+
+
+class MqttTransport:
+    """One participant's `protocol.ports.Transport`."""
+
+    def __init__(self, *, cluster: ClusterName, participant: ParticipantId, settings: MqttSettings) -> None:
+        self._me = participant
+        self._settings = settings
+        self._root = f"cleancut/{cluster}/ch"
+        self._sink: FrameSink | None = None
+        self._peers: dict[str, str] = {}
+        self._outbox: deque[tuple[str, bytes]] = deque()
+        self._bytes_waiting = 0
+        self._wake = asyncio.Event()
+        self._drained = asyncio.Event()
+        self._drained.set()
+        self._client: _Client | None = None
+        self._started: asyncio.Future[None] | None = None
+        self._greeted_at: dict[str, float] = {}
+        self._size = PacketSize(f"{settings.host}:{settings.port}")
+        self._joiners: defaultdict[str, Joiner] = defaultdict(Joiner)
+        self._repeats: defaultdict[str, Repeats] = defaultdict(Repeats)
+        self._written = self._confirmed = 0
+        """Bytes of large frames on this connection, and how many of them came before a ping that was answered."""
+        self._deaf = False
+        self._not_delivered = (
+            f"the MQTT broker's access rules must let us read {self._root}/+/{participant}: it delivers nothing"
+        )
+        self._not_subscribed = ""
+        """Why the last attempt has failed, if it was for the subscription."""
+        self._problem = ""
+        """Why the broker was not reached the last time."""
+        self._tasks = TaskSet(self._task_failed)
+        self._counts = dict.fromkeys(
+            ("frames_sent", "frames_received", "frames_dropped", "connections", "disconnections", "refused"), 0
+        )
+
+    @property
+    def address(self) -> str:
+        """The same for all participants, since they find each other by their ids at the broker."""
+        return "mqtt:"
+
+    async def start(self, sink: FrameSink) -> None:
+        """Connect and subscribe.
+
+        Raises:
+            ConfigError: The broker does not answer, or refuses us. If the connection is lost later, this reconnects by
+                itself.
+        """
+        self._sink = sink
+        self._started = asyncio.get_running_loop().create_future()
+        self._tasks.spawn(self._connect(), name="mqtt")
+        try:
+            async with asyncio.timeout(FIRST_CONNECT_SECONDS):
+                await asyncio.shield(self._started)
+        except TimeoutError:
+            await self.close()
+            where = f"{self._settings.host}:{self._settings.port}"
+            why = f" ({self._problem})" if self._problem else ""
+            raise ConfigError("transport", f"no MQTT broker answers at {where}{why}") from None
+        except ConfigError:
+            await self.close()
+            raise
+
+    def set_peers(self, peers: dict[str, str]) -> None:
+        """Set to whom frames may be sent. All of them count as connected while the broker is."""
+        before, self._peers = self._peers, dict(peers)
+        for peer in before.keys() - peers.keys():
+            self._joiners.pop(peer, None)
+            self._repeats.pop(peer, None)
+            self._size.forget(peer)
+        if self._client is None or self._sink is None:
+            return
+        for peer in before:
+            if peer not in peers:
+                self._sink.peer_disconnected(peer, "not a peer any more")
+        for peer in peers:
+            if peer not in before:
+                self._greet(peer)
+                self._sink.peer_connected(peer)
+
+    def send(self, peer: str, frame: bytes) -> bool:
+        """Send a frame. Returns False if there is no broker, the buffer is full, or a copy is on its way."""
+        full = len(self._outbox) >= OUTBOX_FRAMES_MAX or self._bytes_waiting + len(frame) > SEND_BUFFER_BYTES
+        if (
+            self._client is None
+            or peer not in self._peers
+            or full
+            or (len(frame) > LARGE_BYTES and not self._repeats[peer].admit(frame))
+        ):
+            self._counts["frames_dropped"] += 1
+            return False
+        self._put(peer, frame)
+        self._counts["frames_sent"] += 1
+        return True
+
+    async def close(self) -> None:
+        """Wait until the broker has all frames, for a second at most, then disconnect."""
+        with contextlib.suppress(TimeoutError, aiomqtt.MqttError):
+            async with asyncio.timeout(CLOSE_SECONDS):
+                await self._drained.wait()
+                if self._client is not None:
+                    # A broker that writes to a closed socket gets a reset, and throws away what it has not read yet.
+                    await self._round_trip(self._client)
+        self._sink = None
+        await self._tasks.close()
+        if self._started is not None and self._started.done() and not self._started.cancelled():
+            self._started.exception()
+
+    def silent_peers(self) -> dict[str, str]:
+        """See `peer_watch.Watched`. Each participant answers for its own way to the broker."""
+        if self._client is None:
+            where = f"{self._settings.host}:{self._settings.port}"
+            return dict.fromkeys(self._peers, self._not_subscribed or f"no connection to the MQTT broker at {where}")
+        if self._deaf:
+            return dict.fromkeys(self._peers, self._not_delivered)
+        refused = [peer for peer in self._peers if self._topic(peer) in self._client.refused]
+        return {peer: f"the MQTT broker's access rules must let us write {self._topic(peer)}" for peer in refused}
+
+    def statistics(self) -> dict[str, int]:
+        """Frames and connections since the start."""
+        return dict(self._counts)
+
+    async def _connect(self) -> None:
+        backoff = Backoff(first=0.05, most=2.0, later=5.0)
+        said, clock = "", asyncio.get_running_loop().time
+        while True:
+            began = math.inf
+            try:
+                async with self._make_client() as client:
+                    await self._subscribe(client)
+                    began = clock()
+                    await self._carry(client)
+            except aiomqtt.MqttError as error:
+                if clock() - began >= STEADY_SECONDS:
+                    backoff.reset()
+                    said = ""
+                # For example a wrong password. At the first attempt this is an error for the user; later it is tried
+                # again.
+                self._problem = str(error)
+                self._not_subscribed = self._problem if isinstance(error, _NotSubscribed) else ""
+                if self._started is not None and not self._started.done():
+                    where = f"{self._settings.host}:{self._settings.port}"
+                    if _refused(error):
+                        self._started.set_exception(ConfigError("transport", f"the broker {where} refuses us: {error}"))
+                        return
+                    if "CERTIFICATE_VERIFY_FAILED" in self._problem:
+                        hint = "is mqtt_ca_file the authority of its certificate?"
+                        self._started.set_exception(
+                            ConfigError("transport", f"the broker {where} is not trusted: {error}; {hint}")
+                        )
+                        return
+                if str(error) != said:
+                    said = str(error)
+                    log.warning("MQTT broker %s:%s: %s; trying on", self._settings.host, self._settings.port, error)
+            await asyncio.sleep(backoff.next())
+
+    async def _subscribe(self, client: _Client) -> None:
+        topic = f"{self._root}/+/{self._me}"
+        for code in await client.subscribe(topic, qos=0):
+            if getattr(code, "is_failure", False):
+                raise _NotSubscribed(f"no subscription to {topic} ({code}); allow it in the broker's access rules")
+
+    def _make_client(self) -> _Client:
+        settings = self._settings
+        client = _Client(
+            settings.host,
+            settings.port,
+            username=settings.username,
+            password=settings.password,
+            tls_context=settings.tls,
+            protocol=aiomqtt.ProtocolVersion.V5,
+            clean_start=True,
+            keepalive=KEEPALIVE_SECONDS,
+            timeout=5,
+            socket_options=[(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)],
+        )
+        client.pending_calls_threshold = 2 * PUBLISHED_AT_ONCE  # the client warns if there are more
+        return client
+
+    async def _carry(self, client: _Client) -> None:
+        self._client = client
+        self._size.connected(client.packet_bytes)
+        self._written = self._confirmed = 0
+        connection = client._client.socket()  # noqa: SLF001 - aiomqtt does not show it
+        if connection is not None:
+            keep_from_children(connection.fileno())
+            keep_buffer_short(connection)
+        self._counts["connections"] += 1
+        if self._started is not None and not self._started.done():
+            self._started.set_result(None)
+        self._deaf = False
+        self._greet(self._me)
+        for peer in self._peers:
+            self._greet(peer)
+            if self._sink is not None:
+                self._sink.peer_connected(peer)
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._write(client), name="mqtt write")
+                pings: Pings = Pings(lambda: group.create_task(self._ping(client, pings)), PING_SECONDS)
+                group.create_task(self._fail_when_silent(client, pings), name="mqtt pings")
+                async for message in client.messages:
+                    pings.heard = True
+                    for each in (message, *client.take_waiting()):
+                        self._arrived(each)
+        except* aiomqtt.MqttError as errors:
+            self._size.end_probe()
+            raise errors.exceptions[0] from None
+        finally:
+            self._client = None
+            self._counts["disconnections"] += 1
+            self._counts["frames_dropped"] += len(self._outbox)
+            self._outbox.clear()
+            self._repeats.clear()
+            self._joiners.clear()
+            self._bytes_waiting = 0
+            self._drained.set()
+            for peer in self._peers:
+                if self._sink is not None:
+                    self._sink.peer_disconnected(peer, "no connection to the broker")
+
+    async def _round_trip(self, client: _Client) -> None:
+        # The client has no call for MQTT's own ping. Every broker answers this request, and it changes nothing.
+        await client.unsubscribe(f"{self._root}/{self._me}/{self._me}", timeout=math.inf)
+
+    async def _ping(self, client: _Client, pings: Pings) -> None:
+        written = self._written
+        await self._round_trip(client)
+        pings.heard, self._confirmed = True, written
+        self._check_rules(client)
+
+    def _check_rules(self, client: _Client) -> None:
+        """Our last greeting to ourselves must have come by now. Greet again, since rules may change while we are connected."""
+        own = self._topic(self._me)
+        deaf = not client.delivered and own not in client.refused
+        if deaf and not self._deaf:
+            log.warning("%s, not even our own message", self._not_delivered)
+        self._deaf, client.delivered = deaf, False
+        client.refused &= {own, *map(self._topic, self._peers)}
+        for topic in sorted({own, *client.refused}):
+            client.greet(topic)
+
+    def _topic(self, peer: str) -> str:
+        return f"{self._root}/{self._me}/{peer}"
+
+    async def _fail_when_silent(self, client: _Client, pings: Pings) -> None:
+        clock = asyncio.get_running_loop().time
+        while True:
+            await pings.silence()
+            # On a slow link the ping waits behind what we have sent, and its answer behind what arrives.
+            end = clock() + seconds_for(min(self._written - self._confirmed, CHANNEL_WINDOW_BYTES))
+            to_come = 0
+            while not pings.heard:
+                if clock() >= end and client.bytes_to_come == to_come:
+                    raise aiomqtt.MqttError("no answer to a ping")
+                to_come = client.bytes_to_come
+                await pings.answered()
+
+    async def _write(self, client: aiomqtt.Client) -> None:
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            while self._outbox:
+                batch: list[tuple[str, bytes]] = []
+                large: list[tuple[str, bytes]] = []
+                most = self._size.most
+                while self._outbox and len(batch) < PUBLISHED_AT_ONCE:
+                    peer, frame = each = self._outbox.popleft()
+                    self._bytes_waiting -= len(frame)
+                    if len(frame) <= SMALL_BYTES <= most:
+                        batch.append(each)
+                        continue
+                    batch += ((self._me, probe) for probe in self._size.probe_for(peer, frame))
+                    batch += ((peer, piece) for piece in pieces(frame, most))
+                    if len(frame) > LARGE_BYTES:
+                        large.append(each)
+                # The client queues a ping behind all that it was given, so it gets about a megabyte at a time.
+                step = (
+                    min(PUBLISHED_AT_ONCE, MIB // max(len(data) for _, data in batch) or 1)
+                    if large
+                    else PUBLISHED_AT_ONCE
+                )
+                for start in range(0, len(batch), step):
+                    some = batch[start : start + step]
+                    if large:
+                        self._written += sum(len(data) for _, data in some)
+                    await self._publish(client, some)
+                for peer, frame in large:
+                    if peer in self._repeats:
+                        self._repeats[peer].written(frame)
+            self._drained.set()
+
+    async def _publish(self, client: aiomqtt.Client, batch: list[tuple[str, bytes]]) -> None:
+        # Each call waits for one turn of the event loop, so they run together. They keep the order in which they begin.
+        calls = [
+            asyncio.create_task(client.publish(self._topic(peer), data, qos=0, timeout=math.inf))
+            for peer, data in batch
+        ]
+        try:
+            await asyncio.gather(*calls)
+        except aiomqtt.MqttError:
+            for call in calls:  # on a broken connection the others would wait for ever
+                call.cancel()
+            raise
+
+    def _arrived(self, message: aiomqtt.Message) -> None:
+        payload, self._deaf = message.payload, False
+        if self._sink is None:
+            return
+        if len(payload) > FRAME_BYTES_MAX:
+            self._counts["refused"] += 1
+            return
+        # The source is the last but one level of the topic.
+        source = message.topic.value.split("/")[-2]
+        if source == self._me:
+            if self._size.came_back(payload):
+                self._repeats.clear()
+                for peer in self._peers:
+                    self._sink.peer_connected(peer)
+        elif payload[:4] == PIECE:
+            if source in self._peers and (frame := self._joiners[source].add(payload)) is not None:
+                self._counts["frames_received"] += 1
+                self._sink.frame_received(frame)
+        elif payload:
+            self._counts["frames_received"] += 1
+            self._sink.frame_received(payload)
+        elif NAME_PATTERN.fullmatch(source) is not None and source in self._peers:
+            now = asyncio.get_running_loop().time()
+            if now - self._greeted_at.get(source, -GREETING_SECONDS) >= GREETING_SECONDS:
+                self._greeted_at[source] = now
+                self._repeats.pop(source, None)
+                self._sink.peer_connected(source)
+
+    def _greet(self, peer: str) -> None:
+        assert self._client is not None, "greets only while it is connected"
+        self._client.greet(self._topic(peer))
+
+    def _put(self, peer: str, frame: bytes) -> None:
+        self._outbox.append((peer, frame))
+        self._bytes_waiting += len(frame)
+        self._drained.clear()
+        self._wake.set()
+
+    def _task_failed(self, error: BaseException) -> None:
+        log.error("the MQTT task failed", exc_info=error)
+
+
+def _refused(error: aiomqtt.MqttError) -> bool:
+    """Whether the broker refused us (codes from 128 on). Otherwise it did not answer."""
+    code = getattr(error, "rc", None)
+    value = getattr(code, "value", code)
+    if isinstance(error, _NotSubscribed):
+        return True
+    return isinstance(error, aiomqtt.MqttCodeError) and isinstance(value, int) and value >= 128

@@ -1,0 +1,97 @@
+"""Finds out how large a message an MQTT broker carries.
+
+Most brokers name their limit when a client connects. Others drop a larger message in silence, or end the connection. So when a
+frame is sent a second time, a probe of its size goes to the participant's own topic, and a tiny message behind it. If only
+the tiny one comes back, or the connection ends, the size is halved.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from time import monotonic
+from typing import Final
+
+from participant.runtime.network.transports.large_frames import WHOLE_BYTES_MAX
+from protocol.channels.frames import items_of
+from protocol.limits import KIB
+from protocol.system.slow_links import seconds_for
+
+log = logging.getLogger("cleancut.participant.mqtt")
+
+SMALL_BYTES: Final = KIB
+"""Every broker is taken to carry this."""
+_OVERHEAD_BYTES: Final = 256
+"""MQTT's header and the longest topic."""
+_END: Final = b"end"
+_PROBE_SECONDS: Final = 10.0
+_KEEP_SECONDS: Final = 600.0
+"""A lowered size holds this long. The probe may have been lost for another reason."""
+
+
+class PacketSize:
+    """The limit of one broker, over all connections to it."""
+
+    def __init__(self, broker: str) -> None:
+        self._broker = broker
+        self._named = self._lowered = WHOLE_BYTES_MAX
+        self._lowered_until = self._probe_until = -math.inf
+        self._probe = 0
+        self._unprobed = 0
+        """The largest frame that was repeated while another probe was under way."""
+        self._proved = SMALL_BYTES
+        self._newest: dict[str, tuple[int, ...]] = {}
+        self._warned = False
+
+    @property
+    def most(self) -> int:
+        """The largest payload to send now."""
+        return min(self._named, self._lowered) if monotonic() < self._lowered_until else self._named
+
+    def connected(self, packet_bytes: int | None) -> None:
+        """A connection begins, with the Maximum Packet Size that the broker has named."""
+        self._proved, self._named = SMALL_BYTES, WHOLE_BYTES_MAX
+        if packet_bytes:
+            self._named = min(WHOLE_BYTES_MAX, max(packet_bytes - _OVERHEAD_BYTES, packet_bytes // 2))
+
+    def probe_for(self, peer: str, frame: bytes) -> tuple[bytes, ...]:
+        """Payloads for the own topic, to be sent before this frame."""
+        size = min(len(frame), self.most)
+        if size <= self._proved or (items := items_of(frame)) is None:
+            return ()
+        if items > self._newest.get(peer, ()):
+            self._newest[peer] = items
+            return ()
+        if monotonic() < self._probe_until:
+            self._unprobed = max(self._unprobed, size)
+            return ()
+        # Otherwise each new connection would probe the same small frame, and be closed for a larger one behind it.
+        size = min(max(size, self._unprobed), self.most)
+        self._unprobed = 0
+        self._probe, self._probe_until = size, monotonic() + _PROBE_SECONDS + 2 * seconds_for(size)
+        return bytes(size), _END
+
+    def came_back(self, payload: bytes) -> bool:
+        """A payload has arrived on the own topic. Returns whether the size was lowered."""
+        self._proved = max(self._proved, len(payload))
+        return payload == _END and self.end_probe()
+
+    def end_probe(self) -> bool:
+        """The probe cannot come any more. Returns whether the size was lowered."""
+        lost = monotonic() < self._probe_until and self._probe > self._proved
+        self._probe_until = -math.inf
+        if lost:
+            self._lowered, self._lowered_until = max(SMALL_BYTES, self._probe // 2), monotonic() + _KEEP_SECONDS
+            log.log(
+                logging.INFO if self._warned else logging.WARNING,
+                "the MQTT broker %s drops messages of %d bytes, and does not name that limit; smaller pieces are sent. "
+                "In mosquitto, set max_packet_size in place of message_size_limit",
+                self._broker,
+                self._probe,
+            )
+            self._warned = True
+        return lost
+
+    def forget(self, peer: str) -> None:
+        """This peer has left."""
+        self._newest.pop(peer, None)

@@ -1,0 +1,291 @@
+"""One end of a WebSocket, as an asyncio protocol. `opening` makes it ready for messages."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import threading
+from collections import deque
+from typing import TYPE_CHECKING, Final, cast
+
+from participant.runtime.base.pings import Pings
+from participant.runtime.network.transports.websocket.framing import (
+    ABNORMAL,
+    BINARY,
+    CLOSE,
+    CONTINUATION,
+    FINAL,
+    NORMAL,
+    PING,
+    PONG,
+    ZERO_MASK,
+    Closed,
+    Parser,
+    encode,
+    read_close,
+)
+from protocol.limits import HTTP_HEAD_BYTES_MAX, KIB, MIB
+from protocol.system.slow_links import PIECE_BYTES_MIN, TELL_SECONDS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+CLOSE_SECONDS: Final = 1.0
+_FRAGMENT_BYTES: Final = 2 * MIB
+"""Masking this much holds the event loop for a few milliseconds."""
+
+
+class _Reading(threading.local):
+    """All sockets of a thread read into one buffer. Otherwise asyncio allocates this much for each read.
+
+    Each read is parsed to its end before the next one begins, and the parser copies what it keeps.
+    """
+
+    def __init__(self) -> None:
+        self.buffer = memoryview(bytearray(256 * KIB))
+
+
+_reading: Final = _Reading()
+
+
+class WebSocket(asyncio.BufferedProtocol):
+    """One connection. One task at a time may send, and one receive. Its owner ends it with `close` or `abort`.
+
+    Args:
+        client: Whether this end has dialed.
+        bytes_max: Limit of a message that arrives.
+        scramble: Whether a client draws a mask for each frame, which protects HTTP caches on the way. Otherwise its
+            mask is zero, which costs nothing at either end.
+    """
+
+    def __init__(self, *, client: bool, bytes_max: int, scramble: bool = True) -> None:
+        self.stream: asyncio.Transport | None = None
+        self.parser = Parser(masked=not client, bytes_max=bytes_max)
+        self.headers: dict[str, str] = {}
+        """Of the server's answer, by their names in lower case."""
+        self.heard = False
+        """Set whenever anything arrives. The owner may clear it."""
+        self._mask = ZERO_MASK if client else b""
+        self._scramble = client and scramble
+        self._clock = asyncio.get_running_loop().time
+        self._buffer = _reading.buffer
+        self._early: bytearray | None = bytearray()
+        """What has arrived before `begin`; None afterwards."""
+        self._inbox: deque[bytes] = deque()
+        self._deliver: Callable[[bytes], None] = self._keep
+        self._pings: Pings | None = None
+        self._owed_pong: bytes | None = None
+        self._tell_at = 0.0
+        self._end: Closed | None = None
+        self._reads = True
+        self._news = asyncio.Event()
+        self._lost = asyncio.Event()
+        self._room = asyncio.Event()
+        self._room.set()
+
+    # --- for `opening`
+
+    async def http_head(self) -> str:
+        """Wait for the head of the other end's HTTP request or response."""
+        early = self._early
+        assert early is not None, "the head comes first"
+        while (end := early.find(b"\r\n\r\n", 0, HTTP_HEAD_BYTES_MAX)) < 0:
+            if len(early) >= HTTP_HEAD_BYTES_MAX or (early and not early[:1].isalpha()):
+                raise ConnectionError("the other end does not speak HTTP, or its headers are too long")
+            if self._end is not None:
+                raise ConnectionResetError("disconnected without an answer")
+            await self._wait()
+        head = early[:end].decode("latin-1")
+        del early[: end + 4]
+        return head
+
+    def write_http(self, *lines: str) -> None:
+        """Send the head of a request or response."""
+        if self._end is None and self.stream is not None:
+            self.stream.write("\r\n".join([*lines, "", ""]).encode())
+
+    def begin(self) -> None:
+        """All that follows the HTTP head is frames."""
+        early, self._early = self._early, None
+        self._parse(bytes(early or b""))
+
+    # --- for the owner
+
+    async def receive_bytes(self) -> bytes:
+        """The next message.
+
+        Raises:
+            Closed: The connection has ended, and all its messages are taken.
+        """
+        while not self._inbox:
+            if self._end is not None:
+                raise Closed(self._end.code, self._end.reason)
+            await self._wait()
+        return self._inbox.popleft()
+
+    async def deliver_to(self, receiver: Callable[[bytes], None]) -> Closed:
+        """Call `receiver` with each message as it is read, without waking a task. Returns how the connection ended."""
+        while self._inbox:
+            receiver(self._inbox.popleft())
+        self._deliver = receiver
+        try:
+            while self._end is None:
+                await self._wait()
+            return self._end
+        finally:
+            self._deliver = self._keep
+
+    def write(self, payload: bytes, first: int = FINAL | BINARY) -> None:
+        """Send a message, however full the buffer is.
+
+        Raises:
+            Closed: The connection has ended.
+        """
+        stream, end = self.stream, self._end
+        if end is not None:
+            raise Closed(end.code, end.reason)
+        if stream is None or stream.is_closing():
+            raise Closed(ABNORMAL, "")
+        stream.write(encode(first, payload, os.urandom(4) if self._scramble else self._mask))
+
+    async def send_bytes(self, data: bytes) -> None:
+        """As `write`, but waits while the buffer is full."""
+        at, opcode = 0, BINARY
+        while len(data) - at > _FRAGMENT_BYTES:
+            self.write(data[at : at + _FRAGMENT_BYTES], opcode)
+            at, opcode = at + _FRAGMENT_BYTES, CONTINUATION
+            await asyncio.sleep(0)
+            await self._room.wait()
+        self.write(data[at:], FINAL | opcode)
+        await self._room.wait()
+
+    def pings(self, seconds: float) -> Pings:
+        """Pings for this connection. Each byte counts as an answer, since a pong may wait behind a large message."""
+        self._pings = Pings(lambda: self._control(PING, b""), seconds)
+        return self._pings
+
+    async def close(self, code: int = NORMAL, reason: str = "") -> None:
+        """End in order. The other end has `CLOSE_SECONDS` to read what is left and to answer."""
+        if self._early is None:
+            self._say_close(code, reason)
+        elif self.stream is not None:
+            self.stream.close()
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(CLOSE_SECONDS):
+                    await self._lost.wait()
+        finally:
+            self.abort()
+
+    def abort(self) -> None:
+        """End at once."""
+        self._ended(ABNORMAL, "")
+        self._reads = False
+        if self.stream is not None and not self._lost.is_set():
+            self.stream.abort()
+
+    # --- for asyncio
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.stream = cast("asyncio.Transport", transport)
+        if self._end is not None:
+            self.stream.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._ended(ABNORMAL, str(exc or ""))
+        self._lost.set()
+
+    def eof_received(self) -> None:
+        """The end must not wait for `connection_lost`, which comes only when the send buffer is empty."""
+        self._ended(ABNORMAL, "")
+
+    def pause_writing(self) -> None:
+        if self._end is None:
+            self._room.clear()
+
+    def resume_writing(self) -> None:
+        self._room.set()
+        if self._owed_pong is not None:
+            self._pong(self._owed_pong)
+
+    def get_buffer(self, _hint: int, /) -> memoryview:
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        data = self._buffer[:nbytes]
+        self.heard = True
+        if self._pings is not None:
+            self._pings.heard = True
+        if (self._inbox or self._early) and self._end is None and self.stream is not None:
+            self.stream.pause_reading()  # until the owner has taken what came before
+        if self._early is not None:
+            self._early += data
+            self._news.set()
+            return
+        self._parse(data)
+        if nbytes >= PIECE_BYTES_MIN and not self._mask and (now := self._clock()) >= self._tell_at:
+            # The client's ping may wait behind this data (`protocol.system.slow_links`).
+            self._tell_at = now + TELL_SECONDS
+            self._pong(self._owed_pong or b"")
+
+    # --- inside
+
+    def _parse(self, data: bytes | memoryview) -> None:
+        if not self._reads:
+            return
+        try:
+            for opcode, payload in self.parser.feed(data):
+                if opcode == BINARY:
+                    if self._end is None:
+                        self._deliver(payload)
+                elif opcode == PING:
+                    self._pong(payload)
+                elif opcode == CLOSE:
+                    self._close_arrived(payload)
+                    return
+        except Closed as error:
+            self._reads = False
+            self._say_close(error.code, error.reason)
+
+    def _close_arrived(self, payload: bytes) -> None:
+        code, reason = read_close(payload)
+        self._reads = False
+        self._control(CLOSE, NORMAL.to_bytes(2))
+        self._ended(code, reason if reason.isprintable() else repr(reason))
+        if self.stream is not None:
+            self.stream.close()
+
+    def _keep(self, message: bytes) -> None:
+        self._inbox.append(message)
+        self._news.set()
+
+    async def _wait(self) -> None:
+        self._news.clear()
+        self._read_on()
+        await self._news.wait()
+
+    def _read_on(self) -> None:
+        if self.stream is not None and not self.stream.is_closing():
+            self.stream.resume_reading()
+
+    def _pong(self, payload: bytes) -> None:
+        """While the other end does not read, only its newest ping is answered. So pongs cannot pile up."""
+        self._owed_pong = None if self._room.is_set() else payload
+        if self._owed_pong is None:
+            self._control(PONG, payload)
+
+    def _control(self, opcode: int, payload: bytes) -> None:
+        with contextlib.suppress(Closed):  # whoever receives learns of the end
+            self.write(payload, FINAL | opcode)
+
+    def _say_close(self, code: int, reason: str) -> None:
+        self._control(CLOSE, code.to_bytes(2) + reason.encode())
+        self._ended(code, reason)
+        self._read_on()
+
+    def _ended(self, code: int, reason: str) -> None:
+        if self._end is None:
+            self._end = Closed(code, reason)
+            self._news.set()
+            self._room.set()

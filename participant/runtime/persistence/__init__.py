@@ -1,0 +1,1 @@
+"""Durable storage: the local folder, PostgreSQL, effect ledgers and epoch files."""

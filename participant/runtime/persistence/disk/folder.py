@@ -1,0 +1,313 @@
+"""A participant's folder, and who owns it.
+
+A participant that was declared dead may only be frozen, and the next process may run on the same disk. The
+newer process is the one with the higher (incarnation, session). It takes the folder over *before* it reads the logs. A
+process that writes checks *after* each sync that the folder is still its own, and only then tells others. So the next
+process sees a record, or it was never acknowledged (I22, I24).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import threading
+from functools import partial
+from typing import TYPE_CHECKING, Final, Protocol
+
+import msgspec
+
+from participant.logs.parts import Life
+from participant.logs.segment import CorruptLog
+from participant.runtime.persistence.disk.belonging import FOLDER_WAY_OUT
+from protocol.data_format import DATA_FORMAT, too_new
+from protocol.errors import ConfigError, FencedError, StoreError
+from protocol.system.disk_space import DiskSpace
+from protocol.system.files import FolderFiles, make_folder, write_durably
+from protocol.system.folder import LOG_NAME
+from protocol.system.fsync import sync
+from protocol.system.reading import read_large, read_small
+from protocol.system.temp_files import remove_old
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from participant.runtime.persistence.disk.belonging import Belonging
+
+__all__ = ["OWNER_NAME", "Elsewhere", "Life", "LocalFolder", "Owner", "elsewhere_of", "refuse_later", "store_error"]
+
+OWNER_NAME: Final = "owner.json"
+ASIDE_MAX: Final = 3
+"""So many of the newest copies of the log stay that were set aside for one of its parts."""
+
+
+class Owner(Protocol):
+    """Knows who owns the local folder."""
+
+    def take_over(self, life: Life) -> None:
+        """Become the owner, or raise `FencedError`."""
+        ...
+
+    def check(self) -> None:
+        """Raise `FencedError` if somebody else has taken the folder over."""
+        ...
+
+
+class Owned(msgspec.Struct, frozen=True):
+    """The owner's file."""
+
+    life: Life
+    format: int = DATA_FORMAT
+    cluster: str = ""
+    """The identity of the cluster to which the folder belongs; "": it does not say."""
+
+    def encode(self) -> bytes:
+        """Its content. Format 1 has only the two numbers."""
+        if self.format == 1:
+            return json.dumps(self.life._asdict()).encode()
+        # Earlier versions expect a number there, and refuse the folder with this text.
+        refusal = {"incarnation": "a later version of Cleancut has written this folder: go on with that one"}
+        return json.dumps(refusal | msgspec.structs.asdict(self)).encode()
+
+
+class Elsewhere(msgspec.Struct, frozen=True):
+    """Stands in the owner's file of a folder whose log is in a database. So writing it fences the last owner."""
+
+    sentence: str = msgspec.field(name="incarnation")
+    """Earlier versions expect a number here, and refuse the folder with this text."""
+    log: str
+    move: str
+    """Names the move that has copied the log; "": it has never been here."""
+    life: Life
+    """The last owner."""
+    whole: bool
+
+    @classmethod
+    def of(cls, log: str, *, move: str = "", life: Life = Life(0, 0), whole: bool = True) -> Elsewhere:  # noqa: B008 - a tuple
+        """The note for the log at this place."""
+        way_out = (
+            "start the participant with log=, and give commands no --local" if whole else "finish `cleancut log move`"
+        )
+        return cls(f"its log {'is in' if whole else 'is on its way to'} {log}: {way_out}", log, move, life, whole)
+
+
+def elsewhere_of(path: Path) -> Elsewhere | None:
+    """Where the log of a participant's folder is; None: the folder names no other place."""
+    try:
+        return msgspec.json.decode(read_small(path / OWNER_NAME), type=Elsewhere)
+    except (OSError, ValueError, RecursionError, msgspec.MsgspecError):
+        return None
+
+
+def refuse_later(path: Path) -> None:
+    """Raise `ConfigError` if a later version of Cleancut has written a participant's folder."""
+    try:
+        found = int(json.loads(read_small(path / OWNER_NAME))["format"])
+    except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError):
+        return
+    if found > DATA_FORMAT:
+        raise ConfigError("local", too_new(path, found))
+
+
+class LocalFolder:
+    """``<local>/<participant>/``: the log of one participant, and the file that says who owns it.
+
+    Args:
+        root: The configured folder for local files. The participants of a computer may share it.
+        participant: A checked id. Each legal id is a legal file name.
+
+    Raises:
+        StoreError: The folder cannot be made.
+    """
+
+    in_database = False
+    """The log and the files beside it are in PostgreSQL, and the next process may not find `path`."""
+    belonging: Belonging | None = None
+    """Of the process; None: it gives the folder to no cluster."""
+
+    def __init__(self, root: Path, participant: str) -> None:
+        self.path = root / participant
+        self._owner_path = self.path / OWNER_NAME
+        self._owner_text = str(self._owner_path)
+        """For the look after each sync, which a caller waits for."""
+        self.space = DiskSpace()
+        self._owner: int | None = None
+        self._inode = 0
+        """Of the open file `_owner`."""
+        self._life: Life | None = None
+        self._taking = threading.Lock()
+        """Needed because several parts take the folder over, each in a thread of its own."""
+        try:
+            make_folder(self.path, self.space)
+            remove_old([*self.path.glob(".tmp-*"), *self.path.glob("*/.tmp-*")])
+        except OSError as error:
+            raise store_error("open", str(self.path), error) from error
+
+    def files(self, log: str, *, wait: bool = True) -> FolderFiles:
+        """A log's own folder. Without `wait`, writes to a full disk fail.
+
+        Raises:
+            StoreError: The folder cannot be made.
+        """
+        try:
+            return FolderFiles.made(self.path / log, self.space if wait else None)
+        except OSError as error:
+            raise store_error("open", str(self.path / log), error) from error
+
+    def get(self, name: str) -> bytes | None:
+        """Read a file beside the logs; None: there is no such file.
+
+        Raises:
+            StoreError: The system's error.
+        """
+        try:
+            return read_large(self.path / name)
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            raise store_error("get", str(self.path / name), error) from error
+
+    def has(self, name: str) -> bool:
+        """Whether there is such a file beside the logs."""
+        return (self.path / name).exists()
+
+    def replace(self, name: str, data: bytes) -> None:
+        """Write a file beside the logs, durably. It replaces one of this name.
+
+        Raises:
+            StoreError: The system's error.
+        """
+        try:
+            write_durably(self.path / name, data, self.space, shared=True)
+        except OSError as error:
+            raise store_error("put", str(self.path / name), error) from error
+
+    def set_aside(self, part: str, *, without: str, of: str = LOG_NAME) -> None:
+        """Keep the log as it is now for people to look at, because a part of it is given up. Then delete a file, durably.
+
+        The copy is made of hard links. Where the file system has none, or no room, there is no copy.
+
+        Raises:
+            StoreError: The system's error.
+        """
+        import shutil
+
+        prefix = f"{part}.damaged-"
+        endings = (each.name.removeprefix(prefix) for each in self.path.glob(f"{prefix}*"))
+        numbers = sorted(int(each) for each in endings if each.isdecimal())
+        aside = self.path / f"{prefix}{max(numbers, default=0) + 1}"
+        for number in numbers[: 1 - ASIDE_MAX]:
+            shutil.rmtree(self.path / f"{prefix}{number}", ignore_errors=True)  # the next time tries again
+        with contextlib.suppress(OSError):
+            shutil.copytree(self.path / of, aside, copy_function=os.link)
+        try:
+            (self.path / without).unlink(missing_ok=True)
+            sync(self.path)
+        except OSError as error:
+            raise store_error("delete", str(self.path / without), error) from error
+
+    def highest(self) -> Life | None:
+        """The newest process that has owned the folder; None: there was none. Raises as `owned`."""
+        found = self.owned()
+        return None if found is None else found.life
+
+    def owned(self) -> Owned | None:
+        """The owner's file; None: there is none.
+
+        Raises:
+            ConfigError: A later version has written it.
+            CorruptLog: It cannot be read.
+            StoreError: The system's error, or the log is in a database.
+        """
+        refuse_later(self.path)
+        path = self._owner_path
+        try:
+            found = json.loads(read_small(path))
+            if "format" not in found:
+                return Owned(Life(int(found["incarnation"]), int(found["session"])), format=1)
+            return msgspec.convert(found, Owned)
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            raise store_error("get", str(path), error) from error
+        except (ValueError, KeyError, TypeError, OverflowError, RecursionError, msgspec.MsgspecError) as error:
+            if (note := elsewhere_of(self.path)) is not None:
+                raise StoreError("open", str(self.path), note.sentence) from None
+            raise CorruptLog(str(path), 0, f"not what it must be: {error}") from None
+
+    def take_over(self, life: Life) -> None:
+        """Become the owner of the folder, durably. The same process may call this again.
+
+        Raises:
+            ConfigError: It is another cluster's.
+            FencedError: A newer process owns the folder.
+            StoreError: The system's error.
+        """
+        with self._taking:
+            # Each attempt looks for a newer owner first.
+            self.space.anew(self.path, partial(self._take_over, life))
+
+    def _take_over(self, life: Life) -> None:
+        # After two rollbacks in a row, a slow log may still be at the first when another has come to the second.
+        if self._life is not None and life <= self._life:
+            self._check()
+            return
+        found = self.owned() or Owned(life)
+        new = Owned(life, found.format, found.cluster)
+        if self.belonging is not None and (ours := self.belonging.owner):
+            self.belonging.demand({found.cluster} - {""}, "local", self.path, FOLDER_WAY_OUT, told=ours)
+            new = Owned(life, DATA_FORMAT, ours)
+        if life < found.life:
+            raise self._fenced(life, found.life)
+        data = new.encode()
+        try:
+            write_durably(self._owner_path, data, shared=True)
+            self._close_owner()
+            # Keep this file open. As long as it is, no other file gets its inode number.
+            self._owner = os.open(self._owner_path, os.O_RDONLY | os.O_CLOEXEC)
+            self._inode = os.fstat(self._owner).st_ino
+        except OSError as error:
+            raise store_error("put", str(self._owner_path), error) from error
+        self._life = life
+
+    def check(self) -> None:
+        """See `Owner.check`. It takes a microsecond, or waits while this process itself takes the folder over."""
+        # While this process takes the folder over, it would look like somebody else's.
+        with self._taking:
+            self._check()
+
+    def _check(self) -> None:
+        assert self._owner is not None, "taken over before"
+        assert self._life is not None, "taken over before"
+        try:
+            now = os.stat(self._owner_text).st_ino
+        except OSError as error:
+            raise store_error("get", self._owner_text, error) from error
+        if now != self._inode:
+            raise self._fenced(self._life, self.highest())
+
+    def close(self) -> None:
+        """Close the owner's file. The folder stays ours until somebody else takes it over."""
+        with self._taking:  # a log's thread may be taking the folder over still
+            self._close_owner()
+            self._life = None
+
+    def _close_owner(self) -> None:
+        owner, self._owner = self._owner, None
+        if owner is not None:
+            os.close(owner)
+
+    def _fenced(self, life: Life, highest: Life | None) -> FencedError:
+        other = (
+            "somebody else" if highest is None else f"session {highest.session} of incarnation {highest.incarnation}"
+        )
+        return FencedError(
+            f"{self.path} belongs to {other} now; session {life.session} of incarnation {life.incarnation} must stop"
+        )
+
+
+def store_error(operation: str, path: str, error: OSError, *, definite: bool = True) -> StoreError:
+    """Make a `StoreError` of the system's error, with errno and path."""
+    name = None if error.errno is None else errno.errorcode.get(error.errno)
+    return StoreError(operation, path, error.strerror or str(error), errno_name=name, definite=definite)

@@ -1,0 +1,155 @@
+"""The base of a participant's log of turns: the state to which a replay applies the log. It is a small file beside the log.
+
+There are three kinds of base: fresh agents (`fresh`), a restore order that was carried out (`order`), and the
+participant's own part of a committed epoch (`snapshot`). The base, the log after its `position` and the store are
+enough to restore the participant.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from participant.logs.segment import CorruptLog
+from participant.machine.events import Positions
+from protocol.control.messages import Restore
+from protocol.shards import NO_SHARDS, Shards
+from protocol.system.uptime import Clocks
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from participant.agents.hosting.host import AgentHost
+    from participant.logs.inputs import TokenPair
+    from participant.logs.turns.shards import ReplayedShards
+    from participant.machine.events import Delivery
+    from participant.machine.peers import ResumedStreams
+    from participant.runtime.persistence.disk.folder import LocalFolder
+
+BASE_NAME: Final = "turns.json"
+TURNS_FORMAT: Final = 2
+"""In format 1, turns do not name their state version."""
+
+
+class Outline(NamedTuple):
+    """What makes a program the member that it is. Another one cannot go on from its log."""
+
+    declared: tuple[str, ...]
+    hosts: tuple[str, ...]
+    targets: tuple[str, ...] | None
+
+
+class TurnBase(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The state to which the log's records from `position` + 1 on apply."""
+
+    cluster: str
+    """The cluster's name."""
+    participant: str
+    incarnation: int
+    session: int
+    """The session that wrote the log last."""
+    line: int
+    """The line of that session (`protocol.channels.resumption`)."""
+    position: int
+    at: int
+    """Wall clock in nanoseconds when the agents had this state."""
+    uptime: int = 0
+    """Uptime of the computer at that moment (`protocol.system.uptime`); 0: unknown."""
+    boot: str = ""
+    agents: tuple[str, ...]
+    fresh: int = 0
+    """For fresh agents: the number from which the ids of their first messages are derived."""
+    fresh_of: dict[str, int] = {}
+    """Agents that have another such number."""
+    identity: str = ""
+    """The cluster's identity, from which these ids are derived, too. "": the cluster has only a name."""
+    was: dict[str, str] = {}
+    """For fresh agents that were renamed: agent -> the name with which it began for the first time."""
+    order: Restore | None = None
+    input_from: int = 0
+    """Position in the input log after which input enters for these agents. Older input had entered, or belongs to an
+    earlier membership."""
+    epoch: int = 0
+    snapshot: str = ""
+    """Digest of this participant's local snapshot of `epoch`; "": no epoch was committed in this incarnation."""
+    repeated: Positions | None = None
+    """Those at the cut of `epoch`, if the snapshot was written for an earlier one."""
+    lines: dict[str, int] = {}
+    """Peer -> its line at that position."""
+    ledgers: tuple[str, ...] = ()
+    """Effect ledgers that this participant has had since then (`participant.effects.reach`), without the one in the
+    local snapshot. There are several if a ledger was lost and the log of turns was not."""
+    resumed: str = ""
+    """`protocol.members.Member.resumed` at that position."""
+    closed: Shards = NO_SHARDS
+    """`ShardsRecord.closed` at that position."""
+    left: bool = False
+    """The participant has handed its agents over, so the log is not replayed."""
+    format: int = 1
+    """Of the first records after `position`."""
+    outline: Outline | None = None
+    """Of the program that wrote the log last; None: an earlier release did."""
+
+    @property
+    def clocks(self) -> Clocks:
+        """The computer's clocks at that moment."""
+        return Clocks(self.at, self.uptime, self.boot)
+
+
+_decode = msgspec.json.Decoder(TurnBase).decode
+
+
+class Recovered(NamedTuple):
+    """The result of a replayed log."""
+
+    base: TurnBase
+    streams: dict[str, ResumedStreams]
+    unrouted: tuple[Delivery, ...]
+    turns: int
+    input_position: int
+    """Position in the input log up to which everything has entered."""
+    input_tokens: Sequence[TokenPair]
+    """Outside input with tokens that the agents have received."""
+    stepped: frozenset[tuple[int, bytes]]
+    """See `Replayed.stepped`."""
+    agents: tuple[str, ...]
+    """The named agents of the base, and those that were resumed here since; sorted."""
+    hosts: list[AgentHost]
+    """Of these, and of the agents on demand."""
+    shards: ReplayedShards
+    resumed: str
+    """See `protocol.members.Member.resumed`."""
+
+
+def read_base(folder: LocalFolder) -> TurnBase | None:
+    """Read the base; None: there is none. Blocks.
+
+    Raises:
+        CorruptLog: The file cannot be decoded.
+        StoreError: The system's error.
+    """
+    data = folder.get(BASE_NAME)
+    return None if data is None else decode_base(data, str(folder.path / BASE_NAME))
+
+
+def decode_base(data: bytes, path: str) -> TurnBase:
+    """The base in the bytes of its file. Raises `CorruptLog`."""
+    text, _, check = data.rpartition(b"\n")
+    try:
+        if hashlib.sha256(text).hexdigest().encode() != check:
+            raise CorruptLog(path, 0, "its checksum is another one")
+        return _decode(text)
+    except msgspec.MsgspecError as error:
+        raise CorruptLog(path, 0, str(error)) from None
+
+
+def write_base(folder: LocalFolder, base: TurnBase) -> None:
+    """Replace the base durably. Blocks.
+
+    Raises:
+        StoreError: The system's error.
+    """
+    text = msgspec.json.encode(base)
+    folder.replace(BASE_NAME, text + b"\n" + hashlib.sha256(text).hexdigest().encode())

@@ -1,0 +1,652 @@
+"""Loads agents from an epoch. Threads read the epoch's objects, and the event loop loads a few agents at a time.
+
+Each object is checked against the digest that names it, from the manifest down to each chunk. The manifest's digest
+comes with the order, from the ledger. No message is delivered before everything is loaded. If something cannot be
+loaded, the restore fails and names it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import cache, partial
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar, cast
+
+import msgspec
+
+from participant.agents.hosting.placeholder import NO_STATE
+from participant.agents.persistence.forgetting import forgotten_host
+from participant.agents.persistence.shard_notes import RENEWED, ShardNotes
+from participant.agents.restoration import Restoration
+from participant.effects.reach import NONE, unnamed
+from participant.logs.inputs import digests_as_sent
+from participant.runtime.base.backoff import Backoff
+from participant.runtime.base.python_gc import collector_off
+from participant.runtime.base.scratch import ScratchFile
+from participant.runtime.base.threads import in_thread
+from participant.runtime.persistence.epochs.sources import SourceReader, Sources, joined, read_tokens
+from participant.snapshots.file_writer import NewScratch
+from participant.snapshots.filed import Filed
+from participant.snapshots.loading import read_agent, split_envelopes
+from participant.snapshots.sleepers import is_forgotten, load_stored, samples, waking, was_quiet, with_ledgers
+from participant.snapshots.takeover import StateHash, renamed_bytes
+from participant.state.encoding.serializers import allow_own_pickle
+from protocol.control.messages import Restore
+from protocol.epochs.contents import decode_envelope
+from protocol.epochs.documents import loaded_refs
+from protocol.epochs.journal import renamed_calls
+from protocol.epochs.packs import ChunkReader
+from protocol.errors import ObjectCorrupt, ObjectMissing, RecoveryError, StoreError
+from protocol.ids import ClusterName
+from protocol.limits import KIB, RESTORE_RETRY_NS, SLEEPERS_CHECK_NS
+from protocol.restore.ancestry import identity_of
+from protocol.restore.damage import epoch_without, find_damage
+from protocol.restore.renames import renamed_envelope
+from protocol.shards import NO_SHARDS, Shards
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+
+    from participant.agents.hosting.host import AgentHost
+    from participant.logs.inputs import InputDigests, TokenPair
+    from participant.machine.events import Delivery
+    from participant.runtime.base.clock import Clock
+    from participant.snapshots.loading import SavedAgent
+    from participant.state.encoding.serializers import PickleAllowed
+    from protocol.control.messages import Resume
+    from protocol.epochs.journal import OpenQuestion
+    from protocol.epochs.manifest import AgentSnapshot, ChunkRef, LocalSnapshot
+    from protocol.ids import ParticipantId
+    from protocol.keys import ClusterKeys
+    from protocol.ports import ObjectStore
+
+log = logging.getLogger("cleancut.participant")
+
+T = TypeVar("T")
+
+BATCH_AGENTS: Final = 32
+"""A thread reads so many agents at once, before the event loop loads them."""
+BATCH_BYTES: Final = 512 * KIB
+"""Limit for the bytes of such a batch, which has at least one agent. Small batches are still in the processor's cache
+when they are decoded. That saves an eighth of the work, compared with batches of 8 MiB. Two batches are in memory at
+once."""
+
+Batch: TypeAlias = "list[tuple[str, AgentSnapshot]]"
+"""Agents' parts of an epoch, each with the participant that hosted the agent."""
+
+
+class Loaded(NamedTuple):
+    """The result of a restore that succeeded."""
+
+    hosts: list[AgentHost]
+    state: str
+    """Digest of everything that was loaded."""
+    unrouted: tuple[Delivery, ...]
+    input_position: int | None
+    """Position in this participant's input log up to which the epoch holds the input; None: the epoch does not have
+    this participant."""
+    input_tokens: Sequence[TokenPair]
+    """Outside input with tokens that the agents here have received, and other agents of their former hosts."""
+    notes: ShardNotes
+    asleep: dict[str, AgentSnapshot]
+    """Agents on demand that stay in the store. Their timers count in this driver's time."""
+    filed: Filed
+    """More of them."""
+    carried_samples: Sequence[AgentHost] = ()
+    """Throwaway copies of the sleeping agents that were tried, and that will be carried when they wake."""
+
+
+class Own(NamedTuple):
+    """A participant's own part of an epoch. Messages in flight are not included, since the log of turns has them."""
+
+    snapshot: LocalSnapshot
+    unrouted: tuple[Delivery, ...]
+    input_tokens: list[TokenPair]
+    hosts: list[AgentHost]
+    notes: ShardNotes
+    asleep: dict[str, AgentSnapshot]
+    filed: Filed
+
+
+class EpochLoader:
+    """Loads one restore order after the other."""
+
+    def __init__(
+        self,
+        *,
+        store: ObjectStore,
+        keys: ClusterKeys,
+        cluster: ClusterName,
+        participant: ParticipantId,
+        allow_cloudpickle: bool,
+        clock: Clock,
+        host_of: Callable[[str], AgentHost],
+        fresh: Callable[[AgentHost, int], None],
+        make: Callable[..., AgentHost] | None = None,
+        sleeps: bool = False,
+        new_scratch: NewScratch = ScratchFile,
+        covers: Callable[[str], bool] = lambda _: True,
+        digests: InputDigests = digests_as_sent,
+        run: Callable[[Callable[[], Any]], Awaitable[Any]] = in_thread,
+        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+        begin: Callable[[Coroutine[Any, Any, Any]], asyncio.Future[Any]] | None = asyncio.ensure_future,
+    ) -> None:
+        """Set up.
+
+        Args:
+            store: The cluster's store.
+            keys: Verify the manifest's signature before anything is unpickled.
+            cluster: The cluster's name.
+            participant: This participant.
+            allow_cloudpickle: The participant's setting.
+            clock: The participant's clock.
+            host_of: Returns the host of an agent that is placed here, and makes it if there is none. Raises
+                `RecoveryError` if the agent's kind is not known here.
+            fresh: Lets an agent begin from its start. Called with its host, and the time now.
+            make: See `Program.make`; None: no shards are placed here.
+            sleeps: Agents on demand that have nothing to do are not loaded.
+            new_scratch: Where copies of sleeper files go.
+            covers: Whether the effect ledger at hand knows all steps of the one with this name.
+            digests: Computes the digests by which repeated outside input is recognised.
+            run: Runs blocking work on the store, in a thread.
+            sleep: Waits for so many seconds.
+            begin: Starts work that goes on in the background; None: everything is done one after the other.
+        """
+        self._store = store
+        self._sources = SourceReader(
+            store=store,
+            keys=keys,
+            participant=participant,
+            allow_cloudpickle=allow_cloudpickle,
+            sleeps=sleeps,
+            new_scratch=new_scratch,
+            digests=digests,
+        )
+        self._cluster = cluster
+        self._participant = participant
+        self._allow_cloudpickle = allow_cloudpickle
+        self._clock = clock
+        self._host_of = host_of
+        self._fresh = fresh
+        self._make = make
+        self._sleeps = sleeps
+        self._covers = covers
+        self._run = run
+        self._sleep = sleep
+        self._begin = begin
+        self.migrates = True
+        """See `AgentHost.load`. False while a log of turns is replayed."""
+        self.state_bytes = 0
+        """Of the local snapshots that agents came from last."""
+        self.damaged: list[str] = []
+        """Sleeping agents of the last restore whose state cannot be read."""
+
+    async def load(self, order: Restore) -> Loaded:
+        """Load the agents that are placed here from the order's epoch.
+
+        Raises:
+            ObjectCorrupt: An object is damaged or missing.
+            RecoveryError: The code here does not fit the state.
+            StoreError: The store does not answer.
+        """
+        with collector_off():
+            return await self._load(order, await self._retried(lambda: self._sources.of_restore(order)))
+
+    async def load_suspended(self, order: Resume) -> Loaded:
+        """Load suspended agents. Raises as `load`."""
+        if not order.part.snapshot:
+            return self._undeclared(order)
+        with collector_off():
+            return await self._load(_as_restore(order), await self._retried(lambda: self._sources.of_suspended(order)))
+
+    def load_suspended_now(self, order: Resume, ledger: str) -> Loaded:
+        """As `load_suspended`, for the thread that replays a log of turns. The agents then ran with this effect ledger. Blocks."""
+        if not order.part.snapshot:
+            return self._undeclared(order)
+        sources, reader, restore = self._sources.of_suspended(order), ChunkReader(self._store), _as_restore(order)
+        hosts = {agent: self._host_of(agent) for agent in order.agents}
+        asleep, filed = self._sleepers(sources, restore)
+        if ledger and not self._covers(ledger):
+            filed.add_ledger(ledger, order.shards)
+            asleep = {agent: with_ledgers(each, (ledger,)) for agent, each in asleep.items()}
+        batches = list(_batches(sources, asleep))
+        for number, batch in enumerate(batches):
+            for (source, snapshot), saved in zip(batch, _read_batch(batches, number, reader), strict=True):
+                hosts[snapshot.id] = hosts.get(snapshot.id) or self._on_demand(snapshot)
+                self._load_one(hosts[snapshot.id], source, snapshot, saved, sources, restore)
+                if ledger and not self._covers(ledger):
+                    hosts[snapshot.id].has_done((ledger,))
+        notes = self._notes(sources)
+        self._note(notes, ledger or NONE, order.shards)
+        return Loaded(list(hosts.values()), "", tuple(sources.unrouted), None, sources.tokens, notes, asleep, filed)
+
+    async def _load(self, order: Restore, sources: Sources) -> Loaded:
+        state = StateHash()
+        self.state_bytes = sum(each.state_bytes for each in sources.snapshots.values())
+        renames = sources.renames
+        hosts = {
+            agent: self._host_of(renames.get(agent, agent))
+            for agents in sources.plan.agents.values()
+            for agent in agents
+        }
+        # A fresh agent may have a name that another agent had in the epoch, before that one was renamed.
+        fresh = [self._host_of(agent) for agent in sources.plan.fresh]
+        reader = ChunkReader(self._store)
+        asleep, filed = self._sleepers(sources, order)
+        if sources.manifest is not None:
+            named = [row.snapshot for row in sources.manifest.members if row.participant in sources.plan.shards]
+            await self._check_sleepers(asleep, filed, named, order)
+        carried_samples = await self._try_samples(asleep, filed, reader, sources.allowed)
+        batches = list(_batches(sources, asleep))
+        ahead: asyncio.Future[list[SavedAgent]] | None = None
+        try:
+            for number, batch in enumerate(batches):
+                saved = await (ahead or self._retried(partial(_read_batch, batches, number, reader)))
+                ahead = None
+                if self._begin is not None and number + 1 < len(batches):
+                    # A thread reads the next batch while the event loop loads this one.
+                    ahead = self._begin(self._retried(partial(_read_batch, batches, number + 1, reader)))
+                    ahead.add_done_callback(_retrieve)
+                for (source, snapshot), part in zip(batch, saved, strict=True):
+                    hosts[snapshot.id] = hosts.get(snapshot.id) or self._on_demand(snapshot)
+                    self._load_one(hosts[snapshot.id], source, snapshot, part, sources, order)
+                    state.agent(snapshot, sources.flying.get(snapshot.id, ()))
+                    await self._sleep(0)
+        finally:
+            if ahead is not None:
+                ahead.cancel()
+        for host in fresh:
+            # The epoch may be older than the agent, and the agent may have been renamed since. It does the same work
+            # again, so it needs the positions of its first name.
+            host.descend(order.ancestry.first_name(host.id))
+            self._note_stays(host, order)
+            self._fresh(host, self._clock.now())
+            state.fresh(host.id)
+        ordered = sorted((*hosts.values(), *fresh), key=lambda host: host.id)
+        mine = sources.snapshots.get(self._participant)
+        position = None if mine is None else mine.input_position or 0
+        return Loaded(
+            ordered,
+            state.digest(),
+            tuple(sources.unrouted),
+            position,
+            sources.tokens,
+            self._notes(sources),
+            asleep,
+            filed,
+            carried_samples,
+        )
+
+    def _sleepers(self, sources: Sources, order: Restore) -> tuple[dict[str, AgentSnapshot], Filed]:
+        """See `Loaded.asleep` and `Loaded.filed`. They get the effect ledgers that `_load_one` would give them."""
+        found: dict[str, AgentSnapshot] = {}
+        filed = Filed()
+        for source, shards in sources.plan.shards.items():
+            cut = self._clock.now() - order.elapsed_ns - sources.older.get(source, 0)
+            found |= self._quiet(sources.snapshots[source], sources.filed[source], shards, cut, sources.need_ledger)
+            filed.extend(sources.filed[source])
+        for agent in sources.flying:
+            found.pop(agent, None)
+        for stay in sources.stays:
+            if stay.shards and not self._covers(name := unnamed(stay.host, 0)):
+                found |= {agent: with_ledgers(each, (name,)) for agent, each in found.items() if agent in stay.shards}
+                filed.add_ledger(name, stay.shards)
+        return found, filed
+
+    def _quiet(
+        self, part: LocalSnapshot, filed: Filed, shards: Shards, cut: int, need_ledger: Iterable[str] | None = None
+    ) -> dict[str, AgentSnapshot]:
+        """The agents of these shards that stay asleep. `cut` is the instant of the cut in this driver's time.
+
+        The records in `filed` change as theirs do.
+        """
+        at_hand = part.ledger or unnamed(part.participant, part.session)
+        covered, needing = self._covers(at_hand), None if need_ledger is None else frozenset(need_ledger)
+        filed.restored(cut - (part.clock or 0), self._covers)
+        if not covered and needing is None:
+            filed.add_ledger(at_hand, shards)
+        found: dict[str, AgentSnapshot] = {}
+        for each in part.agents if self._sleeps else ():
+            if each.id in shards and was_quiet(each):
+                record = msgspec.structs.replace(
+                    each,
+                    timers_at=cut - part.timers_age(each) if each.timers_count or each.waits else None,
+                    ledgers=each.ledgers and tuple(name for name in each.ledgers if not self._covers(name)),
+                )
+                unheard = not covered and (needing is None or each.id in needing)
+                found[each.id] = with_ledgers(record, (at_hand,)) if unheard else record
+        return found
+
+    async def _check_sleepers(
+        self, asleep: Mapping[str, AgentSnapshot], filed: Filed, named: list[str], order: Restore | None
+    ) -> None:
+        """Refuse an epoch with damage in sleeping agents, if a recent one is free of it."""
+        self.damaged = []
+        if not asleep and not filed:
+            return
+        end = cache(lambda: self._clock.now() + SLEEPERS_CHECK_NS)  # it counts from when the first packs are read
+        damage = await self._retried(
+            lambda: find_damage(
+                self._store,
+                asleep.values(),
+                named,
+                lambda: self._clock.now() < end(),
+                filed=filed.records(),
+                filed_packs=filed.packs(),
+            )
+        )
+        if damage.agents:
+            epoch, ancestry = (None, None) if order is None else (order.epoch, order.ancestry)
+            if older := await self._retried(lambda: epoch_without(self._store, damage, epoch, ancestry)):
+                raise damage.error(older)
+            log.error(
+                "%s. No recent epoch is free of that, so the other agents go on: see `cleancut store check`", damage
+            )
+            self.damaged = sorted(damage.agents)
+
+    async def _try_samples(
+        self, asleep: Mapping[str, AgentSnapshot], filed: Filed, reader: ChunkReader, allowed: PickleAllowed | None
+    ) -> list[AgentHost]:
+        """Refuse code that does not fit now, and not when the agents wake. Returns `Loaded.carried_samples`."""
+        carried = []
+        for record in samples(chain(filed.samples(), asleep.values())):
+            try:
+                (saved,) = await self._retried(partial(_read_batch, [[("", record)]], 0, reader))
+            except (ObjectCorrupt, ObjectMissing):
+                self.damaged.append(record.id)
+                continue
+            host = waking(self._on_demand(record), record)
+            load_stored(host, saved, allowed)
+            host.tell_of_schedules()
+            if host.carried is not None:
+                carried.append(host)
+        return carried
+
+    def waker(self) -> Callable[[AgentHost], None]:
+        """See `ReplayedShards.load`."""
+        read = partial(joined, ChunkReader(self._store))
+        allowed = allow_own_pickle() if self._allow_cloudpickle else None
+        return lambda host: load_stored(
+            host, read_agent(cast("AgentSnapshot", host.stored), read), allowed, migrate=False
+        )
+
+    def _undeclared(self, order: Resume) -> Loaded:
+        hosts = [self._host_of(agent) for agent in order.agents]
+        for host in hosts:
+            # `fresh` is for agents that may have begun before. These have not, so no step of theirs is in doubt.
+            self._fresh(host, self._clock.now())
+            host.unheard = {}
+            host.mailbox.clear()
+            host.start_fresh(identity_of(order.ancestry, self._cluster))
+        return Loaded(hosts, "", (), None, (), ShardNotes(), {}, Filed())
+
+    def _on_demand(self, snapshot: AgentSnapshot) -> AgentHost:
+        assert self._make is not None, "shards are placed on those who host their kind"
+        host = self._make(snapshot.id, new=snapshot.state_version == NO_STATE)
+        return forgotten_host(host.id, host.registry, host.state.clock) if is_forgotten(snapshot) else host
+
+    def _notes(self, sources: Sources) -> ShardNotes:
+        """The notes of the shards that are loaded. They get the effect ledgers that an agent in their place would get."""
+        notes = ShardNotes()
+        for source, shards in sources.plan.shards.items():
+            self._carry_notes(notes, sources.snapshots[source], shards, sources.need_ledger)
+        self._note(notes, unnamed(self._participant, 0), sources.plan.fresh_shards)
+        for stay in sources.stays:
+            self._note(notes, unnamed(stay.host, 0), stay.shards)
+        return notes
+
+    def _carry_notes(
+        self, notes: ShardNotes, part: LocalSnapshot, shards: Shards, need_ledger: Iterable[str] | None = None
+    ) -> None:
+        for note, about in (part.shard_notes or {}).items():
+            self._note(notes, note, about & shards)
+        if need_ledger is not None:
+            # A rollback has undone the beginning of these agents, and they have not begun again.
+            shards &= Shards.around({*need_ledger}.difference(agent.id for agent in part.agents))
+        self._note(notes, part.ledger or unnamed(part.participant, part.session), shards)
+
+    def _note(self, notes: ShardNotes, note: str, shards: Shards) -> None:
+        if shards and (note == RENEWED or not self._covers(note)):
+            notes.add(note, shards)
+
+    async def load_own(self, named: str, *, clock: int | None = None, elapsed_ns: int) -> Own:
+        """Load the agents here from a local snapshot of this participant, as they were at the cut.
+
+        Args:
+            named: Digest of the local snapshot.
+            clock: `LocalSnapshot.clock` at the cut, if the snapshot was written for an earlier one.
+            elapsed_ns: Time since the cut.
+
+        Raises:
+            ObjectCorrupt: An object is damaged.
+            ObjectMissing: An object is missing.
+            RecoveryError: The code here does not fit the state.
+            StoreError: The store does not answer.
+        """
+        cut = self._clock.now() - elapsed_ns
+        with collector_off():
+            own = await self._retried(lambda: self._read_own(self._sources.snapshot(named)))
+        if clock is not None:
+            own = own._replace(snapshot=msgspec.structs.replace(own.snapshot, clock=clock))
+        allowed = allow_own_pickle() if self._allow_cloudpickle else None
+        reader = ChunkReader(self._store)
+        shards = own.snapshot.shards or NO_SHARDS
+        self._carry_notes(own.notes, own.snapshot, shards)
+        with collector_off():
+            own.asleep.update(self._quiet(own.snapshot, own.filed, shards, cut))
+        await self._check_sleepers(own.asleep, own.filed, [named], None)
+        await self._try_samples(own.asleep, own.filed, reader, allowed)
+        agents = [(str(self._participant), agent) for agent in own.snapshot.agents if agent.id not in own.asleep]
+        batches = [agents[start : start + BATCH_AGENTS] for start in range(0, len(agents), BATCH_AGENTS)]
+        for number, batch in enumerate(batches):
+            saved = await self._retried(partial(_read_batch, batches, number, reader))
+            for (_, snapshot), part in zip(batch, saved, strict=True):
+                host = self._on_demand(snapshot) if snapshot.id in shards else self._host_of(snapshot.id)
+                own.hosts.append(host)
+                host.descend(snapshot.was or snapshot.id)
+                self._note_ledgers(host, own.snapshot, snapshot)
+                age = elapsed_ns + own.snapshot.timers_age(snapshot)
+                host.load(
+                    part.fields,
+                    state_version=snapshot.state_version,
+                    mailbox=part.mailbox,
+                    timers=[(left - age, data) for left, data in part.timers],
+                    outputs=part.outputs,
+                    journal=part.journal,
+                    questions=[_aged(question, age) for question in part.questions],
+                    unsure=True,
+                    letters=part.letters,
+                    replies=part.replies,
+                    files=snapshot.files,
+                    past=snapshot.past,
+                    stop_cause=snapshot.stop_cause,
+                    dead=snapshot.dead,
+                    now=self._clock.now(),
+                    allowed=allowed,
+                    migrate=self.migrates,
+                )
+            await self._sleep(0)
+        return own
+
+    def _read_own(self, snapshot: LocalSnapshot) -> Own:
+        snapshot, filed = self._sources.with_sleepers(snapshot, snapshot.shards or NO_SHARDS)
+        reader = ChunkReader(self._store)
+        name = f"unrouted messages of {self._participant}"
+        reader.expect((*snapshot.unrouted, *(snapshot.input_tokens or ())))
+        held = split_envelopes(joined(reader, snapshot.unrouted), name)
+        tokens = read_tokens(snapshot, reader)
+        return Own(
+            snapshot, tuple((decode_envelope(data, name), data) for data in held), tokens, [], ShardNotes(), {}, filed
+        )
+
+    def _load_one(
+        self,
+        host: AgentHost,
+        source: str,
+        snapshot: AgentSnapshot,
+        saved: SavedAgent,
+        sources: Sources,
+        order: Restore,
+    ) -> None:
+        flying = sources.flying.get(snapshot.id, [])
+        renames = sources.renames
+        mailbox, letters = saved.mailbox, saved.letters
+        elapsed_ns = order.elapsed_ns + sources.older.get(source, 0) + sources.snapshots[source].timers_age(snapshot)
+        timers = [(left - elapsed_ns, data) for left, data in saved.timers]
+        if renames:
+            where = f"messages of {snapshot.id}"
+            mailbox = [renamed_bytes(data, renames, where) for data in mailbox]
+            timers = [(left, renamed_bytes(data, renames, where)) for left, data in timers]
+            letters = [
+                msgspec.structs.replace(
+                    each, message=renamed_envelope(each.message, renames), steps=renamed_calls(each.steps, renames)
+                )
+                for each in letters
+            ]
+        host.descend(snapshot.was or snapshot.id)
+        part = sources.snapshots[source]
+        if sources.need_ledger is not None and snapshot.id not in sources.need_ledger:
+            part = msgspec.structs.replace(part, ledger=NONE)
+        self._note_ledgers(host, part, snapshot)
+        if host.on_demand:
+            stays = (unnamed(stay.host, 0) for stay in sources.stays if host.id in stay.shards)
+            host.has_done(name for name in stays if not self._covers(name))
+        self._note_stays(host, order)
+        host.load(
+            saved.fields,
+            state_version=snapshot.state_version,
+            mailbox=mailbox,
+            timers=timers,
+            outputs=saved.outputs,
+            journal=renamed_calls(saved.journal, renames),
+            questions=[_aged(question, elapsed_ns) for question in saved.questions],
+            unsure=True,
+            letters=letters,
+            replies=saved.replies,
+            files=snapshot.files,
+            past=snapshot.past,
+            stop_cause=snapshot.stop_cause,
+            dead=snapshot.dead,
+            now=self._clock.now(),
+            allowed=sources.allowed,
+            migrate=self.migrates,
+        )
+        what = Restoration(
+            epoch=order.epoch,
+            incarnation=order.incarnation,
+            host=sources.snapshots[source].participant,
+            session=sources.session,
+            running=snapshot.running,
+            waiting=snapshot.mailbox_count,
+            in_flight=len(flying),
+            timers=sum(left > 0 for left, _ in timers),
+            overdue=sum(left <= 0 for left, _ in timers),
+            was=snapshot.id if host.id != snapshot.id else "",
+        )
+        host.come_back(identity_of(order.ancestry, self._cluster), what, flying)
+
+    def _note_ledgers(self, host: AgentHost, part: LocalSnapshot, snapshot: AgentSnapshot) -> None:
+        """Note effect ledgers that may know of steps of this agent, and that cannot be asked here."""
+        at_hand = part.ledger or unnamed(part.participant, part.session)
+        host.has_done(name for name in (*snapshot.ledgers, at_hand) if not self._covers(name))
+
+    def _note_stays(self, host: AgentHost, order: Restore) -> None:
+        """Note also the effect ledgers of hosts that the agent has had and no epoch names."""
+        names = (unnamed(participant, 0) for participant, agents in order.elsewhere.items() if host.id in agents)
+        host.has_done(name for name in names if not self._covers(name))
+
+    # --- in threads ---------------------------------------------------------------------------------------------------
+
+    async def _retried(self, work: Callable[[], T]) -> T:
+        """Run work in a thread. While the store does not answer, try again."""
+        backoff = Backoff(first=0.05, most=1.0)
+        give_up = self._clock.now() + RESTORE_RETRY_NS
+        while True:
+            try:
+                return cast("T", await self._run(work))
+            except (ObjectCorrupt, ObjectMissing):
+                raise
+            except StoreError:
+                if self._clock.now() >= give_up:
+                    raise
+                await self._sleep(backoff.next())
+
+
+def _as_restore(order: Resume) -> Restore:
+    """To resume agents is to restore them from their last epoch, without any other agent."""
+    return Restore(
+        term=order.term,
+        session=order.session,
+        incarnation=order.incarnation,
+        epoch=order.part.epoch,
+        manifest="",
+        newest_epoch=order.part.epoch,
+        elapsed_ns=order.elapsed_ns,
+        version=0,
+        members=(),
+        ancestry=order.ancestry,
+    )
+
+
+def _aged(question: OpenQuestion, elapsed_ns: int) -> OpenQuestion:
+    """Subtract the time since the cut from a question's time limit. It runs on while the participant is down, as timers do."""
+    if question.left_ns < 0:
+        return question
+    return msgspec.structs.replace(question, left_ns=max(0, question.left_ns - elapsed_ns))
+
+
+def failure_kind(error: Exception) -> str:
+    """The kind of `RestoreFailed` for an error."""
+    if isinstance(error, ObjectCorrupt | ObjectMissing):
+        return "corrupt"
+    return "store" if isinstance(error, StoreError) else "unfit"
+
+
+def _retrieve(ahead: asyncio.Future[Any]) -> None:
+    """Mark the error as seen. If loading has failed before, nobody waits for this result."""
+    if not ahead.cancelled():
+        ahead.exception()
+
+
+def _with_shards(sources: Sources, asleep: Mapping[str, AgentSnapshot]) -> dict[str, tuple[str, ...]]:
+    """`Plan.agents`, with the agents of the plan's shards that are awake."""
+    found = dict(sources.plan.agents)
+    for source, shards in sources.plan.shards.items():
+        on_demand = (
+            agent.id for agent in sources.snapshots[source].agents if agent.id not in asleep and agent.id in shards
+        )
+        found[source] = (*found.get(source, ()), *on_demand)
+    return found
+
+
+def _batches(sources: Sources, asleep: Mapping[str, AgentSnapshot]) -> Iterator[Batch]:
+    batch: Batch = []
+    size = 0
+    for source, agents in _with_shards(sources, asleep).items():
+        if not agents:
+            continue
+        known: Mapping[str, AgentSnapshot] = {agent.id: agent for agent in sources.snapshots[source].agents}
+        for agent in agents:
+            snapshot = known.get(agent)
+            if snapshot is None:
+                raise RecoveryError(
+                    f"the local snapshot of {source} does not hold agent {agent}, which its manifest names"
+                )
+            batch.append((source, snapshot))
+            size += sum(ref.bytes for field in snapshot.fields for segment in field.segments for ref in segment)
+            if len(batch) == BATCH_AGENTS or size >= BATCH_BYTES:
+                yield batch
+                batch, size = [], 0
+    if batch:
+        yield batch
+
+
+def _read_batch(batches: Sequence[Batch], number: int, reader: ChunkReader) -> list[SavedAgent]:
+    """Read one batch of agents. Runs in a thread."""
+
+    def refs(start: int, end: int) -> Iterator[ChunkRef]:
+        return (ref for each in range(start, end) for _, snapshot in batches[each] for ref in loaded_refs(snapshot))
+
+    reader.expect(refs(number, number + 1), refs(number + 1, len(batches)))
+    return [read_agent(snapshot, partial(joined, reader)) for _, snapshot in batches[number]]

@@ -1,0 +1,294 @@
+"""Finds what a restore or an arrival takes from the store: local snapshots, messages in flight and tokens of input.
+
+It blocks, and touches no agent. `participant.runtime.persistence.epochs.loader` runs it in a thread, and then loads the agents.
+"""
+
+from __future__ import annotations
+
+from itertools import chain
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+
+from participant.logs.inputs import NO_DIGEST, HadInputs, came_with_token, message_digest
+from participant.snapshots.file_writer import NewScratch
+from participant.snapshots.filed import Filed
+from participant.snapshots.loading import split_envelopes
+from participant.snapshots.sleepers import is_forgotten
+from participant.snapshots.takeover import Placed, Plan, goes_on_here, in_flight, plan, renamed_delivery
+from participant.state.encoding.serializers import allow_pickle, refuse_foreign_pickles
+from protocol.control.messages import Restore
+from protocol.epochs.contents import decode_envelope, decode_tokens
+from protocol.epochs.digests import manifest_key
+from protocol.epochs.documents import decode_manifest
+from protocol.epochs.packs import ChunkReader
+from protocol.epochs.sleeper_files import is_tombstone
+from protocol.epochs.stored import StoredEpoch, read_snapshot, with_members
+from protocol.epochs.suspension import kept_with
+from protocol.errors import ObjectCorrupt, RecoveryError
+from protocol.ids import Epoch
+from protocol.limits import CONTENT_BYTES_MAX, MANIFEST_BYTES_MAX
+from protocol.shards import NO_SHARDS, Shards
+from protocol.system.failpoints import fp_store
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+    from participant.logs.inputs import InputDigests, TokenPair
+    from participant.machine.events import Delivery
+    from participant.state.encoding.serializers import PickleAllowed
+    from protocol.control.messages import Resume
+    from protocol.epochs.manifest import ChunkRef, LocalSnapshot, Manifest, ManifestMember
+    from protocol.epochs.suspension import SuspendedPart
+    from protocol.ids import ParticipantId
+    from protocol.keys import ClusterKeys
+    from protocol.ports import ObjectStore
+    from protocol.shards import Stay
+
+
+class Sources(NamedTuple):
+    """The objects that a restore needs, read and checked."""
+
+    plan: Plan
+    manifest: Manifest | None
+    snapshots: dict[str, LocalSnapshot]
+    filed: dict[str, Filed]
+    """The agents of the plan's shards that are not among the `agents` of these."""
+    flying: dict[str, list[Delivery]]
+    unrouted: list[Delivery]
+    allowed: PickleAllowed | None
+    tokens: list[TokenPair]
+    renames: Mapping[str, str]
+    older: Mapping[str, int]
+    """Snapshots of suspended agents -> ns by which they are older than the epoch."""
+    session: int = 0
+    """See `Restoration.session`."""
+    need_ledger: tuple[str, ...] | None = None
+    """See `SuspendedPart.need_ledger`. After a rollback all do, since they may have run on with that ledger."""
+    stays: tuple[Stay, ...] = ()
+    """See `Restore.stays`; without the hosts whose effect ledgers the epoch names."""
+
+
+def _targets(part: LocalSnapshot, reader: ChunkReader) -> Iterator[str]:
+    """The agents on demand to which messages were in flight."""
+    everybody = Placed(frozenset(), part.shards or NO_SHARDS)
+    for channel in part.incoming:
+        name = f"channel {channel.source}->{part.participant}"
+        deliveries, _ = in_flight(channel, joined(reader, channel.chunks), name, here=everybody, theirs=everybody)
+        yield from (message.target for message, _ in deliveries)
+
+
+def _placement_for(me: str, stored: StoredEpoch, order: Restore) -> Manifest:
+    """The manifest with the agents of those rows that concern this participant. Mostly that is its own row alone."""
+    renames, members = dict(order.renames), {member.id: member for member in order.members}
+    sought = set(members[me].agents if me in members else ())
+    likely = {str(name): member.agents for name, member in members.items()}
+    concerned = [name for name, row in stored.rows.items() if name == me or name not in members or row.shards]
+    for row in stored.placements(concerned, likely):
+        sought.difference_update(renames.get(agent, agent) for agent in row.agents)
+    if sought:
+        stored.placements(stored.rows, likely)
+    return msgspec.structs.replace(stored.outline, members=tuple(stored.rows.values()))
+
+
+def _host_by_shard(order: Restore, agent: str) -> str:
+    return next((member.id for member in order.members if agent in member.shards), "")
+
+
+def _released(
+    snapshot: LocalSnapshot, reader: ChunkReader, before: ManifestMember, after: SuspendedPart | None
+) -> list[Delivery]:
+    """The unrouted messages that are sent on when a snapshot counted for the agents `before`, and `after` stay suspended."""
+    name = f"unrouted messages of {snapshot.participant}"
+    held = ((decode_envelope(data, name), data) for data in split_envelopes(joined(reader, snapshot.unrouted), name))
+    waited = kept_with(snapshot, before.agents, before.shards or NO_SHARDS)
+    waits = kept_with(snapshot, None) if after is None else kept_with(snapshot, after.agents, after.shards)
+    return [delivery for delivery in held if waited(delivery[0]) and not waits(delivery[0])]
+
+
+def _shared_refs(snapshots: Iterable[LocalSnapshot]) -> Iterator[ChunkRef]:
+    """The chunks that belong to no agent."""
+    for each in snapshots:
+        yield from each.input_tokens or ()
+        yield from each.unrouted
+        yield from (ref for channel in each.incoming for ref in channel.chunks)
+
+
+def read_tokens(snapshot: LocalSnapshot, reader: ChunkReader) -> list[TokenPair]:
+    """The inputs that the snapshot's agents have had."""
+    found: list[TokenPair] = []
+    for ref in snapshot.input_tokens or ():
+        found += decode_tokens(joined(reader, (ref,)), f"input tokens of {snapshot.participant}")
+    return found
+
+
+def joined(reader: ChunkReader, refs: Iterable[ChunkRef]) -> bytes:
+    """The bytes of these chunks."""
+    return reader.join(refs, size_max=CONTENT_BYTES_MAX)
+
+
+class SourceReader:
+    """Its arguments are those of the `EpochLoader` that has it."""
+
+    def __init__(
+        self,
+        *,
+        store: ObjectStore,
+        keys: ClusterKeys,
+        participant: ParticipantId,
+        allow_cloudpickle: bool,
+        sleeps: bool,
+        new_scratch: NewScratch,
+        digests: InputDigests,
+    ) -> None:
+        self._store = store
+        self._keys = keys
+        self._participant = participant
+        self._allow_cloudpickle = allow_cloudpickle
+        self._sleeps = sleeps
+        self._new_scratch = new_scratch
+        self._digests = digests
+
+    def with_sleepers(
+        self, part: LocalSnapshot, shards: Shards, needed: Iterable[str] = ()
+    ) -> tuple[LocalSnapshot, Filed]:
+        """Copy the sleeper files for these shards. The agents that are `needed` move from there into the snapshot's `agents`."""
+        if not part.sleepers:
+            return part, Filed()
+        filed = Filed.copy_of(part.sleepers, shards, self._store, self._new_scratch)
+        for agent in part.agents:
+            filed.lift(agent.id)
+        more = [*filter(None, map(filed.lift, needed))] if self._sleeps else [*filed.records()]
+        agents = (*(agent for agent in part.agents if not is_tombstone(agent)), *more)
+        return msgspec.structs.replace(part, agents=agents), filed if self._sleeps else Filed()
+
+    def of_restore(self, order: Restore) -> Sources:
+        """What this participant takes from the order's epoch."""
+        stored, manifest, allowed = None, None, None
+        if order.epoch:
+            key = manifest_key(Epoch(order.epoch))
+            fp_store("restore.before_read", key)
+            data = self._store.get(key, size_max=MANIFEST_BYTES_MAX)
+            stored = StoredEpoch(self._store, decode_manifest(data, expected=order.manifest, name=key), sleepers=False)
+            manifest = _placement_for(self._participant, stored, order)
+            if self._allow_cloudpickle:
+                allowed = allow_pickle(data, self._keys, allow_cloudpickle=True)
+        renames = dict(order.renames)
+        wanted = plan(self._participant, order.members, manifest, renames)
+        rows = {} if manifest is None else {member.participant: member for member in manifest.members}
+        snapshots = {} if stored is None else stored.snapshots(wanted.sources())
+        stay = {part.snapshot: part for part in order.suspended}
+        older = {
+            name: order.ages.get(row.left.epoch, max(0, manifest.started_at - row.left.started_at))
+            for name, row in rows.items()
+            if row.left and manifest is not None
+        }
+        placed = {agent: str(member.id) for member in order.members for agent in member.agents}
+        own = next((member.shards for member in order.members if member.id == self._participant), NO_SHARDS)
+        beginning: list[Delivery] = []
+        flying: dict[str, list[Delivery]] = {}
+        unrouted: list[Delivery] = []
+        tokens: list[TokenPair] = []
+        reader = ChunkReader(self._store).expect(_shared_refs(snapshots.values()))
+        filed: dict[str, Filed] = {}
+        for source, found in snapshots.items():
+            here = Placed(frozenset(wanted.agents.get(source, ())), wanted.shards.get(source, NO_SHARDS))
+            # A sleeping turn may have called an agent that is renamed.
+            turns = (each.agent for each in stored.sleeping(source)) if stored is not None and renames else ()
+            snapshot, filed[source] = self.with_sleepers(
+                found, here.shards, chain(own.named, _targets(found, reader), turns)
+            )
+            if renames:
+                awake = tuple(msgspec.structs.replace(each, waits=None) for each in snapshot.agents)
+                snapshot = msgspec.structs.replace(snapshot, agents=awake)
+            snapshots[source] = snapshot
+            read = read_tokens(snapshot, reader)
+            tokens += read
+            had = HadInputs(read, self._digests)
+            heir = source in wanted.inherits
+            theirs = Placed(frozenset(agent.id for agent in snapshot.agents), snapshot.shards or NO_SHARDS)
+            self._refuse_foreign_pickles(source, snapshot, filed[source], here)
+            forgotten = {agent.id for agent in snapshot.agents if is_forgotten(agent)}
+            for agent in own.named:
+                if agent in here.shards and agent in theirs.agents:
+                    raise RecoveryError(f"epoch {order.epoch} holds {agent} as an agent on demand: do not declare it")
+            released = _released(snapshot, reader, rows[source], stay.get(rows[source].snapshot))
+            senders: dict[str, str] = {
+                agent: placed.get(renames.get(agent, agent)) or _host_by_shard(order, agent)
+                for agent in {message.source for message, _ in released}
+                if agent in theirs
+            }
+            unrouted += goes_on_here(released, self._participant, senders, heir=heir)
+            # What was in flight beside released shards belongs to the agents that stayed, and has arrived since.
+            for channel in () if rows[source].left else snapshot.incoming:
+                name = f"channel {channel.source}->{source}"
+                items = joined(reader, channel.chunks)
+                mine, others = in_flight(channel, items, name, here=here, theirs=theirs)
+                for delivery in mine:
+                    message = delivery[0]
+                    if message.target not in theirs.agents or message.target in forgotten:
+                        beginning.append(delivery)  # the router begins its agent
+                        continue
+                    if came_with_token(message.source, message.id):
+                        # Its former host would have dropped it, too: the input had come there by another way before the
+                        # cut.
+                        if not had.add(message):
+                            continue
+                        tokens.append((message.id, message_digest(message, self._digests)))
+                    flying.setdefault(message.target, []).append(delivery)
+                if heir:
+                    unrouted += others
+        unrouted[:0] = beginning
+        if renames:
+            # A repeated input may name the agent by its new name, and still be the same. So the old digests are left out.
+            tokens = [(message, NO_DIGEST) for message, _ in tokens]
+            flying = {agent: [renamed_delivery(each, renames) for each in held] for agent, held in flying.items()}
+            unrouted = [renamed_delivery(each, renames) for each in unrouted]
+        stays = tuple(
+            msgspec.structs.replace(each, shards=(each.shards & own) - wanted.shards.get(each.host, NO_SHARDS))
+            for each in order.stays
+        )
+        return Sources(
+            wanted, manifest, snapshots, filed, flying, unrouted, allowed, tokens, renames, older, stays=stays
+        )
+
+    def of_suspended(self, order: Resume) -> Sources:
+        """What it takes from the last local snapshot of a participant that has left."""
+        part, allowed = order.part, None
+        if self._allow_cloudpickle:
+            key = manifest_key(Epoch(part.epoch))
+            data = self._store.get(key, size_max=MANIFEST_BYTES_MAX)
+            allowed = allow_pickle(data, self._keys, allow_cloudpickle=True)
+            members = with_members(self._store, decode_manifest(data, name=key)).members
+            if all(member.snapshot != part.snapshot for member in members):
+                raise ObjectCorrupt("get", key, f"it does not name the last local snapshot of {part.participant}")
+        snapshot, filed = self.with_sleepers(self.snapshot(part.snapshot), order.shards, part.need_ledger or ())
+        reader = ChunkReader(self._store)
+        reader.expect((*snapshot.unrouted, *(snapshot.input_tokens or ())))
+        rest, here = part.without(order.agents, order.shards), Placed(frozenset(order.agents), order.shards)
+        self._refuse_foreign_pickles(part.participant, snapshot, filed, here)
+        return Sources(
+            plan=Plan(
+                {part.participant: order.agents}, (), (), {part.participant: order.shards} if order.shards else {}
+            ),
+            manifest=None,
+            snapshots={part.participant: snapshot},
+            filed={part.participant: filed},
+            flying={},
+            unrouted=_released(snapshot, reader, part.row(), rest),
+            allowed=allowed,
+            tokens=read_tokens(snapshot, reader),
+            renames={},
+            older={},
+            need_ledger=part.need_ledger,
+            session=order.session,
+        )
+
+    def _refuse_foreign_pickles(self, writer: str, snapshot: LocalSnapshot, filed: Filed, here: Placed) -> None:
+        """Also for those that sleep on: the next snapshot of this participant would pass them off as its own."""
+        taken = (each for each in snapshot.agents if each.id in here)
+        refuse_foreign_pickles(self._keys, writer, chain(taken, filed.records()))
+
+    def snapshot(self, named: str) -> LocalSnapshot:
+        """A local snapshot, without the agents in its sleeper files."""
+        return read_snapshot(self._store, named, sleepers=False)

@@ -1,0 +1,320 @@
+"""The older entries of a participant's effect ledger, in a SQLite file beside its log. A start reads none of them.
+
+An entry that the log has counts in place of its row. Every method blocks. Lookups take microseconds and are made on the event loop.
+All other methods have a connection of their own, and run in any thread.
+
+Methods raise `ObjectCorrupt` for damage, and `Unreachable` if the disk fails: then nothing has changed, and they may be called again.
+"""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+import zlib
+from contextlib import closing, contextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from blake3 import blake3
+
+from participant.agents.replay.history import rests
+from participant.effects.entries import Entry, Kind, State
+from participant.effects.ledger import Lasts
+from protocol.errors import ObjectCorrupt, Unreachable
+from protocol.system.fsync import sync
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
+    from pathlib import Path
+
+    from participant.effects.undone import Wanted
+
+_ROWS_AT_ONCE: Final = 500
+"""In one statement. A thread waits for the interpreter after each statement."""
+_CHANGED_AT_ONCE: Final = 20_000
+_WAY_OUT: Final = (
+    "put the participant's folder back from a backup, or start with an empty one: steps are then resolved or in doubt"
+)
+
+_LOOSE: Final = "(closed_after < 0 OR moved)"
+_UNSPENT: Final = "(closed_after < 0 OR NOT spent)"
+_BY_EPOCH: Final = "lasts IN (0, 1, 2) AND closed_after"
+_AMONG: Final = "IN (SELECT value FROM json_each(?))"
+_NEIGHBOURS: Final = """
+SELECT * FROM (SELECT token, token_crc FROM entries WHERE token >= ? ORDER BY token ASC LIMIT 1) UNION ALL
+SELECT * FROM (SELECT token, token_crc FROM entries WHERE token < ? ORDER BY token DESC LIMIT 1)
+"""
+_SCHEMA: Final = f"""
+PRAGMA auto_vacuum = FULL;
+PRAGMA journal_mode = WAL;
+BEGIN IMMEDIATE;
+CREATE TABLE IF NOT EXISTS totals AS SELECT 0 AS generation, 0 AS entries;
+CREATE TABLE IF NOT EXISTS entries (
+    token, token_crc, closed_after, closed_in, lasts, is_step, moved, spent, claimed_at, agent, maker, message, call, crc, data
+);
+CREATE UNIQUE INDEX IF NOT EXISTS by_token ON entries (token, token_crc);
+CREATE INDEX IF NOT EXISTS by_epoch ON entries (lasts, closed_after, closed_in, is_step);
+CREATE INDEX IF NOT EXISTS by_time ON entries (claimed_at, maker);
+CREATE INDEX IF NOT EXISTS by_agent ON entries (agent) WHERE {_UNSPENT};
+CREATE INDEX IF NOT EXISTS by_message ON entries (message) WHERE {_LOOSE};
+CREATE INDEX IF NOT EXISTS by_call ON entries (call) WHERE closed_after < 0;
+CREATE TABLE IF NOT EXISTS aliases (token, alias, PRIMARY KEY (token, alias)) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS by_alias ON aliases (alias);
+CREATE TRIGGER IF NOT EXISTS gone AFTER DELETE ON entries WHEN old.moved BEGIN DELETE FROM aliases WHERE token = old.token; END;
+COMMIT;
+"""
+"""``maker``, ``message``, ``call`` and ``alias`` are hashes. Aliases are the tokens and messages of an entry's other places."""
+# ruff: noqa: S608 - statements are made of constants
+
+_decode: Final = msgspec.msgpack.Decoder(Entry).decode
+
+
+class Archive:
+    """One file.
+
+    Args:
+        path: The file.
+        generation: The log knows of so many calls of `add`. A file that has seen fewer is refused.
+        check: Raises unless the folder is still ours. None: the file is only read.
+    """
+
+    def __init__(self, path: Path, generation: int, check: Callable[[], None] | None = None) -> None:
+        self._path = path
+        self._check = check
+        if generation and not path.exists():
+            raise self._damaged("it is missing")
+        with self._errors():
+            if not generation and check is not None:
+                path.touch(0o600)
+                with closing(self._connect()) as database:
+                    database.executescript(_SCHEMA)
+                sync(path.parent)
+            self._lookups = self._connect()
+            try:
+                self.generation, self.count = self._totals(generation)
+            except BaseException:
+                self.close()
+                raise
+
+    def close(self) -> None:
+        """Let go of the file."""
+        self._lookups.close()
+
+    # --- lookups ------------------------------------------------------------------------------------------------------
+
+    def get(self, token: str) -> Entry | None:
+        """The entry with this token."""
+        # A damaged token would look like a step that was never done. So both neighbours of its position must be whole.
+        try:
+            found = dict(self._lookups.execute(_NEIGHBOURS, (token, token)))
+        except sqlite3.DatabaseError as error:
+            raise self._failure(error) from error
+        for each, crc in found.items():
+            if not isinstance(each, bytes) or zlib.crc32(each) != crc:
+                raise self._damaged("a token has changed")
+        if token.encode() not in found:
+            return None
+        entries = list(self._select(self._lookups, "token = ?", token))
+        if entries and entries[0].token != token:
+            raise self._damaged("a token names another entry")
+        return entries[0] if entries else None
+
+    def is_spared(self, token: str) -> bool:
+        """See `EffectLedger.spare`."""
+        with self._errors():
+            return self._lookups.execute("SELECT lasts FROM entries WHERE token = ?", (token,)).fetchall() == [
+                (Lasts.SPARED,)
+            ]
+
+    def loose_at(self, name: str | bytes) -> list[Entry]:
+        """Loose entries of the turn of this message, or those that have moved to the place with this token."""
+        hashed = _hash(name)
+        own = self._select(self._lookups, f"message = ? AND {_LOOSE}", hashed)
+        return [*own, *self._select(self._lookups, "token IN (SELECT token FROM aliases WHERE alias = ?)", hashed)]
+
+    def open_like(self, agent: str, wanted: Wanted) -> Generator[Entry]:
+        """Entries without a key for the same call, whose turns have not committed. The newest comes first."""
+        return self._select(self._lookups, "call = ? AND closed_after < 0 ORDER BY rowid DESC", _call(agent, wanted))
+
+    # --- searches -----------------------------------------------------------------------------------------------------
+
+    def all(self) -> Iterator[Entry]:
+        """Every entry."""
+        return self._search("1")
+
+    def loose(self) -> Iterator[Entry]:
+        return self._search(f"message >= 0 AND {_LOOSE}")
+
+    def closed(self, first: int, last: int) -> Iterator[Entry]:
+        """Entries whose `closed_after` is one of these epochs."""
+        return self._search(f"{_BY_EPOCH} BETWEEN ? AND ?", first, last)
+
+    def newest(self, until: int, agent: str) -> Iterator[Entry]:
+        """Entries that were claimed by that time, the newest first. With an agent, hardly any of others."""
+        order = "ORDER BY claimed_at DESC, token DESC"
+        return self._search(f"claimed_at <= ? AND (? OR maker = ?) {order}", until, not agent, _hash(agent))
+
+    def count_steps(self, first: int, last: int, without: Collection[str]) -> int:
+        """How many of `closed` are steps that may have happened, leaving these tokens out."""
+        count = "SELECT count(*) FROM entries INDEXED BY {} WHERE is_step AND " + f"{_BY_EPOCH} BETWEEN ? AND ?"
+        both = f"SELECT ({count.format('by_epoch')}) - ({count.format('by_token')} AND token {_AMONG})"
+        with self._errors(), closing(self._connect()) as database:
+            return int(database.execute(both, (first, last, first, last, json.dumps(list(without)))).fetchone()[0])
+
+    def unspent_agents(self, without: Collection[str]) -> set[str]:
+        """Agents with an entry that is not `Entry.spent`, leaving these tokens out."""
+        found, later = [""], f"SELECT agent, token FROM entries WHERE agent > ? AND {_UNSPENT} ORDER BY agent"
+        with self._errors(), closing(self._connect()) as database:
+            while agent := next(
+                (a for a, token in database.execute(later, found[-1:]) if token.decode() not in without), b""
+            ):
+                found.append(agent.decode())
+        return set(found[1:])
+
+    # --- changes ------------------------------------------------------------------------------------------------------
+
+    def add(self, entries: Sequence[tuple[Entry, Lasts]]) -> None:
+        """Write entries durably, in place of older rows."""
+        rows = [_row(entry, lasts) for entry, lasts in entries]
+        aliases = {
+            (entry.token, _hash(name))
+            for entry, _ in entries
+            for place in entry.places
+            for name in (place.token, place.message_id)
+        }
+        with self._transaction() as database:
+            _delete(database, f"token {_AMONG}", json.dumps([entry.token for entry, _ in entries]))
+            _insert(database, "entries", rows)
+            _insert(database, "aliases", sorted(aliases))
+            database.execute("UPDATE totals SET generation = generation + 1, entries = entries + ?", (len(rows),))
+
+    def remove(self, tokens: Iterable[str]) -> None:
+        """Delete the rows of these tokens."""
+        where, listed = f"token {_AMONG}", json.dumps(list(tokens))
+        if self._any(where, listed):
+            with self._transaction() as database:
+                _delete(database, where, listed)
+
+    def forget_some(self, oldest: int, up_to: Lasts) -> int:
+        """Delete some entries that only older epochs than this could bring back. Returns how many; 0: none is left."""
+        where = f"lasts IN ({', '.join(map(str, range(up_to + 1)))}) AND closed_after BETWEEN 0 AND ?"
+        if not self._any(where, oldest - 1):
+            return 0
+        with self._transaction() as database:
+            return _delete(database, _some(where), oldest - 1)
+
+    def reopen_some(self, base: int, incarnation: int) -> int:
+        """See `EffectLedger.reopen`. Returns how many it has opened; 0: none is left."""
+        where = f"{_BY_EPOCH} >= ? AND closed_in < ?"
+        if not self._any(where, base, incarnation):
+            return 0
+        with self._transaction() as database:
+            return database.execute(
+                f"UPDATE entries SET closed_after = -1 WHERE {_some(where)}", (base, incarnation)
+            ).rowcount
+
+    # --- SQLite -------------------------------------------------------------------------------------------------------
+
+    def _connect(self) -> sqlite3.Connection:
+        mode = "mode=rw"
+        if self._check is None:
+            # Without a write-ahead log nobody has the file open, and a reader must not make one.
+            mode = "mode=ro" if self._path.with_name(f"{self._path.name}-wal").exists() else "immutable=1"
+        uri = f"{self._path.absolute().as_uri()}?{mode}"
+        database = sqlite3.connect(uri, uri=True, timeout=1, isolation_level=None, check_same_thread=False)
+        database.text_factory = bytes
+        return database
+
+    def _totals(self, least: int) -> tuple[int, int]:
+        rows = self._lookups.execute("SELECT generation, entries FROM totals").fetchall()
+        if not rows or rows[0][0] < least:
+            raise self._damaged("it is older than the log beside it")
+        return rows[0][0], rows[0][1]
+
+    @contextmanager
+    def _transaction(self) -> Iterator[sqlite3.Connection]:
+        assert self._check is not None, "it is writable"
+        with self._errors(), closing(self._connect()) as database:
+            database.executescript(
+                "PRAGMA synchronous = FULL; PRAGMA fullfsync = ON; PRAGMA journal_size_limit = 0; PRAGMA cache_size = -16000;"
+                "PRAGMA temp_store = MEMORY; BEGIN IMMEDIATE"
+            )
+            yield database
+            totals = database.execute("SELECT generation, entries FROM totals").fetchone()
+            # This holds the file's lock. So whatever a newer process writes comes after this transaction.
+            self._check()
+            database.execute("COMMIT")
+            self.generation, self.count = totals
+
+    def _any(self, where: str, *values: object) -> bool:
+        """A change that finds nothing to do needs neither room nor the lock."""
+        with self._errors(), closing(self._connect()) as database:
+            return bool(database.execute(f"SELECT 1 FROM entries WHERE {where} LIMIT 1", values).fetchall())
+
+    def _search(self, where: str, *values: object) -> Iterator[Entry]:
+        with self._errors(), closing(self._connect()) as database:
+            yield from self._select(database, where, *values)
+
+    def _select(self, database: sqlite3.Connection, where: str, *values: object) -> Generator[Entry]:
+        with (
+            self._errors(),
+            closing(database.execute(f"SELECT closed_after, crc, data FROM entries WHERE {where}", values)) as rows,
+        ):
+            for closed_after, crc, data in rows:
+                if not isinstance(data, bytes) or zlib.crc32(data) != crc:
+                    raise self._damaged("an entry has changed")
+                entry = _decode(data)
+                if closed_after == -1:
+                    entry.closed_after = -1
+                yield entry
+
+    @contextmanager
+    def _errors(self) -> Iterator[None]:
+        try:
+            yield
+        except (sqlite3.DatabaseError, OSError) as error:
+            raise self._failure(error) from error
+
+    def _failure(self, error: sqlite3.DatabaseError | OSError) -> ObjectCorrupt | Unreachable:
+        damage = {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR}
+        if getattr(error, "sqlite_errorcode", 0) & 0xFF in damage:
+            return self._damaged(str(error))
+        return Unreachable(f"{self._path}: {error}")
+
+    def _damaged(self, how: str) -> ObjectCorrupt:
+        return ObjectCorrupt("get", str(self._path), f"the archive of steps is damaged: {how}; {_WAY_OUT}")
+
+
+def _hash(value: object) -> int:
+    return int.from_bytes(blake3(msgspec.msgpack.encode(value)).digest(6)) >> 1
+
+
+def _call(agent: str, call: Entry | Wanted) -> int:
+    return _hash((agent, call.kind, call.name, call.intent, call.arguments))
+
+
+def _row(entry: Entry, lasts: Lasts) -> tuple[Any, ...]:
+    data, agent = msgspec.msgpack.encode(entry), entry.had_by[-1].agent
+    is_step = entry.kind is Kind.STEP and entry.state is not State.RELEASED
+    call = _call(agent, entry) if not entry.key and entry.state in {State.DONE, State.FAILED} else None
+    return (
+        entry.token, zlib.crc32(entry.token.encode()), entry.closed_after, entry.closed_in, int(lasts), is_step, bool(entry.places),
+        entry.spent or rests(entry), entry.claimed_at, agent, _hash(entry.agent), _hash(entry.message_id), call, zlib.crc32(data), data,
+    )  # fmt: skip
+
+
+def _some(where: str) -> str:
+    return f"rowid IN (SELECT rowid FROM entries WHERE {where} LIMIT {_CHANGED_AT_ONCE})"
+
+
+def _insert(database: sqlite3.Connection, table: str, rows: Sequence[tuple[Any, ...]]) -> None:
+    for at in range(0, len(rows), _ROWS_AT_ONCE):
+        some = rows[at : at + _ROWS_AT_ONCE]
+        marks = ",".join([f"({','.join('?' * len(some[0]))})"] * len(some))
+        database.execute(f"INSERT INTO {table} VALUES {marks}", [value for row in some for value in row])
+
+
+def _delete(database: sqlite3.Connection, where: str, *values: object) -> int:
+    count = database.execute(f"DELETE FROM entries WHERE {where}", values).rowcount
+    database.execute("UPDATE totals SET entries = entries - ?", (count,))
+    return count

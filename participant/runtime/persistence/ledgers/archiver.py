@@ -1,0 +1,213 @@
+"""Keeps the memory and the log of a local effect ledger small: ended entries move to its `Archive`, and back when they change.
+
+An entry is durable in the log, then in the archive, and only then the log begins anew without it. So a crash leaves it in one of
+them or in both. No step waits for a move, and one that fails is tried again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from participant.agents.replay.history import rests
+from participant.effects.entries import State
+from participant.effects.ledger import Archived, Lasts, Put, Spared, encode_change
+from participant.runtime.persistence.disk.folder import LocalFolder
+from protocol.errors import SnapshotError, StoreError
+from protocol.limits import EFFECTS_RECENT, EFFECTS_RECENT_BYTES, LOG_RECORD_BYTES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from participant.effects.entries import Entry
+    from participant.effects.ledger import Change, EffectLedger, Pruned
+    from participant.runtime.persistence.disk.log import LogPart
+    from participant.runtime.persistence.ledgers.archive import Archive
+
+log = logging.getLogger("cleancut.participant.steps")
+
+ARCHIVE_FILE: Final = "archive.sqlite"
+_MOVED_AT_ONCE: Final = 10_000
+_RETRY_SECONDS: Final = 10.0
+
+
+class Archiver:
+    """Serves one opened log.
+
+    Args:
+        ledger: What the log holds.
+        log: The steps in the log.
+        folder: The participant's folder. A simulated one gets no archive, nor does one in a database: the next host
+            would not have the file.
+        lock: Held while the archive changes, and while the ledger is opened. So a caller's fencing token stays the newest.
+    """
+
+    def __init__(self, ledger: EffectLedger, log: LogPart, folder: LocalFolder, lock: asyncio.Lock) -> None:
+        self._ledger = ledger
+        self._log = log
+        self._folder = folder
+        self._path = Path(log.where, ARCHIVE_FILE)
+        self._lock = lock
+        self.archive: Archive | None = None
+        self.expiring: Pruned | None = None
+        """What is still to be deleted in the archive."""
+        self.live_bytes = 0
+        """Bytes with which the log last began anew."""
+        self._stayed = 0
+        """Entries that the last move has left in memory."""
+        self._task: asyncio.Task[None] | None = None
+        self._retry_at = 0.0
+        self._closed = not isinstance(folder, LocalFolder) or folder.in_database  # type: ignore[redundant-expr]
+
+    async def open(self) -> None:
+        """Open the archive, if there is one. A crash may have come before the log named it."""
+        if not self._closed and (self._ledger.archived or self._path.exists()):
+            await asyncio.to_thread(self._opened)
+
+    async def stop(self) -> None:
+        """End the work in the background. The caller does not hold the lock."""
+        self._closed = True
+        if self._task is not None:
+            await asyncio.wait({self._task})
+
+    async def close(self) -> None:
+        """Close the archive. The caller holds the lock."""
+        self._closed = True
+        if self.archive is not None:
+            await asyncio.to_thread(self.archive.close)
+
+    def recall(self, tokens: Iterable[str]) -> None:
+        """Bring archived entries back into memory and log, so that the ledger's rules find them."""
+        if self.archive is None:
+            return
+        for token in tokens:
+            if token not in self._ledger.entries and (entry := self.archive.get(token)) is not None:
+                changes: list[Change] = (
+                    [Put(entry), Spared((token,))] if self.archive.is_spared(token) else [Put(entry)]
+                )
+                for change in changes:
+                    self._ledger.apply(change)
+                self._log.append(*map(encode_change, changes))
+
+    async def reopen(self, base: int, incarnation: int) -> None:
+        """See `EffectLedger.reopen`. The caller holds the lock."""
+        rounds = 0
+        while self.archive is not None and await asyncio.to_thread(self.archive.reopen_some, base, incarnation) > 0:
+            if (rounds := rounds + 1) == 5:
+                log.warning("the rollback to epoch %d undoes many steps; new ones wait until all are marked", base)
+
+    async def forget(self, pruned: Pruned) -> int:
+        """Delete rows before the log forgets the same. The caller holds the lock. Returns how many entries have gone by now."""
+        if self.archive is None:
+            return 0
+        # An older row would count again once the log has lost its entry.
+        await asyncio.to_thread(self.archive.remove, self._ledger.going(pruned))
+        if pruned.expired:
+            self.expiring = pruned  # it may be the steps of a whole day
+            self.work_if_due()
+            return 0
+        count = 0
+        while some := await asyncio.to_thread(self.archive.forget_some, pruned.oldest, pruned.up_to):
+            count += some
+        return count
+
+    async def rewrite(self) -> None:
+        """Begin the log anew with what is in memory."""
+        records = [encode_change(change) for change in self._ledger.dump()]
+        self.live_bytes = sum(map(len, records))
+        if self.live_bytes > LOG_RECORD_BYTES_MAX:
+            self.live_bytes = self._log.extent.size
+            return  # it fits no single batch, so the log stays as it is for now
+        await self._log.wait_durable(self._log.start_anew(records))
+        try:
+            await self._log.drop(0)
+        except StoreError as error:
+            log.warning("old records of steps stay on the disk for now: %s", error)
+
+    def closed(self, count: int) -> None:
+        """So many entries were closed. They may be among those that the last move had to leave in memory."""
+        self._stayed = max(0, self._stayed - count)
+        self.work_if_due()
+
+    def work_if_due(self) -> None:
+        """Move and delete in the background."""
+        if self._task is None and not self._closed and (self.expiring or self._crowded()):
+            loop = asyncio.get_running_loop()
+            if loop.time() >= self._retry_at:
+                self._task = loop.create_task(self._work(), name="archive steps", context=contextvars.Context())
+
+    def _crowded(self) -> bool:
+        many = len(self._ledger.entries) >= 2 * self._stayed + EFFECTS_RECENT
+        return many or self._log.extent.size >= 2 * self.live_bytes + EFFECTS_RECENT_BYTES
+
+    async def _work(self) -> None:
+        try:
+            while not self._closed and (self.expiring or self._crowded()):
+                if self._crowded():
+                    await self._move()
+                await self._expire_some()
+            self._retry_at = 0.0
+        except SnapshotError as error:
+            level = logging.DEBUG if self._retry_at else logging.WARNING
+            log.log(level, "old steps stay in memory, and it is tried again: %s", error)
+            self._retry_at = asyncio.get_running_loop().time() + _RETRY_SECONDS
+        finally:
+            self._task = None
+
+    async def _expire_some(self) -> None:
+        async with self._lock:
+            pruned, archive = self.expiring, self.archive
+            if self._closed or not (
+                pruned and archive and await asyncio.to_thread(archive.forget_some, pruned.oldest, pruned.up_to) > 0
+            ):
+                self.expiring = None
+
+    async def _move(self) -> None:
+        ledger = self._ledger
+        moved: list[tuple[Entry, Lasts]] = []
+        entries = list(filter(self._at_rest, ledger.entries.values()))
+        stayed = len(ledger.entries) - len(entries)
+        for batch in _batches(entries):
+            async with self._lock:
+                if self._closed:
+                    return
+                rows = [(entry, ledger.lasts(entry)) for entry in batch if ledger.entries.get(entry.token) is entry]
+                await self._log.wait_durable()
+                archive = await asyncio.to_thread(self._opened)
+                await asyncio.to_thread(archive.add, rows)
+            moved += rows
+        async with self._lock:
+            if self._closed:
+                return
+            if self.archive is not None:
+                same = (e.token for e, lasts in moved if ledger.entries.get(e.token) is e and ledger.lasts(e) is lasts)
+                change = Archived(self.archive.generation, tuple(same))
+                ledger.apply(change)
+                self._log.append(encode_change(change))
+            self._stayed = stayed
+            await self.rewrite()
+
+    def _at_rest(self, entry: Entry) -> bool:
+        """Whether it has an end, and its turn does not run. A log of turns may yet turn out to have lost an open turn."""
+        if entry.state is State.CLAIMED:
+            return rests(entry)
+        last = entry.had_by[-1]
+        return entry.closed_after >= 0 or last.incarnation < self._ledger.fence.incarnation or not last.participant
+
+    def _opened(self) -> Archive:
+        from participant.runtime.persistence.ledgers.archive import Archive
+
+        self.archive = self.archive or Archive(self._path, self._ledger.archived, self._folder.check)
+        return self.archive
+
+
+def _batches(entries: list[Entry]) -> Iterator[list[Entry]]:
+    first = size = 0
+    for end, entry in enumerate(entries, 1):
+        size += len(entry.result)
+        if end == len(entries) or end - first == _MOVED_AT_ONCE or size >= EFFECTS_RECENT_BYTES:
+            yield entries[first:end]
+            first, size = end, 0

@@ -1,0 +1,59 @@
+"""The members that an `EffectBackend` may lack, each with what stands in for it."""
+
+from __future__ import annotations
+
+import inspect
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterable, Sequence
+
+    from participant.effects.backend import EffectBackend
+    from participant.effects.entries import Entry
+    from participant.runtime.persistence.ledgers.view import LedgerView
+    from protocol.control.alerts import Alert
+    from protocol.outputs.output import FencingToken
+
+
+class BackendExtras:
+    """The only place that asks a backend what it has. `EffectBackend` says what each member means."""
+
+    def __init__(self, backend: EffectBackend) -> None:
+        self._backend = backend
+        self.has_places = hasattr(backend, "place")
+        """A user's own backend may be older than that method. Then a step is found only at its own place."""
+        self.prepare: Callable[[], None] = getattr(backend, "prepare", _nothing)
+        self.came_late: Callable[[], None] = getattr(backend, "came_late", _nothing)
+        self.is_a_copy: Callable[[], None] = getattr(backend, "is_a_copy", _nothing)
+        self.covers: Callable[[str], bool] = getattr(backend, "covers", lambda _ledger: True)
+        self.follow: Callable[[Callable[[], bool]], None] = getattr(backend, "follow", lambda _has_begun: None)
+        """Only the ledger in PostgreSQL needs to know whether the participant's incarnation has begun."""
+        self.close_gaps: Callable[[Sequence[str]], None] = getattr(backend, "close_gaps", lambda _names: None)
+        self.losses: Callable[[FencingToken], Coroutine[None, None, list[Alert]]] | None
+        self.losses = getattr(backend, "losses", None)
+        """Only the ledgers on servers have gaps of their own. This closes those that `close_gaps` has named, and tells the rest."""
+        self.archived_view: Callable[[], LedgerView | None] = getattr(backend, "archived_view", _nothing)
+        self.perhaps_undone: Callable[..., Coroutine[None, None, list[Entry]]] | None
+        self.perhaps_undone = getattr(backend, "perhaps_undone", None)
+        self.statistics: Callable[[], dict[str, int]] = getattr(backend, "statistics", dict)
+        self.expire: Callable[..., Coroutine[None, None, None]] | None = getattr(backend, "expire", None)
+        self.spare: Callable[[Iterable[str], FencingToken], Coroutine[None, None, None]] | None
+        self.spare = getattr(backend, "spare", None)
+
+    def settled_with(self, reason: str) -> dict[str, str]:
+        """The keyword for ``settle``, if that takes one."""
+        return {"reason": reason} if "reason" in inspect.signature(self._backend.settle).parameters else {}
+
+    @property
+    def ledger_name(self) -> str:
+        """The ledger's name, which it knows after `prepare`; "": it has none."""
+        return getattr(self._backend, "ledger_name", "")
+
+    @property
+    def durable(self) -> int:
+        """How far its log in the participant's folder is durable; 0: it has none."""
+        return getattr(self._backend, "durable_in_folder", 0)
+
+
+def _nothing() -> None:
+    return None

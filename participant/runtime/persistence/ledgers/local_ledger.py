@@ -1,0 +1,399 @@
+"""The effect ledger in the participant's log.
+
+A change is applied in memory at once. The caller gets its answer when this change and all before it are durable. So if
+two callers claim one position, the first one gets it, and both learn the same. If turns are logged, the end of a step
+waits only until it outlives the process. It shares the sync of the next claim or of its turn, before which nothing leaves.
+
+This ledger cannot follow an agent to another host, and does not survive its disk. Redis can do both. `covers` tells
+which ledgers' steps are known here. Any other step is resolved or in doubt, and never repeated in silence.
+
+Entries that have ended move to an archive (`participant.runtime.persistence.ledgers.archiver`), so the log stays short.
+
+The ledger's name is a file beside the log's segments, so that both are lost together. It is written before the first step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import secrets
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from participant.effects.backend import RuledEffects, by_time
+from participant.effects.entries import Kind, State
+from participant.effects.ledger import EffectLedger, Fenced, Pruned, decode_changes, encode_change
+from participant.effects.reach import Reach
+from participant.logs.parts import Life, PartName
+from participant.logs.recovery import LogIdentity
+from participant.logs.segment import CorruptLog, ordinal_of
+from participant.runtime.persistence.disk.folder import store_error
+from participant.runtime.persistence.disk.log import Log
+from participant.runtime.persistence.disk.log_files import home_in
+from participant.runtime.persistence.ledgers.archiver import ARCHIVE_FILE, Archiver
+from participant.runtime.persistence.ledgers.view import LedgerView
+from protocol.errors import FencedError, StoreError
+from protocol.limits import EFFECTS_LOG_REWRITE_BYTES_MIN
+from protocol.system.folder import LOG_NAME
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+
+    from participant.effects.backend import Operation, Rule
+    from participant.effects.entries import Entry
+    from participant.effects.ledger import Change, Claimed, Known
+    from participant.runtime.persistence.disk.folder import LocalFolder
+    from participant.runtime.persistence.disk.log import LogPart
+    from protocol.outputs.output import FencingToken
+
+log = logging.getLogger("cleancut.participant.steps")
+
+NAME_FILE: Final = "name.json"
+LATE_FILE: Final = "late"
+"""A file that says that the participant had other folders before."""
+COPY_FILE: Final = "copy"
+"""A file in the participant's folder, if that was an older copy. Its hex digits tell the folder from the original."""
+CLUSTER_FILE: Final = "cluster"
+"""A file in the participant's folder, with the identity of the cluster to which the ledger's entries belong."""
+_NAME_BYTES: Final = 8
+
+
+class _Named(msgspec.Struct, frozen=True):
+    """Content of the file that names the ledger."""
+
+    id: str
+    """Hex digits."""
+    adopted: bool
+    """See `Reach.adopted`."""
+
+
+_decode_named = msgspec.json.Decoder(_Named).decode
+
+
+class LocalEffects(RuledEffects):
+    """`EffectBackend` on a `LocalFolder`.
+
+    Args:
+        folder: The participant's folder.
+        cluster: The cluster's name.
+        participant: The participant's id.
+        identity: Returns the cluster's identity, once the participant is a member; None: the cluster has only a name.
+        rewrite_bytes_min: A smaller log is not rewritten.
+        log: The participant's log; None: nothing else writes to the folder, and the ledger opens and closes the log itself.
+    """
+
+    shared = False
+
+    def __init__(
+        self,
+        folder: LocalFolder,
+        *,
+        cluster: str,
+        participant: str,
+        identity: Callable[[], str] | None = None,
+        rewrite_bytes_min: int = EFFECTS_LOG_REWRITE_BYTES_MIN,
+        log: Log | None = None,
+    ) -> None:
+        self._folder = folder
+        self._identity = LogIdentity(cluster, participant)
+        self._cluster = identity
+        self._rewrite_bytes_min = rewrite_bytes_min
+        self._ledger = EffectLedger()
+        self._shared_log = log
+        self._log: LogPart | None = None
+        self._life: Life | None = None
+        self._opening = asyncio.Lock()
+        self._participant = participant
+        self._id = ""
+        self._reach: Reach | None = None
+        self._untouched = False
+        """No process has owned the folder before."""
+        self._archiver: Archiver | None = None
+
+    async def open(self, fence: FencingToken) -> None:
+        """See `EffectBackend.open`. Takes the folder over, then reads the log."""
+        life = Life(fence.incarnation, fence.session)
+        async with self._opening:
+            if self._life == life:
+                return
+            part = self._log
+            if part is not None and (self._shared_log is not None or await asyncio.to_thread(self._still_ours)):
+                # This process goes on in another incarnation or session. Its memory has all that is in the log.
+                await part.log.begin(life)
+                self._open_archiver().expiring = None
+            else:
+                await self._close()
+                part = (self._shared_log or Log(await asyncio.to_thread(home_in, self._folder, self._identity))).effects
+                await part.log.begin(life)
+                await self._leave_others(part, fence)
+                self._ledger = await asyncio.to_thread(_recovered, part)
+                archiver = Archiver(self._ledger, part, self._folder, self._opening)
+                await archiver.open()
+                self._log, self._archiver = part, archiver
+            self._life = life
+            fenced = self._ledger.admit(fence)
+        if fenced is not None:
+            await self._keep([fenced])
+
+    def prepare(self) -> None:
+        """Read the ledger's name, or give it one. Blocks.
+
+        Raises:
+            CorruptLog: The name cannot be read.
+            StoreError: The system's error.
+        """
+        self._untouched = self._folder.highest() is None
+        files = self._folder.files(LOG_NAME)
+        try:
+            names = files.names()
+            if NAME_FILE not in names:
+                adopted = not self._untouched or any(ordinal_of(name) is not None for name in names)
+                named = _Named(secrets.token_hex(_NAME_BYTES), adopted)
+                # If the file exists by now, another process of this participant was first. It is the same ledger.
+                with contextlib.suppress(FileExistsError):
+                    files.create(NAME_FILE, msgspec.json.encode(named))
+            found = _decode_named(files.read(NAME_FILE))
+        except OSError as error:
+            raise store_error("open", files.where, error) from error
+        except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
+            raise CorruptLog(f"{files.where}/{NAME_FILE}", 0, f"not what it must be: {error}") from None
+        copy = self._folder.get(COPY_FILE)
+        self._id = found.id
+        if copy is None:
+            name = f"{self._participant}/{found.id}"
+            self._reach = Reach(name, self._participant, adopted=found.adopted, late=LATE_FILE in names)
+        else:
+            self._reach = self._reach_of_copy(copy.decode("ascii", "replace"))
+
+    async def _leave_others(self, part: LogPart, fence: FencingToken) -> None:
+        """Begin anew if the ledger belongs to another cluster of the same name. Its results are not ours."""
+        identity = self._identity.cluster if self._cluster is None else self._cluster()
+        if identity == self._identity.cluster:
+            return
+        known = await asyncio.to_thread(self._folder.get, CLUSTER_FILE)
+        if known == identity.encode():
+            return
+        if known is not None:
+            log.warning(
+                "%s was used in another cluster named %s: that one's effects are set aside",
+                self._folder.path,
+                self._identity.cluster,
+            )
+            # The name goes first. It must never stand for a ledger that has lost its steps.
+            await asyncio.to_thread(self._folder.set_aside, str(PartName.EFFECTS), without=COPY_FILE)
+            await asyncio.to_thread(self._remove, NAME_FILE, LATE_FILE)
+            fenced = Fenced(fence.participant, fence.incarnation, fence.session)
+            await part.wait_durable(part.start_anew([encode_change(fenced)]))
+            await asyncio.to_thread(self._remove, *(ARCHIVE_FILE + ending for ending in ("-wal", "-shm", "")))
+            await asyncio.to_thread(self.prepare)
+        await asyncio.to_thread(self._folder.replace, CLUSTER_FILE, identity.encode())
+
+    def _remove(self, *names: str) -> None:
+        files = self._folder.files(LOG_NAME)
+        try:
+            files.remove(names)
+        except OSError as error:
+            raise store_error("delete", files.where, error) from error
+
+    def is_a_copy(self) -> None:
+        """See `StepRunner.is_a_copy`. Gives the ledger a new name, since it does not know all steps of the original. Blocks.
+
+        Raises:
+            StoreError: The system's error.
+        """
+        copy = secrets.token_hex(_NAME_BYTES)
+        self._folder.replace(COPY_FILE, copy.encode())
+        self._reach = self._reach_of_copy(copy)
+
+    def _reach_of_copy(self, copy: str) -> Reach:
+        return Reach(f"{self._participant}/{self._id}.{copy}", self._participant, adopted=False, late=True)
+
+    def came_late(self) -> None:
+        """Note that earlier processes of this participant may have run. Blocks.
+
+        If nobody has owned this folder before, they had another one, with another ledger.
+
+        Raises:
+            StoreError: The system's error.
+        """
+        reach = self._reach
+        if reach is None or reach.late or not self._untouched:
+            return
+        files = self._folder.files(LOG_NAME)
+        try:
+            with contextlib.suppress(FileExistsError):
+                files.create(LATE_FILE, b"")
+        except OSError as error:
+            raise store_error("put", files.where, error) from error
+        self._reach = reach._replace(late=True)
+
+    @property
+    def ledger_name(self) -> str:
+        """The ledger's name, once `prepare` was called."""
+        return "" if self._reach is None else self._reach.name
+
+    @property
+    def durable_in_folder(self) -> int:
+        """Number of the last record that is durable; 0: the log is not open."""
+        return 0 if self._log is None else self._log.durable
+
+    def covers(self, ledger: str) -> bool:
+        return self._reach is None or self._reach.covers(ledger)
+
+    async def _decide(self, what: Operation, token: str, fence: FencingToken, rule: Rule) -> Claimed | Known:
+        del fence
+        if what == "claim":
+            self._open_archiver().work_if_due()
+        changes, answer = rule(self._with(token))
+        part, kind, records = self._open_log(), answer.entry.kind, map(encode_change, changes)
+        if what == "claim" and kind is Kind.TRAIL:
+            # This starts no write: the claim that follows takes the page along, in the same sync.
+            part.append(*records, start=False)
+        elif what == "claim":
+            await part.keep(*records)
+        elif what == "end" and kind is Kind.STEP and part.log.has_turns:
+            # Not so the answer to a question: the person is told that it is taken, and will not give it again.
+            await part.wait_written(part.append(*records, start=False))
+        else:
+            await self._keep(changes)
+        if what == "take" and not changes:
+            # Writing would check the owner, but nothing is written here. A caller that confirms its claim must learn of
+            # a newer process.
+            await asyncio.to_thread(self._folder.check)
+        return answer
+
+    async def entry(self, token: str) -> Entry | None:
+        found = self._view().get(token)
+        if found is not None or not token:  # no crash can bring an entry that is not there; "" only waits for the disk
+            await self._keep(())
+        return found
+
+    async def entries(self, states: Collection[State] = (State.CLAIMED,)) -> list[Entry]:
+        view = self.archived_view()
+        if view is None or set(states) == {State.CLAIMED}:
+            found = by_time(self._ledger.entries.values(), states)
+        else:
+            found = await asyncio.to_thread(by_time, view._replace(recent=dict(view.recent)).all(), states)
+        await self._keep(())
+        return found
+
+    async def loose(self) -> list[Entry]:
+        return [entry for entry in await self.entries(tuple(State)) if entry.loose]
+
+    def archived_view(self) -> LedgerView | None:
+        """The ledger, if it has an archive. Then `entries` and `loose` may return more than memory holds."""
+        view = self._view()
+        return None if view.archive is None else view
+
+    async def close_turn(self, tokens: Iterable[str], after: int, fence: FencingToken) -> None:
+        """See `EffectBackend.close_turn`. This is written with the next batch, and nobody waits for it."""
+        tokens = tuple(tokens)
+        self._append(self._with(*tokens).close(tokens, after, fence))
+        self._open_archiver().closed(len(tokens))
+
+    async def reopen(self, base: int, fence: FencingToken) -> None:
+        async with self._opening:
+            await self._admitted(fence).reopen(base, fence.incarnation)
+            self._append(self._ledger.reopen(base, fence))
+        await self._keep(())
+
+    async def prune(self, oldest: int, fence: FencingToken) -> int:
+        """See `EffectBackend.prune`. The log is rewritten when most of it does not count any more."""
+        return await self._forget(Pruned(oldest), fence)
+
+    async def expire(self, oldest: int, fence: FencingToken, *, keys: bool = False) -> None:
+        await self._forget(Pruned(oldest, expired=True, keys=keys), fence)
+
+    async def _forget(self, pruned: Pruned, fence: FencingToken) -> int:
+        async with self._opening:
+            archiver = self._admitted(fence)
+            count = await archiver.forget(pruned) + len(self._ledger.going(pruned))
+            self._append(self._ledger.forget(pruned, fence))
+            if self._open_log().extent.size >= max(self._rewrite_bytes_min, 4 * archiver.live_bytes):
+                await archiver.rewrite()
+        await self._keep(())
+        return count
+
+    async def spare(self, tokens: Iterable[str], fence: FencingToken) -> None:
+        """See `EffectLedger.spare`. If a crash loses this record, it also loses the next one, which closes the turn."""
+        tokens = tuple(tokens)
+        self._append(self._with(*tokens).spare(tokens, fence))
+
+    async def aclose(self) -> None:
+        if self._archiver is not None:
+            await self._archiver.stop()
+        async with self._opening:
+            await self._close()
+
+    async def _close(self) -> None:
+        part, archiver = self._log, self._archiver
+        self._log = self._archiver = self._life = None
+        if part is not None and archiver is not None:
+            await archiver.close()
+            await (part.log.close() if self._shared_log is None else part.wait_settled())
+
+    def statistics(self) -> dict[str, int]:
+        """Counters since the log was opened."""
+        return {
+            "effects": len(self._ledger.entries),
+            "effects_archived": 0 if (archive := self._view().archive) is None else archive.count,
+            "effect_log_syncs": 0 if self._log is None else self._log.log.syncs,
+            "effect_log_bytes": 0 if self._log is None else self._log.appended_bytes,
+        }
+
+    def _still_ours(self) -> bool:
+        try:
+            self._folder.check()
+        except FencedError:
+            return False
+        return True
+
+    def _open_log(self) -> LogPart:
+        if self._log is None:
+            raise StoreError("put", str(self._folder.path / LOG_NAME), "the effect ledger is not open")
+        return self._log
+
+    def _open_archiver(self) -> Archiver:
+        if self._archiver is None:
+            self._open_log()
+        assert self._archiver is not None, "it is opened with the log"
+        return self._archiver
+
+    def _admitted(self, fence: FencingToken) -> Archiver:
+        """The archiver, for a caller that is no zombie."""
+        if (fenced := self._ledger.admit(fence)) is not None:
+            self._append([fenced])
+        return self._open_archiver()
+
+    def _view(self) -> LedgerView:
+        return LedgerView(self._ledger.entries, None if self._archiver is None else self._archiver.archive)
+
+    def _with(self, *tokens: str) -> EffectLedger:
+        """The ledger, with these entries in memory if they exist."""
+        archiver = self._open_archiver()
+        if archiver.archive is not None:
+            archiver.recall(tokens)
+        return self._ledger
+
+    def _append(self, changes: Sequence[Change]) -> int:
+        return self._open_log().append(*map(encode_change, changes))
+
+    def _keep(self, changes: Sequence[Change]) -> Awaitable[None]:
+        """Wait until these changes are durable, and all before them."""
+        return self._open_log().wait_durable(self._append(changes))
+
+
+def _recovered(part: LogPart) -> EffectLedger:
+    """Read the ledger from the log. Runs in a thread."""
+    ledger = EffectLedger()
+    for batch in part.read():
+        try:
+            for change in decode_changes(batch.body):
+                ledger.apply(change)
+        except (ValueError, KeyError) as error:
+            # The checksums are right, so a later version wrote this, or we have a bug. In both cases nothing may be
+            # guessed.
+            raise CorruptLog(part.where, 0, f"records from {batch.first} on are none of ours: {error!r}") from None
+    return ledger

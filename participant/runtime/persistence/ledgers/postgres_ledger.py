@@ -1,0 +1,358 @@
+"""The effect ledger of all participants whose logs are in one PostgreSQL database.
+
+The rules are those of `EffectLedger`, applied here to the one entry in question. The server takes the new entry only if its row is
+still the one that the rules have seen. Otherwise it sends its own, and the rules are applied again.
+
+Changes go through the participant's log, in place of its records of steps. So they keep their order with input and turns, share
+their commits, and are fenced with them. If turns are logged, a handler does not wait for the end of a short step: nothing that rests
+on it leaves the process before the commit that has it, and that commit fails as a whole if the claim has changed. This ends the
+process, so an end waits for its answer whenever anybody but an operator may have changed the claim (see `_Held`).
+
+The server's fence rises only once an incarnation has begun, when all of its members have entered it. If the first one that gets its
+restore order raised it, the server would refuse healthy hosts whose orders are still on their way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+import msgspec
+
+from participant.effects.backend import RuledEffects, applied, by_time
+from participant.effects.entries import Kind, State
+from participant.effects.ledger import Claimed, Known, Lasts, Put
+from participant.effects.reach import NONE, is_unnamed
+from participant.logs.parts import Life
+from participant.logs.segment import array_header
+from participant.runtime.persistence.ledgers.view import LedgerView
+from participant.runtime.persistence.postgres import step_rows
+from participant.runtime.persistence.postgres.step_rows import Change, Row, StepRows, columns_of
+from protocol.control.alerts import ASYNC_STANDBY, GAP, Alert
+from protocol.errors import FencedError, Unreachable
+from protocol.outputs.output import FenceState
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable, Sequence
+
+    from participant.effects.backend import Operation, Rule
+    from participant.effects.entries import Entry
+    from participant.logs.parts import Stretch
+    from participant.runtime.persistence.disk.log import Log
+    from participant.runtime.persistence.ledgers.archive import Archive
+    from participant.runtime.persistence.postgres.folder import DatabaseFolder
+    from protocol.outputs.output import FencingToken
+
+T = TypeVar("T")
+
+SHORT_STEP_SECONDS: Final = 1.0
+"""The end of a longer step waits for its commit, which costs it little. Somebody else may have settled it meanwhile."""
+_CALL: Final = "cleancut_change_steps(log, %(ledger)s, %(alone)s, convert_from(%(changes)b, 'UTF8')::json, %(entries)b)"
+_UNKNOWN: Final = ("unknown",)
+"""The outcome of each change in a commit whose answer was lost."""
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder(list[Change]).decode
+
+
+class _Held(msgspec.Struct):
+    """The claim of a step that no other host has a reason to change or delete.
+
+    Another host has one after a rollback, which may move the agent, and after the end of the step's turn. So this is noted when
+    the claim is sent, and not when it is answered: what is sent in between removes it, too.
+    """
+
+    since: float
+    row: Row | None = None
+    """None: the server has not confirmed the claim."""
+
+
+_NOT_HELD: Final = _Held(0.0)
+
+
+class PostgresEffects(RuledEffects):
+    """`EffectBackend` on a `DatabaseFolder`. Until it is opened, it only reads.
+
+    Args:
+        folder: The participant's folder.
+        log: The log in it.
+        identity: Returns the cluster's identity, once the participant is a member.
+        settled: See `ParticipantConfig.settled_ledgers`.
+    """
+
+    shared = True
+
+    def __init__(
+        self, folder: DatabaseFolder, log: Log, *, identity: Callable[[], str], settled: Sequence[str] = ()
+    ) -> None:
+        self._folder = folder
+        self._database = folder.database
+        self._log = log.effects
+        self._identity = identity
+        self._settled = settled
+        self._closed: Sequence[str] = ()
+        self._names = [""]
+        self._untouched = self._late = False
+        self._fence = FenceState()
+        self._raised = 0
+        """The incarnation to which this process has raised the server's fence."""
+        self._has_begun: Callable[[], bool] = lambda: True
+        self._reading = asyncio.Lock()
+        """While the server is away, only one thread of the event loop's pool waits for it."""
+        self._held: dict[str, _Held] = {}
+        self._outcomes: dict[int, list[Any]] = {}
+        """By the number of a change for which somebody waits. The log's thread fills them; empty: it was made."""
+
+    # --- which ledgers it stands for ------------------------------------------------------------------------------------
+
+    def prepare(self) -> None:
+        """See `EffectBackend`. Blocks."""
+        self._untouched = self._folder.highest() is None
+        self._names = self._database.ledger_names(settled=self._settled)
+
+    @property
+    def ledger_name(self) -> str:
+        """See `EffectBackend`. An empty database has another one."""
+        return self._names[0]
+
+    def covers(self, ledger: str) -> bool:
+        if is_unnamed(ledger):
+            return not (self._late and ledger.startswith(f"{self._folder.path.name}@"))
+        return ledger == NONE or ledger in self._names
+
+    def came_late(self) -> None:
+        self._late = self._untouched
+
+    def is_a_copy(self) -> None:
+        """See `EffectBackend`. The steps of all participants are in the same older database. Blocks."""
+        if self._closed:
+            self._database.ledger_names(settled=self._closed)  # the copy may have a gap that was closed since
+        self._database.note_gap()
+
+    def close_gaps(self, names: Sequence[str]) -> None:
+        self._closed = names
+
+    async def losses(self, _: FencingToken) -> list[Alert]:
+        database = self._database
+        async with self._reading:
+            gap, lags = await asyncio.to_thread(database.losses, self._closed)
+        lost = f"{database.where} has lost commits in a failover or a restore"
+        found = [Alert(kind=GAP, gap=gap, detail=lost)] if gap else []
+        lagging = f"{database.where} has a standby for which commits do not wait"
+        return [*found, Alert(kind=ASYNC_STANDBY, detail=lagging)] if lags else found
+
+    def follow(self, has_begun: Callable[[], bool]) -> None:
+        """Take a function that says whether the participant's incarnation has begun."""
+        self._has_begun = has_begun
+
+    @property
+    def durable_in_folder(self) -> int:
+        """Number of the last change that is durable."""
+        return self._log.durable
+
+    # --- one entry ----------------------------------------------------------------------------------------------------
+
+    async def open(self, fence: FencingToken) -> None:
+        self._fence.admit(fence, "the effect ledger")
+        self._held.clear()
+        self._folder.home.carry_steps = self._carry
+        await self._log.log.begin(Life(fence.incarnation, fence.session))
+        if self._has_begun():
+            self._raised = max(self._raised, fence.incarnation)
+            await self._change(Change("open", fence.incarnation), fence)
+
+    async def _decide(self, what: Operation, token: str, fence: FencingToken, rule: Rule) -> Claimed | Known:
+        self._admit(fence)
+        if what == "end" and (ended := self._end_without_waiting(token, fence, rule)) is not None:
+            return ended
+        answer = await self._until_taken(what, token, fence, rule)
+        if what == "place" and answer.entry.kind is Kind.QUESTION:  # it may have been spared while its turn slept
+            lasts = Lasts.KEYED if answer.entry.key else Lasts.PLAIN
+            self._log.append(_encode(Change("spare", fence.incarnation, (token,), lasts=lasts)), start=False)
+        return answer
+
+    def _end_without_waiting(self, token: str, fence: FencingToken, rule: Rule) -> Claimed | None:
+        """End a short step whose claim is held here. None: it is no such step."""
+        held = self._held.get(token, _NOT_HELD)
+        short = asyncio.get_running_loop().time() - held.since < SHORT_STEP_SECONDS
+        if held.row is None or not (short and self._log.log.has_turns):
+            return None
+        change, answer = _apply(rule, held.row, fence)
+        if isinstance(answer, Known):
+            return None
+        del self._held[token]
+        change.what = "end"
+        # This usually shares the commit of the next claim, or of the turn. A crash before that commit leaves the claim without an
+        # end, and nothing that rests on the result. After it, the end and what followed it are both there.
+        self._log.append(_encode(change))
+        return answer
+
+    async def _until_taken(self, what: Operation, token: str, fence: FencingToken, rule: Rule) -> Claimed | Known:
+        """Apply a rule to an entry until the server takes the result. For a claim, the first guess is that there is none."""
+        row, held = self._held.get(token, _NOT_HELD).row, _Held(asyncio.get_running_loop().time())
+        # Until an incarnation has begun, only steps of undone turns come here, and their agents may be moving.
+        begun = self._has_begun()
+        if row is None and what != "claim":
+            row = await self._read(lambda rows: rows.row(token))
+        change, answer = _apply(rule, row, fence)
+        while True:
+            # An entry that stays as it is is sent too. The server says whether it and the fence are still the same.
+            if begun and fence.incarnation == self._fence.incarnation and _claims_for_an_open_turn(answer):
+                self._held[token] = held
+            else:
+                self._held.pop(token, None)
+            change.reopens |= what == "place"
+            outcome = await self._change(change, fence)
+            if not outcome:
+                held.row = Row(answer.entry, cast("int", change.version))
+                return answer
+            self._held.pop(token, None)
+            if outcome[0] == "gap":
+                gap = outcome[-1].decode()
+                lost = f"the database has lost commits ({gap})"
+                return Known(answer.entry, doubt=f"may have been done before: {lost}", gaps=(gap,))
+            row = None if outcome[1] is None else self._rows().row_of(*outcome[1:])
+            change, answer = _apply(rule, row, fence)
+            if change.version == change.expected:
+                return answer
+
+    async def entry(self, token: str) -> Entry | None:
+        return await self._read(lambda rows: rows.get(token))
+
+    # --- many entries -------------------------------------------------------------------------------------------------
+
+    async def entries(self, states: Collection[State] = (State.CLAIMED,)) -> list[Entry]:
+        claimed = set(states) == {State.CLAIMED}
+        return await self._read(lambda rows: by_time(rows.claimed() if claimed else rows.all(), states))
+
+    async def loose(self) -> list[Entry]:
+        return await self.perhaps_undone(None)
+
+    async def perhaps_undone(
+        self, fence: FencingToken | None, *, of: Callable[[str], bool] | None = None, closed_from: int | None = None
+    ) -> list[Entry]:
+        del fence
+
+        def read(rows: StepRows) -> list[Entry]:
+            entries = chain(rows.loose(), () if closed_from is None else rows.closed(closed_from, 2**63 - 1))
+            found = {entry.token: entry for entry in entries if of is None or of(entry.agent)}
+            return by_time(found.values(), tuple(State))
+
+        return await self._read(read)
+
+    def archived_view(self) -> LedgerView:
+        """See `EffectBackend`. It serves searches; a rollback reads with `perhaps_undone`."""
+        return LedgerView({}, cast("Archive", self._rows()))
+
+    async def close_turn(self, tokens: Iterable[str], after: int, fence: FencingToken) -> None:
+        """See `EffectBackend.close_turn`. Nobody waits for it."""
+        self._admit(fence)
+        change = Change("close", fence.incarnation, tuple(tokens), epoch=after)
+        for token in change.tokens:
+            self._held.pop(token, None)
+        self._log.append(_encode(change))
+
+    async def spare(self, tokens: Iterable[str], fence: FencingToken) -> None:
+        """See `EffectLedger.spare`. If this is lost, so is the next change, which closes the turn."""
+        self._admit(fence)
+        self._log.append(_encode(Change("spare", fence.incarnation, tuple(tokens), lasts=Lasts.SPARED)))
+
+    async def reopen(self, base: int, fence: FencingToken) -> None:
+        await self._until_none(Change("reopen", fence.incarnation, epoch=base, most=10 * step_rows.PAGE_ROWS), fence)
+
+    async def prune(self, oldest: int, fence: FencingToken) -> int:
+        return await self._forget(oldest, Lasts.SPARED, fence)
+
+    async def expire(self, oldest: int, fence: FencingToken, *, keys: bool = False) -> None:
+        """See `EffectLedger.expire`. It deletes the steps of all participants, also of those that are gone."""
+        await self._forget(oldest, Lasts.KEYED if keys else Lasts.PLAIN, fence)
+
+    async def _forget(self, oldest: int, up_to: Lasts, fence: FencingToken) -> int:
+        change = Change("forget", fence.incarnation, epoch=oldest, most=step_rows.PAGE_ROWS, lasts=up_to)
+        return await self._until_none(change, fence)
+
+    async def _until_none(self, change: Change, fence: FencingToken) -> int:
+        self._admit(fence)
+        count, some = 0, change.most
+        # After a rollback here the rest is for the new incarnation to do. The server would refuse the old one.
+        while some == change.most and fence.incarnation == self._fence.incarnation:
+            some = (await self._change(change, fence))[1]
+            count += some
+        return count
+
+    async def aclose(self) -> None:
+        await self._log.wait_settled()
+
+    # --- the way to the server ----------------------------------------------------------------------------------------
+
+    def _rows(self) -> StepRows:
+        return StepRows(self._database, self._identity())
+
+    async def _read(self, read: Callable[[StepRows], T]) -> T:
+        await self._log.wait_durable()  # so that it sees the changes for which nobody has waited
+        async with self._reading:
+            return await asyncio.to_thread(read, self._rows())
+
+    def _admit(self, fence: FencingToken) -> None:
+        self._fence.admit(fence, "the effect ledger")
+        if fence.incarnation > self._raised and self._has_begun():
+            self._raised = fence.incarnation
+            self._log.append(_encode(Change("open", fence.incarnation)), start=False)
+
+    async def _change(self, change: Change, fence: FencingToken) -> Sequence[Any]:
+        """Have the next commit make a change, and return its outcome."""
+        while True:
+            number = self._log.append(_encode(change))
+            outcome = self._outcomes[number] = []
+            try:
+                await self._log.wait_durable(number)
+            finally:
+                del self._outcomes[number]
+            if outcome[:1] == ["fenced"]:
+                if fence.incarnation < max(self._fence.incarnation, self._database.entered):
+                    raise Unreachable("a rollback has come between")  # the caller asks again, with its new token
+                raise FencedError(
+                    f"the effect ledger refuses {fence.participant}: it is of incarnation {fence.incarnation}, and "
+                    f"incarnation {outcome[1]} has begun"
+                )
+            if tuple(outcome) != _UNKNOWN:
+                return outcome
+
+    def _carry(self, run: Stretch, commit: Callable[..., list[tuple[Any, ...]] | None]) -> None:
+        """See `LogRows.carry_steps`. Runs in the log's thread."""
+        changes = _decode(array_header(run.records_count) + run.data)
+        alone = any(each.what in {"open", "reopen"} for each in changes)
+        entries = bytearray()
+        for each in changes:
+            if each.what == "end" and each.incarnation < self._database.entered:
+                # A rollback here has undone its turn, so nothing rests on it. Its result is still worth keeping.
+                each.what, each.incarnation = "put", self._database.entered
+            if each.data is not None:
+                each.at, each.size = len(entries) + 1, len(each.data)
+                entries += each.data
+                each.data = None
+        text = msgspec.json.encode(changes)
+        rows = commit(call=_CALL, ledger=self._identity(), alone=alone, changes=text, entries=entries)
+        for number, *outcome in [(each, *_UNKNOWN) for each in range(len(changes))] if rows is None else rows:
+            if number is not None:
+                self._outcomes.get(run.first + number, []).extend(outcome)
+
+
+def _claims_for_an_open_turn(answer: Claimed | Known) -> bool:
+    entry = answer.entry
+    is_claim = isinstance(answer, Claimed) and entry.kind is Kind.STEP and entry.state is State.CLAIMED
+    return is_claim and entry.closed_after < 0
+
+
+def _apply(rule: Rule, row: Row | None, fence: FencingToken) -> tuple[Change, Claimed | Known]:
+    """What a rule makes of one row, and its answer."""
+    changes, answer = applied(rule, None if row is None else row.entry)
+    expected = None if row is None else row.version
+    same = row is not None and answer.entry is row.entry
+    version, claims = expected if same else secrets.randbits(63), any(isinstance(each, Put) for each in changes)
+    change = Change(
+        "put", fence.incarnation, expected=expected, version=version, reopens=claims, **columns_of(answer.entry)
+    )
+    return change, answer

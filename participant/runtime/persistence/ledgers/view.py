@@ -1,0 +1,106 @@
+"""Answers questions about a whole effect ledger without having its archive in memory."""
+
+from __future__ import annotations
+
+import heapq
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from participant.agents.replay.history import rests
+from participant.effects.backend import by_time
+from participant.effects.entries import Kind, State
+from participant.effects.shown import cursor
+from protocol.limits import CONSULT_ROWS_MAX, UNDONE_LOADED_BYTES_MAX, UNDONE_LOADED_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Container, Iterable, Iterator, Mapping
+
+    from participant.effects.entries import Entry
+    from participant.runtime.persistence.ledgers.archive import Archive
+    from protocol.control.operator_requests import Cursor
+
+_LAST: Final = 2**63 - 1
+
+
+class LedgerView(NamedTuple):
+    """A ledger to read. With an archive its methods block, and raise as `Archive` does."""
+
+    recent: Mapping[str, Entry]
+    """By token. They count in place of archived ones, and include all without an end that do not `rest`."""
+    archive: Archive | None = None
+
+    def get(self, token: str) -> Entry | None:
+        """The entry with this token."""
+        return self.recent.get(token) or (self.archive.get(token) if self.archive else None)
+
+    def all(self) -> Iterator[Entry]:
+        """Every entry."""
+        return chain(self.recent.values(), self._older(self.archive.all() if self.archive else ()))
+
+    def newest_steps(self, before: Cursor | None, agent: str, limit: int) -> list[Entry]:
+        """Steps before a cursor, the newest first: one more than a page of this limit has. With an agent, only its own."""
+        until = _LAST if before is None else min(before[0], _LAST)
+        older = self._older(self.archive.newest(until, agent) if self.archive else ())
+        merged = heapq.merge(sorted(self.recent.values(), key=cursor, reverse=True), older, key=cursor, reverse=True)
+        steps = (each for each in merged if each.kind is Kind.STEP and agent in {"", each.agent})
+        return list(
+            islice(
+                (each for each in steps if before is None or cursor(each) < before),
+                max(1, min(limit, CONSULT_ROWS_MAX)) + 1,
+            )
+        )
+
+    def steps_after(self, epoch: int, limit: int) -> tuple[list[Entry], int]:
+        """Steps whose turns are in no cut up to this epoch: so many of them, and the number of all."""
+        found = [each for each in filter(_is_step, self.recent.values()) if not 0 <= each.closed_after < epoch]
+        count = len(found)
+        if self.archive:
+            for first, last in ((-1, -1), (epoch, _LAST)):
+                found += islice(filter(_is_step, self._older(self.archive.closed(first, last))), limit)
+                count += self.archive.count_steps(first, last, self.recent)
+        return by_time(found, tuple(State))[:limit], count
+
+    def unspent_agents(self, ignored: Collection[str] = ()) -> set[str]:
+        """Agents with an entry that is not `Entry.spent`, apart from the `ignored` tokens."""
+        older = self.archive.unspent_agents({*self.recent, *ignored}) if self.archive else set()
+        recent = (entry for entry in self.recent.values() if entry.token not in ignored)
+        return older | {entry.had_by[-1].agent for entry in recent if not (entry.spent or rests(entry))}
+
+    def not_closed_before(self, epoch: int | None) -> Iterator[Entry]:
+        """Entries whose turns have not committed, or have since this epoch."""
+        for first, last in ((-1, -1),) if epoch is None else ((-1, -1), (epoch, _LAST)):
+            yield from (each for each in self.recent.values() if first <= each.closed_after <= last)
+            yield from self._older(self.archive.closed(first, last) if self.archive else ())
+
+    def first_closed(self, messages: Container[bytes], most: int) -> int:
+        """The least `Entry.closed_after` of the committed turns of these messages, or `most`."""
+        entries = chain(self.recent.values(), self._older(self.archive.closed(0, most - 1) if self.archive else ()))
+        return min(
+            [most, *(each.closed_after for each in entries if each.message_id in messages and each.closed_after >= 0)]
+        )
+
+    def perhaps_undone(self, lost_from: int | None) -> tuple[list[Entry], bool]:
+        """Entries that a crash or rollback may have undone, by time, and whether the archive has more of them.
+
+        Args:
+            lost_from: Turns since this epoch may be missing in a log of turns, although the ledger has their end.
+        """
+        assert self.archive, "only an archive can have too many"
+        found: dict[str, Entry] = {}
+        size, more = 0, False
+        for entry in self.archive.loose():
+            found[entry.token] = entry
+            size += len(entry.result)
+            if more := len(found) > UNDONE_LOADED_MAX or size > UNDONE_LOADED_BYTES_MAX:
+                found.clear()
+                break
+        if lost_from is not None:
+            found.update((entry.token, entry) for entry in self.archive.closed(lost_from, _LAST))
+        return by_time({**found, **self.recent}.values(), tuple(State)), more
+
+    def _older(self, archived: Iterable[Entry]) -> Iterator[Entry]:
+        return (entry for entry in archived if entry.token not in self.recent)
+
+
+def _is_step(entry: Entry) -> bool:
+    return entry.kind is Kind.STEP and entry.state is not State.RELEASED

@@ -1,0 +1,134 @@
+"""The records of a log in PostgreSQL: one row for each part of each group commit."""
+
+from __future__ import annotations
+
+import zlib
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from participant.logs.parts import Extent, PartName
+from participant.logs.segment import Batch, CorruptLog, array_header
+from protocol.limits import MIB
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from participant.logs.parts import Life, Stretch
+    from participant.runtime.persistence.postgres.database import Database
+
+PAGE_ROWS: Final = 2_000
+"""So many rows are read or deleted at once. Commits wait meanwhile."""
+_PAGE_BYTES: Final = 8 * MIB
+
+_EXTENTS: Final = """
+SELECT part, min(first), max(last) + 1, sum(octet_length(data)) FROM cleancut_records WHERE log = %(log)s GROUP BY part
+UNION ALL SELECT 2::smallint, steps + 1, steps + 1, 0 FROM cleancut_logs WHERE log = %(log)s AND steps > 0 ORDER BY 3"""
+_PAGE: Final = """
+SELECT first, last, checksum, data FROM (
+  SELECT *, sum(octet_length(data)) OVER (ORDER BY last) - octet_length(data) AS ahead FROM (
+    SELECT * FROM cleancut_records WHERE log = %(log)s AND part = %(part)s AND last > %(after)s ORDER BY last LIMIT %(rows)s
+  ) AS page
+) AS sized WHERE ahead < %(bytes)s ORDER BY last"""
+_OLDEST: Final = """
+SELECT max(last), sum(octet_length(data)) FROM (
+  SELECT last, data FROM cleancut_records
+  WHERE log = %(log)s AND part = %(part)s AND last >= %(first)s AND last < %(before)s ORDER BY last LIMIT %(rows)s
+) AS page"""
+_DELETE: Final = "DELETE FROM cleancut_records WHERE EXISTS (SELECT FROM allowed) AND log = %(log)s AND part = {part}"
+_INSERT: Final = """
+INSERT INTO cleancut_records (log, part, first, last, commit, checksum, data)
+SELECT log, {part}, %(first{part})s, %(last{part})s, commits, %(checksum{part})s, %(data{part})b FROM allowed"""
+
+
+class LogRows:
+    """`LogHome` in a database."""
+
+    def __init__(self, database: Database, take_over: Callable[[Life], None]) -> None:
+        self._take_over = take_over
+        self._database = database
+        self.where = database.where
+        self._extents = dict.fromkeys(PartName, Extent())
+        self._begun = False
+        self.carry_steps: Callable[[Stretch, Callable[..., Any]], None] | None = None
+        """Gets the records of steps, which are then only counted here, and makes the commit of the others with its own changes."""
+
+    def open(self) -> None:
+        with self._database.lock:
+            if not self._begun:
+                found = {part: Extent(*numbers) for part, *numbers in self._database.run(_EXTENTS)}
+                self._extents = {part: found.get(part, Extent()) for part in PartName}
+
+    def begin(self, life: Life) -> None:
+        with self._database.lock:
+            self._take_over(life)
+            self.open()
+            self._begun = True
+
+    def extent(self, part: PartName) -> Extent:
+        return self._extents[part]
+
+    def read(self, part: PartName, after: int) -> Iterator[Batch]:
+        end = self._extents[part].next
+        if end <= after:
+            reason = f"its {part} end with record {end - 1}; an epoch was taken after record {after}"
+            raise CorruptLog(self.where, 0, reason)
+        while after + 1 < end:
+            rows = self._database.run(_PAGE, part=int(part), after=after, rows=PAGE_ROWS, bytes=_PAGE_BYTES)
+            if not rows:
+                raise CorruptLog(self.where, 0, f"its {part} from record {after + 1} on are gone")
+            for first, last, checksum, data in rows:
+                if first > after + 1:
+                    raise CorruptLog(self.where, 0, f"its {part} go on with record {first}; {after + 1} is needed")
+                if first >= end:
+                    return  # written after this read began
+                if zlib.crc32(data) != checksum:
+                    raise CorruptLog(self.where, 0, f"its {part} from record {first} on have another checksum")
+                count, after = last - first + 1, last
+                yield Batch(first, count, 0, memoryview(array_header(count) + data))
+
+    def write(self, runs: Mapping[PartName, Stretch], *, sync: bool) -> None:
+        """See `LogHome.write`. What outlives this process is in the database, so each write is durable."""
+        del sync
+        if not runs:
+            return
+        changes: list[str] = []
+        values: dict[str, Any] = {}
+        steps = None if self.carry_steps is None else runs.get(PartName.EFFECTS)
+        runs = {part: run for part, run in runs.items() if run is not steps}
+        for part, run in runs.items():
+            changes += [each.format(part=int(part)) for each in ((_DELETE, _INSERT) if run.anew else (_INSERT,))]
+            last = run.first + run.records_count - 1
+            row = {"first": run.first, "last": last, "checksum": zlib.crc32(run.data), "data": run.data}
+            values |= {f"{column}{int(part)}": value for column, value in row.items()}
+        with self._database.lock:
+            if self.carry_steps is None or steps is None:
+                self._database.commit(*changes, **values)
+            else:
+                end = steps.first + steps.records_count
+                self.carry_steps(steps, partial(self._database.commit, *changes, steps=end - 1, **values))
+                self._extents[PartName.EFFECTS] = Extent(end, end)
+            for part, run in runs.items():
+                old = Extent(run.first) if run.anew else self._extents[part]
+                self._extents[part] = Extent(old.first, run.first + run.records_count, old.size + len(run.data))
+
+    def drop(self, part: PartName, before: int) -> None:
+        """See `LogHome.drop`. The newest row of a part stays, since it says where the numbers go on."""
+        self._database.check()
+        while self._drop_some(part, before):
+            pass
+
+    def _drop_some(self, part: PartName, before: int) -> bool:
+        with self._database.lock:
+            old = self._extents[part]
+            before = min(before, old.next - 1)
+            last, size = self._database.run(_OLDEST, part=int(part), first=old.first, before=before, rows=PAGE_ROWS)[0]
+            if last is None:
+                return False
+            delete = _DELETE.format(part=int(part)) + " AND last BETWEEN %(first)s AND %(last)s"
+            # The row before may be one without records, which a move has left to say where the numbers go on.
+            self._database.commit(delete, first=old.first - 1, last=last)
+            self._extents[part] = Extent(last + 1, old.next, old.size - size)
+            return True
+
+    def close(self) -> None:
+        """See `LogHome.close`. The connection is closed with the `DatabaseFolder`, which uses it longer."""

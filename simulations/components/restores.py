@@ -1,0 +1,461 @@
+"""A database that is restarted, promoted, put back and copied under its workers: ``python -m simulations.components.restores 10000``.
+
+The large world's oracles take each commit as lasting, so these faults have a world of their own. The product's witness, ledger rows
+and recovery run in it, with their own statements. A fault, or another process, may come before any statement. The oracle gives each
+commit a number, and knows which of them each database has and each process has seen:
+
+* Nothing is committed on a database that has lost a commit, until a gap is open. The excuses are those that the manual lists.
+* No process goes on where something that it has seen is missing.
+* Nobody uses a copy before it is in dry-run.
+* Restarts and lossless failovers end no process, and open no gap, unless a member fails to answer the roll call.
+* After the operator's command a worker runs. A planned switchover, and one that a member does not survive, need no operator.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import logging
+import sys
+from collections import Counter
+from copy import deepcopy
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from msgspec.structs import astuple, replace
+
+from coordinator.election import Election, begun_anew
+from coordinator.ledger import Ledger
+from coordinator.ledger.records import MEMBER, ParticipantRecord
+from coordinator.runtime.database import recovery, rows
+from protocol.errors import ConfigError, FencedError, StoreError
+from protocol.ids import ClusterName
+from protocol.limits import ROLL_CALL_NS
+from protocol.postgres import continuity, receipts, witness
+from protocol.postgres.cluster import Cluster
+from protocol.postgres.continuity import Mark, Site
+from protocol.restore.forks import read_fork
+from protocol.storage import ensure_format
+from protocol.storage.memory import MemoryStore
+from simulations.world.patcher import Patcher
+from simulations.world.prng import stream
+from simulations.world.storage.ledger_tables import LedgerTables
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from coordinator.election import Write
+    from protocol.postgres.pool import Pool
+    from simulations.world.storage.step_tables import Rows, Values
+
+_CLUSTER: Final = Cluster(ClusterName("shop"), bytes(range(32)), "")
+_LIVE, _STAGING = "live", "staging"
+_STEPS: Final = 120
+_WAYS_BACK: Final = ("dump", "template", "data only", "point in time", "base backup", "snapshot", "neon")
+
+
+class Violation(Exception):
+    """A rule of the module is broken."""
+
+
+class _Database(LedgerTables):
+    """The tables and their server."""
+
+    def __init__(self) -> None:
+        super().__init__(hashlib.sha256(_CLUSTER.secret).digest())
+        self.site = Site(0, 0, 0, 0, 0, "first")
+        self.mark, self.xmin = witness.encode(Mark(self.site, (_LIVE,))), 0
+        self.synchronous = self.reloaded = self.from_backup = False
+        self.commits: frozenset[int] = frozenset()
+        self.logs: dict[str, int] = {}
+        self.objects: set[str] = set()
+        self.members: frozenset[str] = frozenset()
+        """The oracle's own record of who the ledger lists."""
+        self.clock = 0
+
+    @property
+    def stamp(self) -> str:
+        return f"{self.site.table} {self.xmin} {self.site.database} {self.site.started} {self.synchronous}"
+
+    def allows(self, values: Values) -> bool:
+        return values["stamp"] == self.stamp and super().allows(values)
+
+    def execute(self, statement: str, values: Values, now: int) -> Rows:
+        if statement is witness.READ:
+            flags = self.synchronous, self.reloaded, self.from_backup
+            return [(self.stamp, self.mark, self.head["beat"], *flags, self.clock, *astuple(self.site))]
+        if statement is receipts.MISSING_COMMITS:
+            own = zip(values["names"], values["counts"], strict=True)
+            return [(sum(self.logs.get(name, 0) < count for name, count in own),)]
+        if statement is receipts.MISSING_OBJECTS:
+            return [(len(set(values["keys"]) - self.objects),)]
+        if values.get("table") == "cleancut_ledgers":
+            return [(False,)]
+        if statement not in {witness.MARK, recovery.RECOVER}:
+            return [(*row[:-1], self.stamp) for row in super().execute(statement, values, now)]
+        beat = self.head["beat"]
+        if (values["old"], values["stamp"], values.get("old_beat", beat)) == (self.mark, self.stamp, beat):
+            self.mark, self.xmin, self.reloaded = values["mark"], now, False
+            if statement is recovery.RECOVER:
+                self.head, self.dump = {name: values[name] for name in self.head}, values["dump"]
+        return []
+
+
+class _Process:
+    """A worker or a command, and its `Pool`."""
+
+    def __init__(self, world: World, where: str) -> None:
+        self.world, self.where, self.pool = world, where, cast("Pool", self)
+        self.id = f"worker-{next(world.numbers)}"
+        self.receipts = receipts.Receipts(_CLUSTER.name)
+        self.rows = rows.LedgerRows(self.pool, _CLUSTER, member=witness.Member(self.id, self.receipts))
+        self.election = Election(f"{self.id}.boot")
+        self.log_commits = 0
+        self._members: frozenset[str] = frozenset()
+        self._dump = ""
+        self.busy = self.began = self.alarmed = False
+        self.met: frozenset[int] = frozenset()
+        """The ledger's commits that its last statement has found."""
+        self.seen: frozenset[int] = frozenset()
+
+    def run(self, statement: str, /, **values: object) -> Rows:
+        world = self.world
+        while not world.healing and world.random.chance(1, 10):
+            world.step()
+        database = world.databases[self.where]
+        before, number = database.head, next(world.numbers)
+        found = database.execute(statement, values, number)
+        if database.head is not before:
+            database.commits |= {number}
+            database.members = self._members
+            database.objects.clear()  # retention, as early as it can be
+            world.authors[number] = self.id
+            if self.where == _LIVE:
+                world.committed(database, recovers=statement is recovery.RECOVER)
+        self.met = database.commits - world.beside_ledger
+        return found
+
+    def work(self) -> None:
+        if not self.began:
+            recovery.recover_if_older(self.pool, _CLUSTER, self.world.stores[self.where], at=self.world.wall())
+        if not self.began or self.world.random.chance(1, 3):
+            self.look()
+        elif self.rows.write(write := self._next_write()):
+            self.election.confirmed(write, 0)
+        else:
+            return
+        if not self.seen <= self.met:
+            raise Violation("a process goes on without commits that it has seen")
+        if self.where == _STAGING and read_fork(self.world.stores[_STAGING], _CLUSTER.keys) is None:
+            raise Violation("a copy is used before it is in dry-run")
+        self.seen, self.began = self.met, True
+
+    def look(self) -> None:
+        found = self.rows.look(None)
+        self.election.looked(found, 0, 0)
+        self._dump = found.dump or ""
+
+    def _next_write(self) -> Write:
+        """Take the lease, and make all running workers the members."""
+        ledger = Ledger(_CLUSTER.name)
+        if self._dump:
+            ledger.load(self._dump)
+        self._members = self.world.running(self.where)
+        ledger.state.participants = {
+            name: ParticipantRecord(id=name, session=1, boot_id="", state=MEMBER) for name in sorted(self._members)
+        }
+        dump = ledger.dump()
+        write = self.election.take(0, above=0)
+        after = begun_anew(write.after, dump)._replace(holder=self.election.holder)
+        return write._replace(after=after, dump=dump)
+
+
+class World:
+    """One seed."""
+
+    def __init__(self, seed: int) -> None:
+        self.random, self.numbers = stream(seed, "restores"), itertools.count(1)
+        self.databases = {_LIVE: _Database()}
+        self.databases[_LIVE].synchronous = self.random.chance(1, 2)
+        self.stores = {where: MemoryStore(_CLUSTER.name) for where in (_LIVE, _STAGING)}
+        for store in self.stores.values():
+            ensure_format(store, _CLUSTER.name, create=True)
+        self.counts = Counter[str]()
+        self.healing = False
+        self._backups = [deepcopy(self.databases[_LIVE])]
+        self._workers: list[_Process] = []
+        self._confirmed: frozenset[int] = frozenset()
+        self._recovered: frozenset[int] = frozenset()
+        self._gaps: set[str] = set()
+        self._suspect = self._promoted = self._excused = False
+        self._standby: _Database | None = None
+        """The live database before its last commit, if that was to a log or the store."""
+        self.beside_ledger: set[int] = set()
+        """The commits to logs and the store, which no statement on the ledger reads."""
+        self.authors: dict[int, str] = {}
+        """The process that made each commit."""
+
+    def running(self, where: str) -> frozenset[str]:
+        """The ids of the workers that have read the ledger, and have not ended."""
+        return frozenset(worker.id for worker in self._workers if worker.began and worker.where == where)
+
+    def wall(self) -> int:
+        """Wall clock, ns."""
+        return 2 * 10**18 + next(self.numbers) * 10**12
+
+    def run(self) -> None:
+        """Raises `Violation`."""
+        for _ in range(_STEPS):
+            self.step()
+        self.healing = True
+        for where in self.databases:
+            self._recover(where)
+            self._start(where)
+            if not (self._workers and self._workers[-1].where == where and self._workers[-1].began):
+                raise Violation("no worker runs after the operator's command")
+        self._switch_over_without_an_operator()
+
+    def _switch_over_without_an_operator(self) -> None:
+        self._workers.clear()
+        self.databases[_LIVE].synchronous = True
+        for _ in range(4):
+            self._start(_LIVE)
+        self._expect_progress("after a recovery")
+        self._workers.pop()
+        self._restart(promote=True)
+        self._expect_progress("after a synchronous failover that a member did not survive")
+        self.databases[_LIVE].synchronous = False
+        self._expect_progress("without a synchronous standby")
+        self._restart(promote=True)
+        self._expect_progress("after a planned switchover")
+        self._workers.clear()
+        self._restart(promote=True)
+        self._start(_LIVE)
+        self._let_roll_call_expire()
+        self._start(_LIVE)
+        self._expect_progress("after a switchover that no member survived")
+
+    def _expect_progress(self, when: str) -> None:
+        before = self.counts["commits"]
+        for _ in range(_STEPS):
+            for worker in list(self._workers):
+                self._work(worker)
+            if self.counts["commits"] > before:
+                return
+        raise Violation(f"nothing is committed {when}")
+
+    def step(self) -> None:
+        """Let one thing happen."""
+        random, idle = self.random, [each for each in self._workers if not each.busy]
+        drawn, where = random.below(48), random.pick((_LIVE, *self.databases))
+        if drawn < 3:
+            self._fault()
+        elif drawn == 3:
+            self._backups.append(deepcopy(self.databases[_LIVE]))
+        elif drawn == 4:
+            self._workers = [each for each in self._workers if each.busy or random.chance(1, 3)]
+        elif drawn == 5 and (self._suspect or where == _STAGING):
+            self._recover(where)
+        elif drawn == 6 and self._promoted:
+            self._let_roll_call_expire()
+        elif drawn < 10 or not idle:
+            self._start(where)
+        elif drawn < 18:
+            self._commit_beside_ledger(random.pick(idle))
+        else:
+            self._work(random.pick(idle))
+
+    def _let_roll_call_expire(self) -> None:
+        self.databases[_LIVE].clock += ROLL_CALL_NS // 1000 + 1
+        self._alarm()
+
+    def _commit_beside_ledger(self, worker: _Process) -> None:
+        """A member writes its log or the store. Neither waits for a roll call, and no other process sees it."""
+        live = self.databases[_LIVE]
+        if worker.id not in live.members or live.logs.get(worker.id, 0) != worker.log_commits:
+            return
+        self._standby = deepcopy(live)
+        number = next(self.numbers)
+        if self.random.chance(1, 2):
+            worker.log_commits += 1
+            live.logs[worker.id] = worker.log_commits
+            worker.receipts.log_committed(worker.id, worker.log_commits)
+        else:
+            live.objects.add(str(number))
+            worker.receipts.object_stored(_CLUSTER.name, str(number), live.head["beat"])
+        live.commits |= {number}
+        self.beside_ledger.add(number)
+        self._confirmed |= {number}
+        self.authors[number] = worker.id
+
+    def _start(self, where: str) -> None:
+        self._workers.append(worker := _Process(self, where))
+        worker.alarmed = self._suspect or where == _STAGING
+        self._work(worker)
+
+    def _work(self, worker: _Process) -> None:
+        worker.busy, promoted = True, self._promoted
+        try:
+            worker.work()
+        except (ConfigError, FencedError, StoreError) as error:
+            self.counts[type(error).__name__] += 1
+            waits = isinstance(error, StoreError) and (promoted or self._promoted)
+            if not (isinstance(error, StoreError) and worker.began):
+                self._workers.remove(worker)
+            if not (worker.alarmed or waits):
+                raise Violation(f"a false alarm: {error}") from None
+            # To a process from before the last recovery, also on an unnoticed snapshot of that time, its gap covers all.
+            if (
+                worker.where == _LIVE
+                and isinstance(error, FencedError)
+                and self._recovered <= worker.seen
+                and (worker.seen - worker.met) & self._confirmed
+            ):
+                self._excused = False  # it has seen the loss, and must have told the others
+        worker.busy = False
+
+    def _recover(self, where: str) -> None:
+        pool = _Process(self, where).pool
+        read = witness.Witness(pool).read()
+        recovery.recover_rows(pool, _CLUSTER, self.stores[where], read, at=self.wall(), copy=where == _STAGING)
+
+    def committed(self, database: _Database, *, recovers: bool) -> None:
+        """Judge a write to the live database."""
+        self.counts["recoveries" if recovers else "commits"] += 1
+        if recovers:
+            ledger = Ledger(_CLUSTER.name)
+            ledger.load(database.dump)
+            if (gap := ledger.state.gaps.open) is None or gap.name in self._gaps:
+                raise Violation("a recovery opens no new gap")
+            self._gaps.add(gap.name)
+            self._recovered = database.commits - self.beside_ledger
+            self._alarm()
+            self._confirmed = frozenset()
+            self._suspect = False
+        elif not self._confirmed <= database.commits and not self._excused:
+            raise Violation("the cluster goes on after a loss, without a gap")
+        self._confirmed |= database.commits
+        self._promoted = False
+        self._standby = None
+
+    def _alarm(self) -> None:
+        self._suspect = True
+        for each in self._workers:
+            each.alarmed = True
+
+    def _fault(self) -> None:
+        random, live = self.random, self.databases[_LIVE]
+        kind = random.pick(("restart", "restart", "failover", "failover", "copy", "put back", "put back"))
+        way = random.pick(_WAYS_BACK)
+        if kind == "copy":
+            self.databases.setdefault(_STAGING, self._restored(way))
+        elif kind == "put back":
+            self.databases[_LIVE] = self._restored(way)
+            vouches = way in {"point in time", "base backup", "neon"} and live.synchronous
+            # A witness that has slept since the backup takes it for the synchronous standby.
+            sleeper = any(each.seen <= self.databases[_LIVE].commits for each in self._workers)
+            self._excused = way == "snapshot" or (sleeper and (vouches or self._members_lost_nothing()))
+            self._standby = None
+            self._alarm()
+        else:
+            self._excused |= live.from_backup
+            if kind == "failover" and not live.synchronous and self._standby is not None:
+                kind = "lossy failover"
+                self.databases[_LIVE] = self._standby
+                self._alarm()
+            self._restart(promote=kind != "restart")
+        self.counts[way if kind == "put back" else kind] += 1
+
+    def _members_lost_nothing(self) -> bool:
+        """Whether all lost commits are those of workers that joined later, so that a roll call cannot ask them."""
+        live = self.databases[_LIVE]
+        authors = {self.authors[number] for number in self._confirmed - live.commits}
+        return bool(live.members) and live.members.isdisjoint(authors)
+
+    def _restart(self, *, promote: bool) -> None:
+        live = self.databases[_LIVE]
+        live.site = replace(live.site, started=next(self.numbers))
+        live.from_backup = False
+        self._standby = None
+        if promote:
+            live.site = replace(live.site, timeline=next(self.numbers))
+            self._promoted = True
+            if not live.members:
+                self._alarm()
+
+    def _restored(self, way: str) -> _Database:
+        old, live, new = deepcopy(self.random.pick(self._backups[-2:])), self.databases[_LIVE], next(self.numbers)
+        old.from_backup = way == "base backup"
+        if way in {"dump", "data only"}:
+            old.site, old.xmin, old.reloaded = replace(live.site, table=new) if way == "dump" else live.site, new, True
+        elif way == "neon":
+            old.site = replace(old.site, started=new, branch=str(new))
+        elif way == "template":
+            old.site = replace(live.site, database=new, table=old.site.table)
+        else:
+            old.site = replace(old.site, started=new, timeline=new if way == "point in time" else old.site.timeline)
+        return old
+
+
+def _judging(change: Callable[[Any, Any], tuple[Any, Any]]) -> tuple[object, str, Any]:
+    return continuity, "verdict", lambda verdict: lambda now, seen: verdict(*change(now, seen))
+
+
+def _blind_to(name: str) -> tuple[object, str, Any]:
+    return _judging(
+        lambda now, seen: (now._replace(site=replace(now.site, **{name: getattr(now.mark.site, name)})), seen)
+    )
+
+
+def _marking(**wrong: object) -> tuple[object, str, Any]:
+    return continuity, "marked", lambda marked: lambda now, *, older: replace(marked(now, older=older), **wrong)
+
+
+BUGS: Final[dict[str, tuple[object, str, Any]]] = {
+    "database-ignored": _blind_to("database"),
+    "timeline-ignored": _blind_to("timeline"),
+    "neon-branch-ignored": _blind_to("branch"),
+    "log-commits-not-checked": (receipts.Receipts, "log_committed", lambda _: lambda *_: None),
+    "objects-not-checked": (receipts.Receipts, "object_stored", lambda _: lambda *_: None),
+    "collected-objects-missed": (receipts.Receipts, "are_in", lambda check: lambda own, pool, _: check(own, pool, 0)),
+    "only-one-member-asked": (rows, "read_members", lambda read: lambda *given: read(*given)[:1]),
+    "no-roll-call": (rows, "read_members", lambda _: lambda *_: ()),
+    "roll-call-never-ends": (continuity, "roll_call_waited", lambda _: lambda now: now.mark),
+    "silence-confirms": (continuity, "roll_call_waited", lambda _: lambda now: replace(now.mark, awaited=())),
+    "start-ignored": _blind_to("started"),
+    "reload-ignored": _judging(lambda now, seen: (now._replace(reloaded=False), seen)),
+    "base-backup-ignored": _judging(lambda now, seen: (now._replace(from_backup=False), seen)),
+    "any-address": _judging(lambda now, seen: (now._replace(address=now.mark.addresses[0]), seen)),
+    "beat-ignored": _judging(lambda now, seen: (now, seen and seen._replace(beat=0))),
+    "always-synchronous": _judging(lambda now, seen: (now, seen and seen._replace(synchronous=True))),
+    "never-synchronous": _judging(lambda now, seen: (now, seen and seen._replace(synchronous=False))),
+    "recovery-ignored": _judging(lambda now, seen: (now, seen and seen._replace(recovered=now.mark.recovered))),
+    "earlier-servers-forgotten": _marking(ends=()),
+    "witness-keeps-quiet": _marking(older=False),
+    "write-without-stamp": (_Database, "allows", lambda _: LedgerTables.allows),
+    "no-gap": (recovery, "mark_older_database", lambda _: lambda *_, **__: None),
+    "copy-is-live": (recovery, "_put_in_dry_run", lambda _: lambda *_: None),
+}
+"""Planted bugs, as arguments of `Patcher.method`."""
+
+
+def sweep(seeds: range, bug: str = "") -> Counter[str]:
+    """What has happened in these worlds. Raises `Violation`, with the seed."""
+    patcher, counts = Patcher(), Counter[str]()
+    if bug:
+        patcher.method(*BUGS[bug])
+    try:
+        for seed in seeds:
+            world = World(seed)
+            try:
+                world.run()
+            except Violation as error:
+                raise Violation(f"seed {seed}: {error}") from None
+            counts += world.counts
+    finally:
+        patcher.undo()
+    return counts
+
+
+if __name__ == "__main__":
+    logging.disable()
+    print(dict(sweep(range(int(sys.argv[1]) if sys.argv[1:] else 1_000))))  # noqa: T201 - a program

@@ -1,0 +1,141 @@
+"""The folder store and a log, on disks whose calls fail and that lose power. Each function raises `Violation`."""
+
+from __future__ import annotations
+
+import errno
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from participant.logs.parts import Life, PartName, Stretch
+from participant.logs.recovery import LogIdentity
+from participant.logs.segment import CorruptLog
+from participant.runtime.persistence.disk.log_files import LogFiles
+from protocol.errors import StoreError
+from protocol.ids import ClusterName
+from protocol.storage.filesystem import FilesystemStore
+from simulations.world.storage.log_disk import ProcessDied, SimulatedFiles
+from simulations.world.storage.store_disk import SimulatedDisk
+from simulations.world.violations import Violation
+
+if TYPE_CHECKING:
+    from collections import Counter
+
+    from simulations.world.prng import Prng
+
+_FAULTS = (errno.EIO, errno.ENOSPC)
+_IDENTITY = LogIdentity("sim", "p1")
+
+
+def publish(random: Prng) -> None:
+    """I13: before each system call of a put and of a repack, a reader finds a whole object or none, also after a power cut."""
+    disk, key = SimulatedDisk(), "packs/aa/one"
+    store = FilesystemStore("/store", ClusterName("sim"), system=disk)
+    store.check_openable(writable=True)
+    whole: set[bytes | None] = {None}
+
+    def look(call: str) -> int:
+        for when, seen in (("", disk), (" and a power cut", disk.image(random))):
+            if (found := seen.find(f"sim/{key}")) not in whole:
+                raise Violation("I13", f"before {call}{when}, a reader finds {found!r}")
+        return random.pick(_FAULTS) if call in {"write", "sync", "link", "rename"} and random.chance(1, 10) else 0
+
+    disk.trouble = look
+    for write, data in ((store.put, b"live and dead chunks"), (store.replace, b"live chunks")):
+        whole.add(data)
+        with suppress(StoreError):
+            write(key, data)
+            whole.intersection_update({data})
+    look("the end")
+
+
+class _History:
+    """What was written to a log, in order, and what may be gone."""
+
+    def __init__(self) -> None:
+        self.batches: list[dict[PartName, Stretch]] = []
+        self.durable = self.written = 0
+        """So many batches were acknowledged, and so many outlive the process."""
+        self.needed = dict.fromkeys(PartName, 0)
+        """By part: records from this number on were never dropped."""
+
+    def records(self, part: PartName, batches: int | None = None) -> dict[int, bytes]:
+        """A part's records after so many batches, by number."""
+        found: dict[int, bytes] = {}
+        for run in (each[part] for each in self.batches[:batches] if part in each):
+            found = {} if run.anew else found
+            found[run.first] = run.data
+        return found
+
+    def check(self, home: LogFiles, invariant: str) -> None:
+        """The log must be the same prefix for all parts, with all that was promised. It becomes the history."""
+        found = {
+            part: {
+                number: msgspec.msgpack.encode(record)
+                for batch in home.read(part, home.extent(part).first - 1)
+                for number, record in enumerate(msgspec.msgpack.decode(batch.body), batch.first)
+            }
+            for part in PartName
+        }
+        for count in range(self.written, len(self.batches) + 1):
+            if all(self._fits(part, count, found[part], home.extent(part).next) for part in PartName):
+                del self.batches[count:]
+                self.durable = self.written = count
+                return
+        raise Violation(invariant, f"{self.written} batches were promised, and fewer records or others come back")
+
+    def _fits(self, part: PartName, count: int, found: dict[int, bytes], end: int) -> bool:
+        records = self.records(part, count)
+        needed = {number for number in records if number >= self.needed[part]}
+        return end == max(records, default=0) + 1 and found.items() <= records.items() and needed <= found.keys()
+
+
+def log(random: Prng, counts: Counter[str]) -> None:
+    """I17: a log gives back all that it has acknowledged and not dropped. I18: also if an fsync has failed, and it has gone on."""
+    files = SimulatedFiles(random)
+    files.space.may_wait, files.space.pause_seconds = True, 0
+    history, invariant = _History(), "I17"
+    for session in range(1, 6):
+        size = random.pick((500, 2_000, 50_000))
+        home = LogFiles(files, _IDENTITY, segment_bytes=size, input_bytes=random.pick((4_000, 1 << 20)), now=int)
+        try:
+            home.begin(Life(1, session))
+            history.check(home, invariant)
+        except CorruptLog as error:
+            raise Violation(invariant, f"nothing has damaged the log, but: {error}") from error
+        invariant = "I17"
+        files.die_soon(random.between(2, 24))
+        with suppress(ProcessDied):
+            while True:
+                if random.chance(1, 8):
+                    files.fail_next_sync, invariant = random.pick(_FAULTS), "I18"
+                    counts["failed fsyncs"] += 1
+                elif random.chance(1, 8):
+                    files.fail_next_append = random.pick(_FAULTS)
+                (_drop if random.chance(1, 4) else _write)(home, history, random)
+        files.die_at, files.fail_next_sync, files.fail_next_append = None, 0, 0
+        if invariant == "I18" or random.chance(2, 3):
+            history.written = history.durable
+            if random.chance(4, 5):
+                files.lose_power()
+
+
+def _write(home: LogFiles, history: _History, random: Prng) -> None:
+    runs = {}
+    for part in [part for part in PartName if random.chance(1, 2)]:
+        data = msgspec.msgpack.encode(f"{random.below(1 << 30)} " * random.between(1, 60))
+        runs[part] = Stretch(max(history.records(part), default=0) + 1, 1, data, anew=random.chance(1, 12))
+    history.batches.append(runs)
+    sync = random.chance(2, 3)
+    home.write(runs, sync=sync)
+    history.written = len(history.batches)
+    history.durable = history.written if sync else history.durable
+
+
+def _drop(home: LogFiles, history: _History, random: Prng) -> None:
+    part = random.pick(list(PartName))
+    before = random.below(home.extent(part).next + 1)
+    history.needed[part] = max(history.needed[part], before)
+    with suppress(StoreError):
+        home.drop(part, before)

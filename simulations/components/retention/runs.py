@@ -1,0 +1,82 @@
+"""One seed, or a month."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from protocol.epochs import packs
+from protocol.system import disk_space
+from simulations.components.retention import disks
+from simulations.components.retention.bugs import BUGS
+from simulations.components.retention.judge import HOUR
+from simulations.components.retention.world import StorageWorld
+from simulations.world.patcher import Patcher
+from simulations.world.prng import stream
+from simulations.world.violations import Violation
+
+if TYPE_CHECKING:
+    from collections import Counter
+    from collections.abc import Iterator
+
+INTERVALS = 18
+
+
+class Outcome(NamedTuple):
+    """What became of one seed."""
+
+    seed: int
+    violation: str
+    """"": none."""
+    counts: Counter[str]
+
+
+class Day(NamedTuple):
+    """What there is at the end of a day."""
+
+    epochs: int
+    kept: int
+    objects: int
+    store_bytes: int
+    ledger_bytes: int
+
+
+def run_seed(seed: int, bug: str = "") -> Outcome:
+    """Run one world, perhaps with a planted bug."""
+    patcher, world = Patcher(), StorageWorld(seed)
+    disk_space.log.disabled = True
+    try:
+        if seed % 2:
+            # Packs are small here. Only a large one is read by its index, which a repack can put out of date.
+            patcher.method(packs, "READ_AHEAD_BYTES", lambda _: 128)
+        if bug:
+            patcher.method(*BUGS[bug])
+        world.run(INTERVALS)
+        world.finish()
+        disks.publish(stream(seed, "publish"))
+        disks.log(stream(seed, "log"), world.counts)
+    except Violation as violation:
+        return Outcome(seed, str(violation), world.counts)
+    except Exception as error:
+        error.add_note(f"in seed {seed}")
+        raise
+    finally:
+        disk_space.log.disabled = False
+        patcher.undo()
+    return Outcome(seed, "", world.counts)
+
+
+def month(epochs_a_day: int) -> Iterator[Day]:
+    """Thirty days with the default rules and some faults. Raises `Violation`."""
+    world = StorageWorld(0, soak_interval=24 * HOUR // epochs_a_day)
+    ledger, objects = world.ledger, world.bucket.objects
+    for _ in range(30):
+        world.run(epochs_a_day)
+        world.judge.demand_few(100)
+        yield Day(
+            ledger.state.epoch,
+            len(world.judge.parts),
+            len(objects),
+            sum(map(len, objects.values())),
+            len(ledger.dump()),
+        )
+    world.finish()

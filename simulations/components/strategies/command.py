@@ -1,0 +1,260 @@
+"""``cleancut simulate strategies`` and ``cleancut simulate literature``."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from coordinator.cli.arguments.by_time import by_time
+from coordinator.cli.arguments.parameter_types import DURATION, EPOCH, SIZE, named
+from coordinator.cli.arguments.settings import Session, looks_at_cluster
+from coordinator.cli.display.output import note, print_json, print_table, say
+from coordinator.cli.display.progress import epoch_progress
+from coordinator.cli.sources.stored_epoch import reads_a_store
+from simulations.commands.exits import EXITS
+from simulations.commands.sweep import INTERRUPTED, SeedRange
+from simulations.components.strategies.traffic import PARTICIPANTS_MAX, WORKLOADS, Traffic, workload
+
+if TYPE_CHECKING:
+    from simulations.components.strategies.from_store import Observed
+    from simulations.components.strategies.runs import Comparison
+
+_EPILOG: Final = (
+    "Exit codes: 0 done, 4 an oracle objects or an epoch is damaged, 70 the simulator raised; 2 wrong usage, 3 no such epoch, "
+    "5 no Dask scheduler, 6 refused, 130 interrupted."
+)
+_FILE: Final = click.Path(dir_okay=False, writable=True, path_type=Path)
+_INTERVAL_MS_MIN: Final = 100
+_DAY_MS: Final = 86_400_000
+
+
+def _within(low: int, high: int, words: str) -> Callable[[click.Context, click.Parameter, int | None], int | None]:
+    def check(_context: click.Context, _parameter: click.Parameter, value: int | None) -> int | None:
+        if value is not None and not low <= value <= high:
+            raise click.BadParameter(f"must be {words}")
+        return value
+
+    return check
+
+
+def _runs_seeds(function: Callable[..., None]) -> Callable[..., None]:
+    for option in (
+        click.option("--dask", metavar="URL", help="Run on this Dask cluster instead, such as tcp://host:8786."),
+        click.option("--jobs", type=click.IntRange(1, 256), help="Processes on this machine.  [default: 1]"),
+        click.option("--seeds", type=SeedRange(), default="0..9", show_default=True, help="Each has four failures."),
+    ):
+        function = option(function)
+    return function
+
+
+@click.command("strategies", epilog=_EPILOG)
+@click.option("--workload", "pattern", type=click.Choice(WORKLOADS), help="Who sends to whom.  [default: bank]")
+@click.option("--participants", type=click.IntRange(2, PARTICIPANTS_MAX), help="How many there are.  [default: 4]")
+@click.option(
+    "--mtbf",
+    type=DURATION,
+    default="10m",
+    show_default=True,
+    callback=_within(1000, 3650 * _DAY_MS, "from 1s to ten years"),
+    help="Mean time between failures in the whole cluster.",
+)
+@click.option(
+    "--interval",
+    type=DURATION,
+    callback=_within(_INTERVAL_MS_MIN, _DAY_MS, "from 100ms to 24h"),
+    help="Time between checkpoints.  [default: 10s]",
+)
+@click.option(
+    "--state",
+    type=SIZE,
+    callback=_within(1, 10**12, "from 1B to 1TB"),
+    help="State of each participant.  [default: 500kB]",
+)
+@click.option("--change", type=SIZE, help="How much of the state a turn changes.  [default: a hundredth]")
+@click.option(
+    "--turn",
+    type=DURATION,
+    callback=_within(1, _DAY_MS, "from 1ms to 24h"),
+    help="How long a turn takes.  [default: the workload's]",
+)
+@click.option("--from", "last", type=EPOCH, help="Take traffic, sizes and interval from the 20 epochs up to this one.")
+@reads_a_store
+@_runs_seeds
+@click.option("--svg", type=_FILE, help="Write the plot to this file.")
+@click.option("--html", type=_FILE, help="Write a report with advice, plot and tables to this file.")
+@click.option("--mutant", default="", help="Plant this bug in its strategy, such as orphan-taken.")
+@looks_at_cluster
+def strategies_command(
+    session: Session,
+    *,
+    pattern: str | None,
+    participants: int | None,
+    mtbf: int,
+    interval: int | None,
+    state: int | None,
+    change: int | None,
+    turn: int | None,
+    last: int | str | None,
+    store: str | None,
+    cluster: str | None,
+    seeds: range,
+    jobs: int | None,
+    dask: str | None,
+    svg: Path | None,
+    html: Path | None,
+    mutant: str,
+) -> None:
+    """Compare ways of checkpointing on the same traffic and failures.
+
+    They are Chandy and Lamport's, aligned, uncoordinated, communication-induced (bcs, hmnr) and log-based. With --from,
+    --store or --dir the traffic is that of a real cluster. Ctrl-C ends it with the seeds so far.
+    """
+    from simulations.components.strategies.bugs import BUGS
+    from simulations.components.strategies.runs import Comparison
+    from simulations.components.strategies.script import Setup
+
+    if mutant and mutant not in BUGS:
+        raise click.BadParameter(f"there are {', '.join(BUGS)}", param_hint="--mutant")
+    for option, file in (("--svg", svg), ("--html", html)):
+        if file is not None and not file.parent.is_dir():
+            raise click.BadParameter(f"there is no folder {str(file.parent)!r}", param_hint=option)
+    if any(
+        each is not None
+        for each in (last, store, cluster, session.given.folder, session.given.database, session.given.coordinators)
+    ):
+        if pattern or participants:
+            raise click.UsageError("--workload and --participants do not go with a real cluster: its epochs tell both")
+        traffic, seconds, notes = _observe(session, store, cluster, last or "latest")
+        if turn is None:
+            notes.append("Epochs do not tell how long a turn takes, so that is assumed. --turn sets it.")
+        if change is None:
+            notes.append("Epochs show only a value's last change, so a real log may be larger. --change sets the size.")
+    else:
+        traffic, seconds, notes = workload(pattern or "bank", participants or 4), 10, []
+    traffic = traffic.changed(state=state, change=change, turn=turn / 1000 if turn else None)
+    _check_load(traffic)
+    comparison = Comparison(Setup(traffic, max(_INTERVAL_MS_MIN, interval or seconds * 1000) / 1000, mtbf / 1000))
+    try:
+        _run(comparison, seeds, jobs, dask, mutant, as_json=session.as_json)
+    except KeyboardInterrupt:
+        if not comparison.seeds:
+            raise
+        notes.append(f"Interrupted after {comparison.seeds} of {len(seeds)} seeds.")
+    _report(comparison, notes, svg, html, as_json=session.as_json)
+    if comparison.seeds < len(seeds):
+        sys.exit(INTERRUPTED)
+
+
+def _observe(session: Session, store: str | None, cluster: str | None, last: int | str) -> Observed:
+    from coordinator.cli.commands.epochs.savepoints import number_of
+    from coordinator.cli.sources.offline import present
+    from simulations.components.strategies.from_store import observe
+
+    opened = session.open_store(store, cluster)
+    return observe(opened, present(opened, number_of(session, last) if named(last) and not store else last))
+
+
+def _check_load(traffic: Traffic) -> None:
+    busiest = max(traffic.members, key=lambda each: each.rate * each.turn_seconds)
+    if busiest.rate * busiest.turn_seconds >= 1:
+        raise click.BadParameter(
+            f"a simulated participant does one turn at a time, so {busiest.name} keeps up only with turns of "
+            f"less than {1000 / busiest.rate:.4g}ms",
+            param_hint="--turn",
+        )
+
+
+def _run(
+    comparison: Comparison, seeds: range, jobs: int | None, dask: str | None, mutant: str, *, as_json: bool
+) -> None:
+    """Run the seeds. A finding ends the command."""
+    if dask is not None and jobs is not None:
+        raise click.UsageError("--jobs are this machine's; with --dask the cluster's workers decide")
+    with epoch_progress(comparison.setup.traffic.name, unit="seeds") as show:
+        comparison.run(seeds, jobs=jobs or 1, dask=dask, mutant=mutant, progress=(lambda *_: None) if as_json else show)
+    if (found := comparison.finding) is not None:
+        if as_json:
+            print_json({"finding": found._asdict()})
+        else:
+            say(f"seed {found.seed}: {found.text}")
+            say(f"the same command with --seeds {found.seed}..{found.seed} runs it again")
+        sys.exit(EXITS[found.kind])
+
+
+def _report(comparison: Comparison, notes: list[str], svg: Path | None, html: Path | None, *, as_json: bool) -> None:
+    from simulations.components.strategies.report import figures, page, plot, summary
+
+    notes = [*notes, *summary.caveats(comparison)]
+    if not as_json:
+        for line in summary.heading(comparison):
+            say(line)
+        for head, *rows in summary.tables(comparison):
+            say()
+            columns = [each.upper() for each in head]
+            print_table(columns, rows, numbers=columns[1:])
+        for line in ("", figures.LEGEND, *notes, "", *summary.advice(comparison)):
+            say(line)
+    if svg is not None:
+        svg.write_text(plot.plot(comparison), encoding="utf-8")
+    if html is not None:
+        html.write_text(page.page(comparison, notes), encoding="utf-8")
+    if as_json:
+        print_json({**summary.document(comparison), "notes": notes, "advice": summary.advice(comparison)})
+    else:
+        written = " and ".join(str(each) for each in (svg, html) if each is not None)
+        note(f"wrote {written}" if written else "--svg FILE writes a plot, --html FILE a report")
+
+
+@click.command("literature", epilog=_EPILOG)
+@_runs_seeds
+@click.option("--json", "as_json", is_flag=True, help="One JSON document, nothing else.")
+def literature_command(*, seeds: range, jobs: int | None, dask: str | None, as_json: bool) -> None:
+    """Hold the strategies against published results.
+
+    These are the order that CheckMate (ICDE 2024) reports under uniform and skewed load, and the intervals of Young and
+    Daly. A result that differs is shown as such, and is no error.
+    """
+    from simulations.components.strategies import literature
+    from simulations.components.strategies.report.figures import FIGURES, duration
+    from simulations.components.strategies.runs import Comparison
+
+    comparisons = {load: Comparison(literature.dataflow(load), literature.CHECKMATE) for load in literature.HOT_SHARES}
+    for comparison in comparisons.values():
+        _run(comparison, seeds, jobs, dask, "", as_json=as_json)
+    verdicts, intervals = list(literature.verdicts(comparisons)), list(literature.intervals())
+    if as_json:
+        print_json(
+            {"checkmate": [each._asdict() for each in verdicts], "intervals": [each._asdict() for each in intervals]}
+        )
+        return
+    say("CheckMate reports that A outperforms B. Within 5 % it is a tie here.")
+    print_table(
+        ("LOAD", "A", "B", "TIME OF", "WITH A", "WITH B", "HERE"),
+        [
+            (each.load, each.better, each.worse, FIGURES[each.figure].label, *map(duration, each.values), each.verdict)
+            for each in verdicts
+        ],
+        numbers=("WITH A", "WITH B"),
+    )
+    say()
+    say("The best interval in seconds, and how much longer a run takes with each formula.")
+    columns = ("COST", "MTBF", "EXACT", "YOUNG", "DALY", "DALY'S PAPER")
+    rows = [
+        (
+            each.cost,
+            each.mtbf,
+            f"{each.exact:.1f}",
+            f"{each.young:.1f} (+{each.young_excess:.2%})",
+            f"{each.daly:.1f} (+{each.daly_excess:.2%})",
+            each.published,
+        )
+        for each in intervals
+    ]
+    print_table(columns, rows, numbers=columns)
+
+
+by_time(strategies_command)

@@ -1,0 +1,43 @@
+"""A comparison as one HTML file. It has no script and loads nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from html import escape
+from typing import Final
+
+from simulations.components.strategies.report.figures import LEGEND
+from simulations.components.strategies.report.plot import plot
+from simulations.components.strategies.report.summary import advice, heading, tables
+from simulations.components.strategies.runs import Comparison
+
+_HEAD: Final = """<!doctype html>
+<html lang="en">
+<meta charset="utf-8">
+<meta name="viewport" content="width=device-width,initial-scale=1">
+<title>Checkpointing strategies compared</title>
+<style>
+:root{color-scheme:light dark}
+body{font:15px/1.5 system-ui,sans-serif;max-width:980px;margin:2em auto;padding:0 1em}
+@media (prefers-color-scheme:dark){body{background:#0d1117}}
+div{overflow-x:auto}
+table{border-collapse:collapse;margin-bottom:1.5em;font-variant-numeric:tabular-nums}
+th,td{padding:.2em .8em;text-align:right;border-bottom:1px solid #8884;white-space:nowrap}
+tr>:first-child{text-align:left;padding-left:0}
+</style>
+<h1>Checkpointing strategies compared</h1>"""
+
+
+def page(comparison: Comparison, notes: Sequence[str]) -> str:
+    """The report."""
+    parts = [_HEAD, f"<p>{'<br>'.join(map(escape, heading(comparison)))}</p>", "<h2>Advice</h2>"]
+    parts += [_each("p", advice(comparison)), "<h2>Figures</h2>", f"<ul>{_each('li', [LEGEND, *notes])}</ul>"]
+    parts += [f"<div>{plot(comparison, headed=False)}</div>", "<h2>Tables</h2>"]
+    for head, *rows in tables(comparison):
+        body = "".join(f"<tr>{_each('td', row)}</tr>" for row in rows)
+        parts.append(f"<div><table><tr>{_each('th', head)}</tr>{body}</table></div>")
+    return "\n".join([*parts, "</html>\n"])
+
+
+def _each(tag: str, texts: Sequence[str]) -> str:
+    return "".join(f"<{tag}>{escape(text)}</{tag}>" for text in texts)

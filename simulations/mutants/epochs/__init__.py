@@ -1,0 +1,1 @@
+"""Mutants of snapshots, and of the stores that keep them."""

@@ -1,0 +1,114 @@
+"""Planted bugs of the tools that work on a store offline, one for each judge in `simulations.oracles.stored.offline`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from protocol.epochs.digests import PACKS_PREFIX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from simulations.world.patcher import Patcher
+
+
+def _copy(patcher: Patcher) -> None:
+    from protocol.offline import copy
+
+    patcher.method(
+        copy.Copier,
+        "_copy_object",
+        lambda one: lambda self, key, name, needed: 0 if key.startswith(PACKS_PREFIX) else one(self, key, name, needed),
+    )
+
+
+def _export(patcher: Patcher) -> None:
+    from protocol.offline import archive
+
+    patcher.method(archive, "repack", lambda repack: lambda data, name, chunks: repack(data, name, {min(chunks)}))
+
+
+def _rows(patcher: Patcher) -> None:
+    from protocol.offline import rows
+
+    patcher.method(rows, "_keys", lambda _: lambda _data: [])
+
+
+def _pages(patcher: Patcher) -> None:
+    from protocol.offline import state_pages
+
+    patcher.method(state_pages, "nsmallest", lambda first: lambda count, *more, **how: first(count - 1, *more, **how))
+
+
+def _diff(patcher: Patcher) -> None:
+    from protocol.offline import diff
+
+    patcher.method(diff, "_same", lambda _: lambda one, other: type(one) is type(other))
+
+
+def _follow(patcher: Patcher) -> None:
+    from protocol.offline import follower
+
+    patcher.method(
+        follower.Follower,
+        "move_to",
+        lambda move: lambda self, members: {*self.records} ^ (move(self, members) | {*self.records}),
+    )
+
+
+def _times(patcher: Patcher) -> None:
+    from protocol.offline import times
+
+    patcher.method(times, "committed_epochs", lambda listed: lambda store: listed(store)[::-1])
+
+
+def _usage(patcher: Patcher) -> None:
+    from protocol.offline import usage
+
+    patcher.method(usage, "CONTENT_PREFIXES", lambda prefixes: tuple({*prefixes} - {PACKS_PREFIX}))
+
+
+def _repair(patcher: Patcher) -> None:
+    from protocol.offline import copy
+
+    patcher.method(copy, "digest", lambda _: lambda _data: _Equal())
+
+
+class _Equal(str):
+    """A digest that fits each name."""
+
+    __slots__ = ()
+    __hash__ = str.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        return True
+
+
+def _recover(patcher: Patcher) -> None:
+    from coordinator.ledger import recovery
+
+    patcher.method(recovery, "_leap", lambda _: lambda number, _at: number + 1)
+
+
+def _encrypt(patcher: Patcher) -> None:
+    from protocol.storage import rotation
+
+    patcher.method(
+        rotation, "_rewrite", lambda rewrite: lambda store, key, done: store.key_id(key) or rewrite(store, key, done)
+    )
+
+
+BUGS: Final[dict[str, tuple[str, Callable[[Patcher], None]]]] = {
+    "copy-without-packs": ("a copy of a store leaves the packs out", _copy),
+    "export-drops-chunks": ("an archive has one chunk of each pack", _export),
+    "rows-keep-removed": ("the rows of an epoch have keys that were removed", _rows),
+    "pages-end-early": ("a page of a map does not say that more follows", _pages),
+    "diff-only-types": ("a diff takes values of one type for equal", _diff),
+    "follow-only-new": ("a follower tells only of agents that are new", _follow),
+    "times-oldest-first": ("a time names the oldest epoch before it", _times),
+    "usage-no-orphan-packs": ("packs that no epoch names are not counted as orphans", _usage),
+    "repair-believes-target": ("a repair takes damaged local snapshots for whole", _repair),
+    "recover-without-leap": ("a ledger that is made anew goes on from the numbers that the store shows", _recover),
+    "encrypt-keeps-old-key": ("a rotation passes over objects that have the old key", _encrypt),
+}
+"""Name, which begins with that of the tool -> the bug in words, and its patch."""

@@ -1,0 +1,30 @@
+"""Planted bugs in the policies that leave out epochs."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from coordinator.leader.schedule import Schedule
+from participant.machine.activity import ActivityMeter
+
+if TYPE_CHECKING:
+    from protocol.control.messages import Activity
+    from simulations.world.patcher import Patcher
+
+_reported = Schedule.reported
+
+
+def change_unheard(patcher: Patcher) -> None:
+    """The leader ignores reports of changes."""
+
+    def reported(self: Schedule, participant: str, activity: Activity) -> None:
+        _reported(self, participant, msgspec.structs.replace(activity, changed=False))
+
+    patcher.method(Schedule, "reported", lambda _: reported)
+
+
+def never_idle(patcher: Patcher) -> None:
+    """A participant does not count anew from its cut."""
+    patcher.method(ActivityMeter, "cut", lambda _: lambda self, epoch, counts: None)

@@ -1,0 +1,39 @@
+"""Planted bugs in the way of reports into the ledger."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import coordinator.leader.reports
+from coordinator.leader.epochs import Epochs
+from coordinator.ledger.epochs import Epochs as LedgerEpochs
+
+if TYPE_CHECKING:
+    from simulations.world.patcher import Patcher
+
+_report = LedgerEpochs._report  # noqa: SLF001 - the method that gets the bug
+
+
+def wait_for_ever(patcher: Patcher) -> None:
+    """Reports wait for the seal without a time limit."""
+    patcher.method(coordinator.leader.reports, "REPORT_WAIT_NS", lambda limit: limit * 10**6)
+
+
+def lost_in_abort(patcher: Patcher) -> None:
+    """An abort overtakes the reports that wait."""
+    patcher.method(Epochs, "_propose_all_reports", lambda _: lambda self: None)
+
+
+def dropped_by_seal(patcher: Patcher) -> None:
+    """The ledger counts the reports of a seal, and does not keep them."""
+    patcher.method(
+        LedgerEpochs,
+        "_report",
+        lambda _: (
+            lambda self, report, command: (
+                {"epoch": report.epoch, "participant": report.participant, "outcome": "accepted"}
+                if command.kind == "seal"
+                else _report(self, report, command)
+            )
+        ),
+    )

@@ -1,0 +1,398 @@
+"""Planted bugs in channels, cuts and the leader's work on epochs."""
+
+# ruff: noqa: D103 - `simulations.mutants.catalog.MUTANTS` says what each one does
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+
+from simulations.world.patcher import Patcher
+
+# --- channels ---------------------------------------------------------------------------------------------------------
+
+
+def late_marker(patcher: Patcher) -> None:
+    from protocol.channels.fifo import SendingEnd
+    from protocol.channels.items import KIND_MARKER
+
+    def make(put: Any) -> Any:  # noqa: ANN401 - the patched method
+        held: dict[int, list[bytes]] = {}
+
+        def late(self: SendingEnd, items: Any) -> None:  # noqa: ANN401 - as the method
+            if len(items) == 1 and items[0][0] == KIND_MARKER and id(self) not in held:
+                held[id(self)] = list(items)
+                return
+            put(self, items)
+            if id(self) in held:
+                put(self, held.pop(id(self)))
+
+        return late
+
+    patcher.method(SendingEnd, "put", make)
+
+
+def no_fifo(patcher: Patcher) -> None:
+    from protocol.channels.fifo import ReceivingEnd
+
+    def make(accept: Any) -> Any:  # noqa: ANN401 - the patched method
+        def out_of_order(self: ReceivingEnd, first_seq: int, items: list[bytes]) -> Any:  # noqa: ANN401 - as the method
+            if first_seq > self._accepted + 1:
+                first_seq = self._accepted + 1
+            return accept(self, first_seq, items)
+
+        return out_of_order
+
+    patcher.method(ReceivingEnd, "accept", make)
+
+
+def repeats(patcher: Patcher) -> None:
+    from protocol.channels.fifo import ReceivingEnd
+
+    def make(accept: Any) -> Any:  # noqa: ANN401 - the patched method
+        def twice(self: ReceivingEnd, first_seq: int, items: list[bytes]) -> Any:  # noqa: ANN401 - as the method
+            if first_seq <= self._accepted:
+                first_seq = self._accepted + 1
+            return accept(self, first_seq, items)
+
+        return twice
+
+    patcher.method(ReceivingEnd, "accept", make)
+
+
+def early_ack(patcher: Patcher) -> None:
+    from protocol.channels.fifo import ReceivingEnd
+
+    def make(_: Any) -> Any:  # noqa: ANN401 - the patched method
+        def early(self: ReceivingEnd, through: int = 0) -> int:
+            self.ack_due = False
+            ahead = self._ahead
+            return ahead[-1][0] + len(ahead[-1][1]) - 1 if ahead else self.received
+
+        return early
+
+    patcher.method(ReceivingEnd, "ack", make)
+
+
+def no_resend(patcher: Patcher) -> None:
+    from protocol.channels.fifo import SendingEnd
+
+    patcher.method(SendingEnd, "reconnected", lambda _: lambda self, now: None)
+    patcher.method(SendingEnd, "timed_out", lambda _: lambda self, now: setattr(self, "_deadline", now + 10**9))
+
+
+def old_session(patcher: Patcher) -> None:
+    from participant.machine.machine import ParticipantMachine
+
+    def make(step: Any) -> Any:  # noqa: ANN401 - the patched method
+        def lenient(self: Any, event: Any, now: Any) -> Any:  # noqa: ANN401 - as the method
+            header = getattr(event, "header", None)
+            peer = self._streams.peers.get(header.source) if header is not None else None
+            if header is not None and peer is not None and header.target_session == self.session:
+                event = msgspec.structs.replace(
+                    event, header=msgspec.structs.replace(header, source_session=peer.session)
+                )
+            return step(self, event, now)
+
+        return lenient
+
+    patcher.method(ParticipantMachine, "step", make)
+
+
+# --- the snapshot machine ---------------------------------------------------------------------------------------------
+
+
+def early_report(patcher: Patcher) -> None:
+    from protocol.snapshot.chandy_lamport import ChannelClosed, SnapshotMachine
+
+    def make(close: Any) -> Any:  # noqa: ANN401 - the patched method
+        def greedy(self: SnapshotMachine, part: Any, channel: Any, closed_at: int) -> Any:  # noqa: ANN401 - as the method
+            early: list[Any] = []
+            for other, recording in list(part.open.items()):
+                if other != channel and recording is not None and recording.items:
+                    del part.open[other]
+                    last = recording.next - 1
+                    part.closed[other] = last
+                    early.append(
+                        ChannelClosed(
+                            epoch=part.epoch,
+                            channel=other,
+                            received=last - len(recording.items),
+                            closed_at=last,
+                            items=tuple(recording.items),
+                        )
+                    )
+            return [*early, *close(self, part, channel, closed_at)]
+
+        return greedy
+
+    patcher.method(SnapshotMachine, "_close", make)
+
+
+def stale_marker(patcher: Patcher) -> None:
+    from protocol.snapshot.chandy_lamport import SnapshotMachine
+
+    def make(received: Any) -> Any:  # noqa: ANN401 - the patched method
+        def lenient(self: SnapshotMachine, event: Any) -> Any:  # noqa: ANN401 - as the method
+            if event.epoch not in self._parts and not self.is_new(event.epoch) and self._parts:
+                event = msgspec.structs.replace(event, epoch=min(self._parts))
+            return received(self, event)
+
+        return lenient
+
+    patcher.method(SnapshotMachine, "_marker_received", make)
+
+
+def newest_only(patcher: Patcher) -> None:
+    from protocol.snapshot.chandy_lamport import SnapshotMachine
+
+    def make(record: Any) -> Any:  # noqa: ANN401 - the patched method
+        def narrow(self: SnapshotMachine, recordings: Any, first: int, items: Any) -> Any:  # noqa: ANN401 - as the method
+            newest = max(recordings, key=lambda recording: recording.part.epoch)
+            for recording in recordings:
+                if recording is not newest and recording.items:
+                    # The number of messages stays right: an earlier message replaces the missing one.
+                    recording.items.extend([recording.items[0]] * len(items))
+                    recording.next = first + len(items)
+            kept = [each for each in recordings if each is newest or not each.items]
+            return record(self, kept, first, items)
+
+        return narrow
+
+    patcher.method(SnapshotMachine, "_record", make)
+
+
+def first_marker_recorded(patcher: Patcher) -> None:
+    from protocol.snapshot.chandy_lamport import SnapshotMachine
+
+    def make(items_received: Any) -> Any:  # noqa: ANN401 - the patched method
+        def forgetful(self: SnapshotMachine, event: Any) -> Any:  # noqa: ANN401 - as the method
+            if len(event.items) > 1:
+                # The last message of every batch is recorded as the one before it.
+                event = msgspec.structs.replace(event, items=[*event.items[:-1], event.items[-2]])
+            return items_received(self, event)
+
+        return forgetful
+
+    patcher.method(SnapshotMachine, "_items_received", make)
+
+
+# --- capture ----------------------------------------------------------------------------------------------------------
+
+
+def live_state(patcher: Patcher) -> None:
+    from participant.state.history import Cell
+
+    def make(_: Any) -> Any:  # noqa: ANN401 - the patched method
+        from participant.state.history import RELEASED
+
+        def note(self: Cell, key: object, old: object) -> None:
+            if self.clock.generation:
+                self.interval().setdefault(key, RELEASED)
+
+        return note
+
+    patcher.method(Cell, "note", make)
+
+
+def mailbox_forgotten(patcher: Patcher) -> None:
+    from participant.snapshots.capture import Capturer
+
+    def make(freeze: Any) -> Any:  # noqa: ANN401 - the patched method
+        def without(self: Capturer, *args: Any, **more: Any) -> Any:  # noqa: ANN401 - as the method
+            frozen = freeze(self, *args, **more)
+            busy = frozen._busy  # noqa: SLF001 - a planted bug goes where no interface leads
+            for name, agent in list(busy.items()):
+                busy[name] = agent._replace(mailbox=())
+            return frozen
+
+        return without
+
+    patcher.method(Capturer, "freeze", make)
+
+
+def unrouted_forgotten(patcher: Patcher) -> None:
+    from participant.snapshots.capture import Capturer
+
+    def make(freeze: Any) -> Any:  # noqa: ANN401 - the patched method
+        def without(self: Capturer, *args: Any, **more: Any) -> Any:  # noqa: ANN401 - as the method
+            more["unrouted"] = ()
+            return freeze(self, *args, **more)
+
+        return without
+
+    patcher.method(Capturer, "freeze", make)
+
+
+def channel_dropped(patcher: Patcher) -> None:
+    from participant.snapshots.capture import Frozen
+
+    def make(slices: Any) -> Any:  # noqa: ANN401 - the patched method
+        def fewer(self: Frozen, channels: Any) -> Any:  # noqa: ANN401 - as the method
+            # Recorded, but never written.
+            return slices(self, [msgspec.structs.replace(channel, items=()) for channel in channels])
+
+        return fewer
+
+    patcher.method(Frozen, "channel_slices", make)
+
+
+# --- coordinators -----------------------------------------------------------------------------------------------------
+
+
+def any_report(patcher: Patcher) -> None:
+    from coordinator.leader.epochs import Epochs
+
+    def make(report: Any) -> Any:  # noqa: ANN401 - the patched method
+        def lenient(self: Epochs, lease: Any, message: Any, now: Any) -> Any:  # noqa: ANN401 - as the method
+            import msgspec
+
+            is_open = self._context.ledger.epochs.open()
+            if is_open and message.epoch < is_open[-1].epoch:
+                report(self, lease, message, now)
+                message = msgspec.structs.replace(message, epoch=is_open[-1].epoch)
+            return report(self, lease, message, now)
+
+        return lenient
+
+    patcher.method(Epochs, "report", make)
+
+
+def epoch_reused(patcher: Patcher) -> None:
+    from coordinator.ledger.epochs import Epochs
+    from coordinator.ledger.records import ABORTED
+
+    def make(start: Any) -> Any:  # noqa: ANN401 - the patched method
+        def again(self: Any, command: Any) -> Any:  # noqa: ANN401 - as the method
+            state = self._state
+            last = state.epochs.get(state.epoch)
+            if last is not None and last.state == ABORTED and not self.open():
+                del state.epochs[state.epoch]
+                state.epoch -= 1
+            return start(self, command)
+
+        return again
+
+    patcher.method(Epochs, "start", make)
+
+
+def manifest_before_seal(patcher: Patcher) -> None:
+    from coordinator.leader.epochs import Epochs
+    from coordinator.leader.events import StoreManifest
+
+    def make(assembled: Any) -> Any:  # noqa: ANN401 - the patched method
+        def eager(self: Epochs, event: Any, now: Any) -> Any:  # noqa: ANN401 - as the method
+            assembled(self, event, now)
+            self._context.out.append(StoreManifest(epoch=event.epoch, manifest=event.manifest, digest=event.digest))
+
+        return eager
+
+    patcher.method(Epochs, "assembled", make)
+
+
+def commit_before_manifest(patcher: Patcher) -> None:
+    from coordinator.leader.epochs import Epochs
+
+    def make(keep: Any) -> Any:  # noqa: ANN401 - the patched method
+        def eager(self: Epochs, record: Any, notes: Any, now: Any) -> Any:  # noqa: ANN401 - as the method
+            keep(self, record, notes, now)
+            if notes.storing and not notes.stored:
+                notes.stored = True
+
+        return eager
+
+    patcher.method(Epochs, "_keep_sealed", make)
+
+
+def told_at_seal(patcher: Patcher) -> None:
+    from coordinator.leader.epochs import Epochs
+    from protocol.control.messages import EpochCommitted
+
+    def make(_: Any) -> Any:  # noqa: ANN401 - the patched method
+        def early(self: Epochs, session: int, number: int) -> None:
+            record = self._context.ledger.epochs.get(number)
+            assert record is not None
+            self._context.send(
+                session,
+                EpochCommitted(term=self._context.term, session=session, epoch=number, manifest=record.manifest),
+            )
+
+        return early
+
+    patcher.method(Epochs, "_tell_sealed", make)
+
+
+def sealed_aborted(patcher: Patcher) -> None:
+    from coordinator.ledger.epochs import Epochs
+    from coordinator.ledger.records import SEALED, STARTED
+
+    def make(abort: Any) -> Any:  # noqa: ANN401 - the patched method
+        def lenient(self: Any, command: Any) -> Any:  # noqa: ANN401 - as the method
+            record = self.get(command.epoch)
+            if record is not None and record.state == SEALED:
+                record.state = STARTED
+            return abort(self, command)
+
+        return lenient
+
+    patcher.method(Epochs, "abort", make)
+
+
+def any_term(patcher: Patcher) -> None:
+    from coordinator.ledger import Ledger
+
+    patcher.method(Ledger, "_fenced", lambda _: lambda self, command: None)
+
+
+def obeys_any_term(patcher: Patcher) -> None:
+    from participant.machine.machine import ParticipantMachine
+    from protocol.ids import Term
+
+    def make(step: Any) -> Any:  # noqa: ANN401 - the patched method
+        def lenient(self: Any, event: Any, now: Any) -> Any:  # noqa: ANN401 - as the method
+            self.term = Term(0)
+            return step(self, event, now)
+
+        return lenient
+
+    patcher.method(ParticipantMachine, "step", make)
+
+
+def join_open(patcher: Patcher) -> None:
+    from coordinator.leader.members import Members
+    from coordinator.ledger.epochs import Epochs
+
+    def make(keep: Any) -> Any:  # noqa: ANN401 - the patched method
+        def hasty(self: Any, now: Any) -> None:  # noqa: ANN401 - as the method
+            epochs = vars(self._context.ledger.epochs)
+            still, epochs["_open"] = epochs["_open"], []
+            try:
+                keep(self, now)
+            finally:
+                epochs["_open"] = still
+
+        return hasty
+
+    patcher.method(Epochs, "refuse_while_open", lambda _: lambda _self: None)
+    patcher.method(Members, "keep_topology", make)
+
+
+def maker_matters(patcher: Patcher) -> None:
+    import coordinator.leader.epochs as leader_epochs
+
+    def make(request_for: Any) -> Any:  # noqa: ANN401 - the patched function
+        def personal(state: Any, record: Any) -> Any:  # noqa: ANN401 - as the function
+            request = request_for(state, record)
+            return replace(request, policy=f"{request.policy} in term {state.term}")
+
+        return personal
+
+    patcher.method(leader_epochs, "request_for", make)
+
+
+def no_retry(patcher: Patcher) -> None:
+    from coordinator.leader.proposals import Proposals
+
+    patcher.method(Proposals, "attempt_failed", lambda _: lambda self, id_, now: None)

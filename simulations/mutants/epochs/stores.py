@@ -1,0 +1,201 @@
+"""Planted bugs in disks, in stores and in code that reads them (`simulations.mutants.catalog`)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from simulations.world.patcher import Patcher
+
+# --- the disk ---------------------------------------------------------------------------------------------------------
+
+
+def no_folder_sync(patcher: Patcher) -> None:
+    """File names are never made durable."""
+    from protocol.storage.filesystem import FilesystemStore
+
+    patcher.method(FilesystemStore, "_sync_name", lambda _: lambda self, key, folder: None)
+
+
+def folder_believed(patcher: Patcher) -> None:
+    """A failed fsync of a folder is ignored."""
+    from protocol.storage.filesystem import FilesystemStore
+
+    patcher.method(FilesystemStore, "_change", lambda _: lambda self, folder: None)
+
+
+def sync_of_files(make: Callable[[Any, Any, int], None]) -> Callable[[Patcher], None]:
+    """Replace the store's fsync of files."""
+
+    def patch(patcher: Patcher) -> None:
+        from simulations.world.storage.store_disk import SimulatedDisk
+
+        def wrap(sync: Any) -> Any:  # noqa: ANN401 - the patched method
+            def otherwise(self: SimulatedDisk, descriptor: int) -> None:
+                if self.is_folder(descriptor):
+                    sync(self, descriptor)
+                else:
+                    make(self, sync, descriptor)
+
+            return otherwise
+
+        patcher.method(SimulatedDisk, "sync", wrap)
+
+    return patch
+
+
+def sync_twice(disk: Any, sync: Any, descriptor: int) -> None:  # noqa: ANN401 - as the method
+    """A failed fsync is tried again."""
+    try:
+        sync(disk, descriptor)
+    except OSError:
+        sync(disk, descriptor)
+
+
+# --- what was not what was written ------------------------------------------------------------------------------------
+
+
+def digest_unchecked(patcher: Patcher) -> None:
+    """Digests of objects are not checked."""
+    import protocol.epochs.documents as documents
+
+    patcher.method(documents, "check_bytes", lambda _: lambda data, expected, name: None)
+
+
+def chunk_unchecked(patcher: Patcher) -> None:
+    """Digests of chunks are not checked."""
+    from protocol.epochs.packs import STORED, PackReader
+
+    def make(_: Any) -> Any:  # noqa: ANN401 - the patched method
+        def trusting(self: PackReader, name: str) -> bytes:
+            entry = self._entries.get(name)  # type: ignore[call-overload]
+            if entry is None:
+                raise self._corrupt("no such chunk")
+            payload = self._source.read(entry.offset, entry.stored)
+            return payload if entry.method == STORED else self._decompress(entry, payload)
+
+        return trusting
+
+    patcher.method(PackReader, "chunk", make)
+
+
+def packs_unread(patcher: Patcher) -> None:
+    """Verification reads only manifest and local snapshots."""
+    from protocol.offline.verify_contents import ContentVerifier
+
+    patcher.method(ContentVerifier, "check", lambda _: lambda self, packs, snapshots, into: None)
+
+
+def listing_believed(patcher: Patcher) -> None:
+    """Verification fails if a listing does not have the epoch."""
+    from protocol.offline.verify import _Run, committed_epochs
+
+    def make(check: Any) -> Any:  # noqa: ANN401 - the patched method
+        def believing(self: _Run) -> None:
+            if self._epoch not in committed_epochs(self._store):
+                self._into.add("missing", "no listing names this epoch", key=self._key)
+            check(self)
+
+        return believing
+
+    patcher.method(_Run, "check", make)
+
+
+def damage_stays(patcher: Patcher) -> None:
+    """A put never replaces an object, not even a damaged one."""
+    import protocol.storage.repair as repair
+
+    patcher.method(repair, "_put", lambda _: lambda store, key, data, damaged: store.put(key, data))
+
+
+def mac_unchecked(patcher: Patcher) -> None:
+    """MACs of frames are not checked."""
+    from protocol.channels.frames import HEADER_BYTES, MAC_BYTES, FrameCodec
+
+    def make(_: Any) -> Any:  # noqa: ANN401 - the patched method
+        def trusting(self: FrameCodec, frame: bytes) -> Any:  # noqa: ANN401 - as the method
+            header = self.peek(frame)
+            return header, frame[HEADER_BYTES + len(header.source) + len(header.target) : -MAC_BYTES]
+
+        return trusting
+
+    patcher.method(FrameCodec, "verify_and_open", make)
+
+
+# --- the scrub --------------------------------------------------------------------------------------------------------
+
+
+def scrub_skips(check: str) -> Callable[[Patcher], None]:
+    """The scrub leaves out one of its checks."""
+
+    async def skipped(*_args: object, **_more: object) -> int:
+        return 0
+
+    def patch(patcher: Patcher) -> None:
+        from participant.runtime.cluster.hosting.scrubber import Scrubber
+
+        patcher.method(Scrubber, check, lambda _: skipped)
+
+    return patch
+
+
+def scrub_needs_commits(patcher: Patcher) -> None:
+    """The scrub runs only after a commit."""
+    from participant.runtime.cluster.hosting.scrubber import Scrubber
+
+    patcher.method(Scrubber, "look", lambda _: lambda self: None)
+
+
+def damaged_pack_kept(patcher: Patcher) -> None:
+    """The scrub finds a damaged pack, and its chunks are named again."""
+    from participant.snapshots.table import Record
+
+    patcher.method(Record, "names", lambda _: lambda self, packs: False)
+
+
+# --- what an aborted epoch leaves -------------------------------------------------------------------------------------
+
+
+def aborted_forgets(patcher: Patcher) -> None:
+    """The next cut builds on an aborted one as if it were stored."""
+    from participant.snapshots.capture import Capturer
+
+    def make(dropped: Any) -> Any:  # noqa: ANN401 - the patched method
+        def gathered(self: Capturer, epoch: int) -> None:
+            frozen = self._frozen.get(epoch)
+            dropped(self, epoch)
+            if frozen is not None and self._saved:
+                # Changes before the aborted cut count as stored although they were not.
+                self._since = max(self._since, frozen.generation)
+                self._mark()
+
+        return gathered
+
+    patcher.method(Capturer, "dropped", make)
+
+
+def aborted_named(patcher: Patcher) -> None:
+    """A later epoch refers to chunks of an aborted one."""
+    from participant.snapshots.capture import Capturer
+
+    # The next epoch refers to its chunks, even if its packs were never stored.
+    patcher.method(Capturer, "dropped", lambda _: Capturer.__dict__["committed"])
+
+
+# --- sealed epochs ----------------------------------------------------------------------------------------------------
+
+
+def forsaken_unasked(patcher: Patcher) -> None:
+    """A leader gives up a sealed epoch without asking the store."""
+    import coordinator.runtime.driver as driver
+
+    patcher.method(driver, "take_manifest_key", lambda _: lambda *_args, **_more: True)
+
+
+def sealed_for_ever(patcher: Patcher) -> None:
+    """A leader tries to store a sealed epoch's manifest for ever, even if parts of the epoch are lost."""
+    import coordinator.leader.progress as progress
+
+    patcher.method(progress, "FORSAKE_AFTER_NS", lambda _: 10**18)

@@ -1,0 +1,1 @@
+"""Mutants of turns, steps, calls and replay."""

@@ -1,0 +1,139 @@
+"""Planted bugs in cancelling. The workloads `cancels` and `sub-agents` find them."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from participant.agents.calls import journal
+from participant.agents.hosting.cancelling import work_of
+from participant.agents.hosting.host import AgentHost
+from participant.effects.entries import State
+from participant.effects.undone import UndoneEffects
+from participant.runtime.api.ingress import input_log
+from participant.runtime.api.ingress.input_log import InputLog
+from participant.runtime.execution.replay.run import Run
+from participant.runtime.execution.steps import beside
+from participant.runtime.execution.steps.questions import Questions
+from participant.runtime.execution.steps.running import RunningSteps
+from participant.runtime.execution.turns.calls import CallRunner
+from participant.runtime.execution.turns.cancelling import Cancelling
+from protocol.epochs.journal import CANCEL
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from participant.logs.inputs import InputRecord
+    from participant.machine.events import Delivery
+    from protocol.envelope import Envelope
+    from simulations.world.patcher import Patcher
+
+
+def order_not_replayed(patcher: Patcher) -> None:
+    """After a crash the inputs enter again, and the orders do not."""
+
+    def make(enter: Callable[..., None]) -> Callable[..., None]:
+        def planted(self: InputLog, position: int, record: InputRecord, delivery: Delivery) -> None:
+            if record.digest or self.takes_input:
+                enter(self, position, record, delivery)
+
+        return planted
+
+    patcher.method(InputLog, "_enter", make)
+
+
+def order_hits_what_runs(patcher: Patcher) -> None:
+    """An order hits whatever turn is current when it enters."""
+
+    def make(take: Callable[..., None]) -> Callable[..., None]:
+        def planted(host: AgentHost, order: Envelope) -> None:
+            take(host, order)
+            current = [(message.id, 0) for message in work_of(host)[:1]]
+            take(host, msgspec.structs.replace(order, body=msgspec.msgpack.encode(current)))
+
+        return planted
+
+    patcher.method(journal, "take_order", make)
+
+
+def turns_before_orders(patcher: Patcher) -> None:
+    """After a rollback, turns begin before the orders have entered again."""
+    # In a long log, time passes between an input and its order. A simulated one is short, so it pauses after each input.
+    patcher.method(
+        input_log, "asyncio", lambda real: SimpleNamespace(**vars(real) | {"sleep": lambda _: real.sleep(0.1)})
+    )
+    patcher.method(input_log, "REPLAYED_AT_ONCE", lambda _: 1)
+    patcher.method(InputLog, "orders_ahead", lambda _: False)
+
+
+def mark_not_restored(patcher: Patcher) -> None:
+    """An epoch does not give the marks of cancelled messages back."""
+
+    def make(load: Callable[..., None]) -> Callable[..., None]:
+        def planted(self: AgentHost, steps: Any, questions: Any, now: int, *, unsure: bool) -> None:  # noqa: ANN401 - the method's own
+            load(self, [step for step in steps if step.kind != CANCEL], questions, now, unsure=unsure)
+
+        return planted
+
+    patcher.method(AgentHost, "_load_journal", make)
+
+
+def nothing_held_back(patcher: Patcher) -> None:
+    """A cancelled turn that runs again begins new steps."""
+    patcher.method(Run, "is_unaware", lambda _: lambda self, wait: False)
+
+
+def never_tidied_up(patcher: Patcher) -> None:
+    """A cancelled message is dropped, although its turn has done steps."""
+    patcher.method(Cancelling, "has_run", lambda _: lambda self, host, message: False)
+
+
+def calls_go_on(patcher: Patcher) -> None:
+    """The calls of a cancelled turn are not cancelled."""
+    patcher.method(CallRunner, "_cancel_calls", lambda _: lambda self, host, entries: None)
+
+
+def questions_stay(patcher: Patcher) -> None:
+    """The questions of a cancelled turn stay open."""
+    patcher.method(Questions, "withdraw", lambda _: lambda self, host, token: None)
+
+
+def model_runs_on(patcher: Patcher) -> None:
+    """A repeatable step is not stopped."""
+    patcher.method(RunningSteps, "stop", lambda _: lambda self, step: None)
+
+
+def no_catching_up(patcher: Patcher) -> None:
+    """A turn that runs again is cancelled before its sub-agents have come as far as they had."""
+    patcher.method(Run, "_steps_are_behind", lambda _: lambda self: False)
+
+
+def ended_step_hides_its_steps(patcher: Patcher) -> None:
+    """A step whose end the cancelled turn never sees does not catch up."""
+    patcher.method(Run, "is_cancelled_in", lambda _: lambda self, begun: False)
+
+
+def released_step_hides_its_steps(patcher: Patcher) -> None:
+    """After a rollback, nothing leads through a released step to those inside it."""
+    patcher.method(
+        UndoneEffects,
+        "of_turn",
+        lambda of_turn: lambda self, turn: [each for each in of_turn(self, turn) if each.state is not State.RELEASED],
+    )
+
+
+def steps_begin_beside_the_tidying(patcher: Patcher) -> None:
+    """A tool that had taken no step when its turn was cancelled goes on to run its agent."""
+    patcher.method(Run, "waits_for", lambda _: lambda self, call: True)
+
+
+def steps_outrun_the_cancellation(patcher: Patcher) -> None:
+    """The function of a step makes new calls while the cancellation is on its way to it."""
+    patcher.method(Run, "_is_released", lambda _: lambda self: True)
+
+
+def parking_cuts_tools_off(patcher: Patcher) -> None:
+    """A step in doubt parks its turn in the middle of another tool."""
+    patcher.method(beside, "_tool_at_work", lambda _: lambda top: "")

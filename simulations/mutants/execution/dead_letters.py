@@ -1,0 +1,102 @@
+"""Planted bugs in retries, dead letters and stopped agents. The workload `failing` finds them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from participant.agents.agent import Agent
+from participant.agents.failures import dead_letters as letters
+from participant.agents.failures import failed_steps
+from participant.agents.failures.policies import Backoff, Retry
+from participant.agents.failures.retries import Retries
+from participant.agents.hosting import turn as turns
+from participant.runtime.cluster.operators.failures import Failures
+from participant.runtime.execution.turn_log.log import TurnLog
+from participant.runtime.persistence.epochs import loader
+from participant.snapshots import agents
+
+if TYPE_CHECKING:
+    from simulations.world.patcher import Patcher
+
+
+def impatient(patcher: Patcher) -> None:
+    """The default policy gives up after three attempts."""
+    patcher.method(Agent, "failure", lambda _: Retry())
+
+
+def pauses_stay_short(patcher: Patcher) -> None:
+    """Each pause is as long as the first."""
+    patcher.method(Backoff, "wait_ns", lambda wait: lambda self, attempt: wait(self, 1))
+
+
+def retry_overtaken(patcher: Patcher) -> None:
+    """A message whose pause is over goes behind those that waited for it."""
+
+    def make(keep_order: Any) -> Any:  # noqa: ANN401 - the patched method
+        def wrong(self: Any, mailbox: Any, now: int) -> None:  # noqa: ANN401 - as above
+            due = self.next_at <= now
+            keep_order(self, mailbox, now)
+            if due:
+                mailbox.rotate(-1)
+                keep_order(self, mailbox, now)
+
+        return wrong
+
+    patcher.method(Retries, "keep_order", make)
+
+
+def letters_stale(patcher: Patcher) -> None:
+    """An epoch takes the dead letters of the epoch before for its own."""
+
+    def make(write: Any) -> Any:  # noqa: ANN401 - the patched function
+        return lambda name, agent, old, writer: write(
+            name, agent._replace(letters=old.frozen.letters or agent.letters), old, writer
+        )
+
+    patcher.method(agents, "_list", make)
+
+
+def letters_not_restored(patcher: Patcher) -> None:
+    """A rollback gives no dead letters back."""
+    patcher.method(loader, "read_agent", lambda read: lambda *given: read(*given)._replace(letters=[]))
+
+
+def letter_not_kept(patcher: Patcher) -> None:
+    """A dead letter is reported, and its agent does not keep it."""
+    patcher.method(letters, "put_aside", lambda _: lambda agent, letter: None)
+
+
+def retried_letter_stays(patcher: Patcher) -> None:
+    """A dead letter is still there after a decision."""
+    patcher.method(letters, "drop", lambda _: lambda agent, identity: agent.letters.get(identity))
+
+
+def decision_unlogged(patcher: Patcher) -> None:
+    """The log of turns does not learn of a drop or a resume."""
+    patcher.method(
+        TurnLog, "add", lambda add: lambda self, record: getattr(record, "retried", False) and add(self, record)
+    )
+
+
+def decision_durable_at_once(patcher: Patcher) -> None:
+    """A decision is called durable without a wait."""
+
+    async def durable(self: Failures, seconds: float) -> bool:
+        return True
+
+    patcher.method(Failures, "_durable", lambda _: durable)
+
+
+def failed_step_stays(patcher: Patcher) -> None:
+    """A retry gets the recorded failure of its step."""
+    patcher.method(turns, "give_up", lambda _: lambda journal, error: None)
+
+
+def finished_steps_anew(patcher: Patcher) -> None:
+    """A retry does all steps anew."""
+
+    def give_up(journal: Any, error: BaseException) -> None:  # noqa: ANN401 - as the original
+        for step in [step for step in journal.values() if step.kind == "step"]:
+            failed_steps.next_round(journal, step)
+
+    patcher.method(turns, "give_up", lambda _: give_up)

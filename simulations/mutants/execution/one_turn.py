@@ -1,0 +1,49 @@
+"""Planted bugs in the table of steps, and in what a turn owns. The workload `mixed-unchanged` finds them."""
+
+# ruff: noqa: ANN401 - the patches take whatever the product passes
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from participant.effects import undone
+from participant.runtime.execution.replay import run
+from participant.runtime.execution.replay.attempt import Attempt
+from participant.runtime.execution.replay.strands import Strands
+from participant.runtime.execution.turns.cancelling import Cancelling
+
+if TYPE_CHECKING:
+    from simulations.world.patcher import Patcher
+
+
+def objects_equal(patcher: Patcher) -> None:
+    """The objects of two steps always count as equal."""
+    patcher.method(undone, "same_objects", lambda _: lambda one, other: True)
+
+
+def strands_go_on(patcher: Patcher) -> None:
+    """A cancellation reaches only the handler's own task."""
+    patcher.method(Strands, "cancelled", lambda _: lambda self: None)
+
+
+def parked_handler_waits(patcher: Patcher) -> None:
+    """A turn is parked only when its handler ends by itself."""
+    patcher.method(run, "end_parked", lambda _: lambda context, handler: None)
+
+
+def tidying_unknown(patcher: Patcher) -> None:
+    """A cancelled turn that runs again does not know that it has begun to tidy up."""
+
+    def interrupt(original: Any) -> Any:
+        def forgetful(self: Any, context: Any) -> None:
+            context.run.cancellation.was_seen = False
+            original(self, context)
+
+        return forgetful
+
+    patcher.method(Cancelling, "interrupt", interrupt)
+
+
+def errors_kept(patcher: Patcher) -> None:
+    """An attempt that fails keeps the errors that it has caught, although nothing rests on them."""
+    patcher.method(Attempt, "has_no_result", lambda _: lambda self, step, of, number, error: self.rests(number))

@@ -1,0 +1,185 @@
+"""Planted bugs in what makes a turn take the same way again (P11). The workload `same-way` finds them."""
+
+# ruff: noqa: ANN401 - the patches take whatever the product passes
+
+from __future__ import annotations
+
+import contextvars
+from typing import TYPE_CHECKING, Any
+
+from participant.agents.context import Context
+from participant.agents.hosting.turn import Turn
+from participant.agents.replay.history import Trail
+from participant.agents.replay.lanes import Lane
+from participant.agents.steps import inputs
+from participant.agents.steps.inputs import Inputs
+from participant.agents.steps.matching import Matcher
+from participant.effects.entries import State
+from participant.runtime.execution.replay import guesses
+from participant.runtime.execution.replay.order import Order
+from participant.runtime.execution.replay.run import Run
+from participant.runtime.execution.steps.questions import Questions
+from participant.runtime.execution.steps.runner import StepRunner
+from participant.runtime.execution.turns.scheduler import TurnScheduler
+
+if TYPE_CHECKING:
+    from simulations.world.patcher import Patcher
+
+
+def errors_forgotten(patcher: Patcher) -> None:
+    """An error that the handler has caught is not raised again: the step is tried anew."""
+    patcher.method(Run, "error_of", lambda _: lambda self, begun: None)
+
+
+def ends_as_they_come(patcher: Patcher) -> None:
+    """Recorded ends are handed out as soon as they are read."""
+
+    def hand_out(original: Any) -> Any:
+        return lambda self, trail: self._give_new([*self._ready.values()]) if self._ready else original(self, trail)
+
+    patcher.method(Order, "_hand_out", hand_out)
+
+
+def matched_by_number(patcher: Patcher) -> None:
+    """A step is known by its name, and by the order in which steps of that name begin."""
+    patcher.method(
+        Matcher, "__init__", lambda init: lambda self, *earlier, by_order: init(self, *earlier, by_order=True)
+    )
+
+
+def guessed_place_kept(patcher: Patcher) -> None:
+    """A step that is given up keeps the place of the fallback behind it."""
+    patcher.method(Matcher, "give_back", lambda _: lambda self, call, has_begun: None)
+
+
+def any_pause_ends(patcher: Patcher) -> None:
+    """A run that waits for one lane lets the pauses of all lanes end."""
+    patcher.method(
+        Order, "_when_stuck", lambda stuck: lambda self, *given, **more: stuck(self, *given, **{**more, "only": None})
+    )
+
+
+def lanes_unnamed(patcher: Patcher) -> None:
+    """`Context.lane` has no effect."""
+    patcher.method(Lane, "named", lambda _: lambda self, name: self)
+
+
+def left_over_ignored(patcher: Patcher) -> None:
+    """A new step is done although an old one is left over."""
+    patcher.method(Run, "passes_steps", lambda _: lambda self, call: False)
+
+
+def code_version_ignored(patcher: Patcher) -> None:
+    """Changed code may skip the steps of a failed attempt."""
+    patcher.method(Run, "is_current", lambda _: lambda self, traits: True)
+
+
+def question_keeps_token(patcher: Patcher) -> None:
+    """An open question with another text is asked under its old token."""
+
+    def answer_of(original: Any) -> Any:
+        async def asked(self: Any, host: Any, context: Any, calls: Any, call: Any, token: str) -> Any:
+            ledger = self._ledger
+            known = await ledger.ask(lambda: ledger.backend.entry(token))
+            if known is not None and not known.ended and known.payload != call.question:
+                host.questions.pop(token, None)
+                await ledger.ask(lambda: ledger.backend.end(token, ledger.fence(), b"", State.RELEASED))
+            return await original(self, host, context, calls, call, token)
+
+        return asked
+
+    patcher.method(Questions, "_answer_of", answer_of)
+
+
+def new_prompt_diverges(patcher: Patcher) -> None:
+    """A repeatable step whose arguments have changed parks its turn."""
+
+    def step(original: Any) -> Any:
+        def strict(self: Any, context: Any, calls: Any, call: Any) -> Any:
+            call.diverged = "refuse"
+            return original(self, context, calls, call)
+
+        return strict
+
+    patcher.method(StepRunner, "step", step)
+
+
+def time_read_anew(patcher: Patcher) -> None:
+    """`Context.now` looks at the clock in each run."""
+    patcher.method(Trail, "time", lambda _: lambda self, of, first: first)
+
+
+def chance_by_attempt(patcher: Patcher) -> None:
+    """Each attempt has other random numbers and UUIDs."""
+    patcher.method(Context, "_seed", lambda seed: lambda self, what, lane: seed(self, f"{what} {self.attempt}", lane))
+
+
+def variables_passed_on(patcher: Patcher) -> None:
+    """Turns begin with the context variables that a handler has set before its first wait."""
+    left: list[contextvars.Context] = []
+
+    def start(original: Any) -> Any:
+        def leaves(self: Any) -> Any:
+            coroutine = original(self)
+            left[:] = [contextvars.copy_context()]
+            return coroutine
+
+        return leaves
+
+    def turn(original: Any) -> Any:
+        def keeps(self: Any, *arguments: Any) -> Any:
+            over = original(self, *arguments)
+            self._context = left.pop() if left else self._context
+            return over
+
+        return keeps
+
+    patcher.method(Turn, "start", start)
+    patcher.method(TurnScheduler, "_turn", turn)
+
+
+def known_by_place(patcher: Patcher) -> None:
+    """A request takes the next record of its lane, whatever that was about."""
+    patcher.method(Inputs, "choose", lambda _: lambda self, call, *, has_acted: self.at_place(call))
+
+
+def known_by_input_alone(patcher: Patcher) -> None:
+    """A reworded request is new, although a payment rests on the old answer."""
+    patcher.method(guesses, "_may_have_acted", lambda _: lambda context: False)
+
+
+def borrows_without_decision(patcher: Patcher) -> None:
+    """A request gets the record of another input, and no operator is asked."""
+
+    def choose(original: Any) -> Any:
+        def without_decision(self: Inputs, call: Any, *, has_acted: bool) -> Any:
+            made = original(self, call, has_acted=has_acted)
+            call.borrows = False
+            return made
+
+        return without_decision
+
+    patcher.method(Inputs, "choose", choose)
+
+
+def new_token_loses_record(patcher: Patcher) -> None:
+    """A run whose settings have changed looks for its record only in its own lane."""
+
+    def unclaimed(original: Any) -> Any:
+        return lambda self, call: [made for made in original(self, call) if made.traits.lane == call.lane]
+
+    patcher.method(Inputs, "unclaimed", unclaimed)
+
+
+def new_after_a_move(patcher: Patcher) -> None:
+    """A reworded request is new once another has shown that the order has changed."""
+
+    def choose(original: Any) -> Any:
+        return lambda self, call, *, has_acted: original(self, call, has_acted=has_acted and not self._moved)
+
+    patcher.method(Inputs, "choose", choose)
+
+
+def replaced_records_count(patcher: Patcher) -> None:
+    """A reworded request takes a record that an earlier run has replaced."""
+    patcher.method(inputs, "_slot", lambda _: lambda made: made.position[2])

@@ -1,0 +1,21 @@
+"""Planted bugs in the schedules that a class declares. The workload `rota` finds them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from participant.agents.scheduling import class_schedules
+from participant.runtime.execution.sleep.schedules import Behind
+
+if TYPE_CHECKING:
+    from simulations.world.patcher import Patcher
+
+
+def schedule_stays(patcher: Patcher) -> None:
+    """An agent that has schedules keeps them."""
+    patcher.method(class_schedules, "is_behind", lambda behind: lambda host: host.timer_keys is None and behind(host))
+
+
+def filed_schedule_stays(patcher: Patcher) -> None:
+    """Agents in sleeper files are not woken for new schedules."""
+    patcher.method(Behind, "note_files", lambda _: lambda self, new, all_: None)

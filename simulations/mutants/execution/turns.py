@@ -1,0 +1,269 @@
+"""Planted bugs in logs of turns: in what waits for them, in their replay, and where new code meets them."""
+
+# ruff: noqa: ANN401 - the patches take whatever the product passes, and reach into what they patch
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from coordinator.leader.rollbacks import Rollbacks
+from participant.logs.turns.states import ReplayedState
+from participant.runtime.execution.turn_log import log
+from simulations.mutants.runtime.external import NoSync
+
+if TYPE_CHECKING:
+    from simulations.world.patcher import Patcher
+
+
+def acknowledged_unlogged(patcher: Patcher) -> None:
+    """A received message is acknowledged before the log has it, and its sender forgets it."""
+    from participant.machine.peers import ALL, Peer
+
+    def acknowledge(_: Any) -> Any:
+        def hasty(self: Peer) -> int:
+            assert self.receiving is not None
+            return int(self.receiving.ack(ALL))
+
+        return hasty
+
+    patcher.method(Peer, "acknowledge", acknowledge)
+    patcher.method(
+        Peer,
+        "acknowledgement_due",
+        lambda _: property(lambda self: self.receiving is not None and self.receiving.ack_due),
+    )
+
+
+def sent_unlogged(patcher: Patcher) -> None:
+    """Messages leave before the log has the turns that sent them."""
+    from protocol.channels.fifo import SendingEnd
+
+    patcher.method(SendingEnd, "frames", lambda frames: lambda self, now, through=0: frames(self, now))
+
+
+def released_unlogged(patcher: Patcher) -> None:
+    """Outputs leave before the log has the turns that emitted them."""
+    from participant.runtime.execution.turn_log.log import TurnLog
+
+    def make(tick: Any) -> Any:
+        def hasty(self: TurnLog, machine: Any, output_delivery: Any) -> None:
+            tick(self, machine, output_delivery)
+            output_delivery.logged(output_delivery.newest)
+
+        return hasty
+
+    patcher.method(TurnLog, "tick", make)
+
+
+def reported_unlogged(patcher: Patcher) -> None:
+    """A part is reported, and its base is written, before the turns that it covers are durable in the log."""
+    from participant.runtime.api.ingress.input_log import InputLog
+    from participant.runtime.execution.turn_log.log import TurnLog
+
+    def make(covered: Any) -> Any:
+        del covered
+
+        async def at_once(self: TurnLog) -> None:
+            del self
+
+        return at_once
+
+    async def unnoted(*_: object) -> None:
+        pass
+
+    patcher.method(TurnLog, "covered", make)
+    patcher.method(InputLog, "noted", lambda _: unnoted)  # its record comes after the turns, in the same log
+
+
+def beginning_unlogged(patcher: Patcher) -> None:
+    """The base names the record before the log's first one, so a lost log looks like one that has not begun."""
+    from participant.runtime.execution.turn_log.file import TurnLogFile
+
+    patcher.method(TurnLogFile, "start_over", lambda start: lambda self, *arguments: start(self, *arguments) - 1)
+
+
+def holes_passed_over(patcher: Patcher) -> None:
+    """A recovery skips damaged records and replays the later ones."""
+    from participant.runtime.persistence.disk.log_files import LogFiles
+
+    def look(look_at: Any) -> Any:
+        def blind(self: Any, names: list[str]) -> None:
+            look_at(self, names)
+            self._damage.clear()
+
+        return blind
+
+    patcher.method(LogFiles, "_look_at", look)
+    patcher.method(LogFiles, "_runs", lambda _: lambda self, span, contents, part: contents.runs[part])
+
+
+def logged_timers_by_wall_clock(patcher: Patcher) -> None:
+    """How old logged timers are is the difference of two times of day."""
+    from protocol.system.uptime import Clocks
+
+    patcher.method(Clocks, "since", lambda _: lambda self, earlier: max(0, self.wall - earlier.wall))
+
+
+def rebased_beside(patcher: Patcher) -> None:
+    """Both ends of a resumed stream compute the digest from numbers of their own."""
+    from participant.machine.streams import Streams
+
+    def make(rebase: Any) -> Any:
+        def beside(self: Any, peer: Any, me: Any, member: Any) -> None:
+            rebase(self, peer, me, member)
+            if peer.receiving is not None and peer.receiving.base:
+                peer.receiving.rebase(max(peer.receiving.received, peer.receiving.base - 1))
+
+        return beside
+
+    patcher.method(Streams, "_rebase", make)
+
+
+def unknown_not_rebased(patcher: Patcher) -> None:
+    """A life without a peer in its log computes the stream's digest from the beginning, although the peer is further."""
+    from participant.machine.streams import Streams
+
+    def make(rebase: Any) -> Any:
+        def knowing(self: Any, peer: Any, me: Any, member: Any) -> None:
+            if peer.id in self.peers or peer.id in self.resumed:
+                rebase(self, peer, me, member)
+
+        return knowing
+
+    patcher.method(Streams, "_rebase", make)
+
+
+def truncated_at_report(patcher: Patcher) -> None:
+    """The log is shortened when a part is stored, before the epoch is committed."""
+    from participant.runtime.execution.turn_log.log import TurnLog
+
+    def make(persisted: Any) -> Any:
+        def eager(self: TurnLog, epoch: int, snapshot: str, repeated: object = None) -> None:
+            persisted(self, epoch, snapshot, repeated)
+            cut = self._cuts.get(epoch)
+            if cut is not None:
+                self._tasks.spawn(self._log.drop(cut.position + 1), name="shortened too early")
+
+        return eager
+
+    patcher.method(TurnLog, "persisted", make)
+
+
+def believed_unsynced(patcher: Patcher) -> None:
+    """A recovery trusts records that are only in the page cache."""
+    from participant.runtime.persistence.disk.log_files import LogFiles
+
+    def make(begin: Any) -> Any:
+        def trusting(self: Any, life: Any) -> None:
+            files, self._files = self._files, NoSync(self._files)
+            try:
+                begin(self, life)
+            finally:
+                self._files = files
+
+        return trusting
+
+    patcher.method(LogFiles, "begin", make)
+
+
+def failed_sync_forgotten(patcher: Patcher) -> None:
+    """A failed write or sync counts as successful."""
+    from participant.runtime.persistence.disk.log_files import LogFiles, LogPoisoned
+
+    def make(write: Any) -> Any:
+        def forgetful(self: LogFiles, runs: Any, *, sync: bool) -> None:
+            try:
+                write(self, runs, sync=sync)
+            except LogPoisoned:
+                self._unsynced.clear()
+
+        return forgetful
+
+    patcher.method(LogFiles, "write", make)
+
+
+def not_claimed(patcher: Patcher) -> None:
+    """After a recovery a twin can still write to the log."""
+    from participant.runtime.execution.turn_log.file import TurnLogFile
+
+    async def nothing(*_: object) -> None:
+        pass
+
+    patcher.method(TurnLogFile, "claim", lambda _: nothing)
+
+
+def twins_input_unread(patcher: Patcher) -> None:
+    """A recovery does not read the outside input that a twin accepted before it lost the folder."""
+    from participant.runtime.cluster.hosting.restorer import Restorer
+
+    def make(recover: Any) -> Any:
+        async def deaf(self: Any) -> Any:
+            input_log, self._input_log = self._input_log, None
+            try:
+                return await recover(self)
+            finally:
+                self._input_log = input_log
+
+        return deaf
+
+    patcher.method(Restorer, "recover", make)
+
+
+def hasty_rollback(patcher: Patcher) -> None:
+    """All participants are rolled back although the lost one, which is in no epoch, may have its log."""
+    patcher.method(Rollbacks, "_awaited", lambda _: lambda self, now: "")
+
+
+def own_agents_only(patcher: Patcher) -> None:
+    """A participant whose agents differ from those that its program declares does not continue from its log."""
+    from coordinator.ledger.registration import Registration
+
+    def make(goes_on: Any) -> Any:
+        def narrow(self: Any, known: Any, command: Any) -> Any:
+            return None if known is not None and known.agents != known.declared else goes_on(self, known, command)
+
+        return narrow
+
+    patcher.method(Registration, "_goes_on", make)
+
+
+def step_begun_unsynced(patcher: Patcher) -> None:
+    """A step begins when its claim is written, as if that were its end."""
+    from participant.runtime.persistence.disk.log import LogPart
+
+    async def hasty(self: LogPart, *records: bytes) -> None:
+        await self.wait_written(self.append(*records, start=False))
+
+    patcher.method(LogPart, "keep", lambda _: hasty)
+
+
+def input_acknowledged_on_entering(patcher: Patcher) -> None:
+    """An input that has entered before its sync is acknowledged at once."""
+    from participant.runtime.persistence.disk.log import LogPart
+
+    def make(wait: Any) -> Any:
+        async def hasty(self: LogPart, number: int | None = None) -> None:
+            if self is not self.log.inputs or number is None or not self.durable:
+                await wait(self, number)
+
+        return hasty
+
+    patcher.method(LogPart, "wait_durable", make)
+
+
+def migrated_first(patcher: Patcher) -> None:
+    """Logged turns are applied to the state as the migration has made it."""
+
+    def choose(original: Any) -> Any:
+        def migrate_at_once(self: ReplayedState, record: Any, noted: int) -> None:
+            original(self, record, noted)
+            self._migrate()
+
+        return migrate_at_once
+
+    patcher.method(ReplayedState, "_choose", choose)
+
+
+def unfit_is_damaged(patcher: Patcher) -> None:
+    """A log that the code does not fit is given up."""
+    patcher.method(log, "_is_of_the_code", lambda _: lambda error: False)

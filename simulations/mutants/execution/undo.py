@@ -1,0 +1,52 @@
+"""Planted bugs in undo. The workload `undo` finds them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from participant.agents.undo import handlers
+from participant.agents.undo.effects import UndoneTasks
+from participant.agents.undo.keeper import Keeper
+from participant.agents.undo.past import Goal, Past
+from protocol.undo.domino import Domino
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from simulations.world.patcher import Patcher
+
+
+def _instead(owner: object, name: str, function: Callable[..., object]) -> Callable[[Patcher], None]:
+    return lambda patcher: patcher.method(owner, name, lambda _: function)
+
+
+def _nothing(*_: object) -> None:
+    pass
+
+
+async def _nobody(*_: object) -> list[object]:
+    return []
+
+
+_ORDER = handlers._Order  # noqa: SLF001 - bugs are planted inside
+
+BUGS = {
+    "undo-goes-alone": ("the other agents are not told", _instead(_ORDER, "_pass_on", _nobody)),
+    "undo-by-an-old-plan": (
+        "an agent goes back that has just got other work",
+        _instead(_ORDER, "_is_outdated", _nothing),
+    ),
+    "undo-takes-others-work": (
+        "an agent goes back that has gone on",
+        _instead(Domino, "_tie_those_that_went_on", _nothing),
+    ),
+    "undo-loses-messages": ("a message is undone whose sender stays", _instead(Domino, "_tie_senders", _nothing)),
+    "undo-leaves-timers": ("the timer of an undone input fires", _instead(Keeper, "timers", lambda *_: {})),
+    "undo-pays-again": (
+        "the input that replaces an undone one pays again",
+        _instead(UndoneTasks, "task_begins", _nothing),
+    ),
+    "undo-timer-pays-again": ("a timer that comes back pays again", _instead(Goal, "timer_tasks", lambda _: [])),
+    "undo-misses-hooks": ("what on_restored changes gets no record", _instead(Past, "add_hook", _nothing)),
+}
+"""Each has its words and its patch."""

@@ -1,0 +1,69 @@
+"""Planted bugs in turns that sleep. The workload `waiters` finds them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from participant.runtime.execution.sleep import waker
+from participant.runtime.execution.steps.resting import RestingEntries
+from participant.runtime.execution.steps.runner import StepRunner
+from participant.runtime.execution.turns import only_waiting
+from participant.runtime.execution.turns.calls import CallRunner
+from participant.snapshots import agents
+from protocol.epochs import turn_index
+
+if TYPE_CHECKING:
+    from simulations.world.patcher import Patcher
+
+
+def put_away_in_tool(patcher: Patcher) -> None:
+    """A turn is put away inside any step."""
+    patcher.method(only_waiting, "may_be_cut_off", lambda _: lambda step: True)
+
+
+def answer_overslept(patcher: Patcher) -> None:
+    """Nobody looks for answers that were given after the epoch."""
+    patcher.method(StepRunner, "look_for_answers", lambda _: lambda self: None)
+
+
+def answer_stays_closed(patcher: Patcher) -> None:
+    """The entry of a sleeping question is not opened again for its answer."""
+
+    async def reopen(_self: Any, _entry: Any) -> None:  # noqa: ANN401 - as the method
+        return
+
+    patcher.method(RestingEntries, "reopen", lambda _: reopen)
+
+
+def wait_without_end(patcher: Patcher) -> None:
+    """The record does not say when a wait ends."""
+    patcher.method(only_waiting, "SleepingTurn", lambda make: lambda **given: make(**given | {"until": None}))
+
+
+def wakes_without_journal(patcher: Patcher) -> None:
+    """A turn gets only its message back."""
+    patcher.method(waker, "read_agent", lambda read: lambda *given: read(*given)._replace(journal=[]))
+
+
+def answer_before_journal(patcher: Patcher) -> None:
+    """The answer to a call is taken while the journal is still in the store."""
+
+    def early(take: Any) -> Any:  # noqa: ANN401 - as the method
+        def taken(self: Any, host: Any, count: int) -> Any:  # noqa: ANN401 - as the method
+            stored, host.stored = host.stored, None
+            size, host.stored = take(self, host, count), stored
+            return size
+
+        return taken
+
+    patcher.method(CallRunner, "take", early)
+
+
+def mailbox_not_joined(patcher: Patcher) -> None:
+    """A cut does not count the stored messages of an agent that wakes."""
+    patcher.method(agents, "_asleep_in_mailbox", lambda _: lambda agent: 0)
+
+
+def old_question_listed(patcher: Patcher) -> None:
+    """A file's index counts although a newer file has the agent."""
+    patcher.method(turn_index, "_in_file", lambda read: lambda view, _, *more: read(view, (view,), *more))

@@ -1,0 +1,1 @@
+"""Mutants of placement, handovers and deploys."""

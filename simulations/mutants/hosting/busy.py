@@ -1,0 +1,50 @@
+"""Planted bugs in how a leader treats participants whose event loop is held."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from coordinator.leader.leases import Leases
+
+if TYPE_CHECKING:
+    from coordinator.leader.leases import Lease
+    from protocol.ids import Instant
+    from simulations.world.patcher import Patcher
+
+_busy = Leases.busy
+
+
+def unheard(patcher: Patcher) -> None:
+    """The leader ignores watchdogs."""
+    patcher.method(Leases, "busy", lambda _: lambda self, lease, now: None)
+
+
+def needs_connection(patcher: Patcher) -> None:
+    """A watchdog counts only while its participant is connected."""
+
+    def busy(self: Leases, lease: Lease, now: Instant) -> None:
+        if lease.connection is not None:
+            _busy(self, lease, now)
+
+    patcher.method(Leases, "busy", lambda _: busy)
+
+
+def newcomer_hurried(patcher: Patcher) -> None:
+    """A busy newcomer gets no more time to accept its topology."""
+
+    def busy(self: Leases, lease: Lease, now: Instant) -> None:
+        since = self.topology_since
+        _busy(self, lease, now)
+        self.topology_since = since
+
+    patcher.method(Leases, "busy", lambda _: busy)
+
+
+def for_ever(patcher: Patcher) -> None:
+    """One word of a watchdog keeps the lease until the participant speaks again."""
+
+    def busy(self: Leases, lease: Lease, now: Instant) -> None:
+        _busy(self, lease, now)
+        lease.grace_ns = 1 << 60
+
+    patcher.method(Leases, "busy", lambda _: busy)

@@ -1,0 +1,39 @@
+"""Mutants of the drain. Each leaves a step in doubt in the workload `routine`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from participant.agents.steps.nested import top_of
+from participant.runtime.cluster.hosting.departure import Departure
+from participant.runtime.cluster.hosting.release import ShardRelease
+from participant.runtime.execution.steps.gate import StepGate
+from protocol.shards import NO_SHARDS
+
+if TYPE_CHECKING:
+    from simulations.world.patcher import Patcher
+
+
+def keeps_claiming(patcher: Patcher) -> None:
+    """Handlers start steps until the grace period is over."""
+    patcher.method(StepGate, "is_open", lambda is_open: lambda self, ctx: not ctx.within or is_open(self, ctx))
+
+
+def never_suspends_wrappers(patcher: Patcher) -> None:
+    """A long repeatable step starts nested steps until the grace period is over."""
+    patcher.method(StepGate, "is_open", lambda is_open: lambda self, ctx: bool(ctx.within) or is_open(self, ctx))
+
+
+def blocks_nested_steps(patcher: Patcher) -> None:
+    """A step that must finish cannot start its nested steps."""
+    patcher.method(StepGate, "is_open", lambda is_open: lambda self, ctx: is_open(self, top_of(ctx)))
+
+
+def no_grace(patcher: Patcher) -> None:
+    """A shutdown does not wait for running steps."""
+    patcher.method(Departure, "_is_quiet", lambda _: lambda self: True)
+
+
+def releases_busy_shards(patcher: Patcher) -> None:
+    """A joining worker gets shards in the middle of their steps."""
+    patcher.method(ShardRelease, "_busy", lambda _: lambda self, among: NO_SHARDS)

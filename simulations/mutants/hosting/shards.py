@@ -1,0 +1,64 @@
+"""Planted bugs in agents on demand and their shards (`simulations.mutants.catalog`). The workload `customers` finds them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from simulations.world.patcher import Patcher
+
+
+def works_on(patcher: Patcher) -> None:
+    """Agents of released shards go on."""
+    from participant.runtime.execution.turns.scheduler import TurnScheduler
+
+    patcher.method(TurnScheduler, "hold", lambda _: lambda _self, _shards: None)
+
+
+def not_drained(patcher: Patcher) -> None:
+    """Shards leave with the first epoch, while messages still reach them."""
+    from coordinator.ledger.handovers import Handovers
+
+    def make(go_on: Any) -> Any:  # noqa: ANN401 - the patched method
+        def hasty(self: Any, record: Any, epoch: Any) -> None:  # noqa: ANN401 - as the method
+            record.drained = True
+            go_on(self, record, epoch)
+
+        return hasty
+
+    patcher.method(Handovers, "_go_on_releasing", make)
+
+
+def sent_by_both(patcher: Patcher) -> None:
+    """The former host keeps the waiting messages of agents that have left."""
+    from participant.machine.router import Router
+
+    patcher.method(Router, "_drop_sent_by", lambda _: lambda _self, _gone: None)
+
+
+def unlogged(patcher: Patcher) -> None:
+    """The log of turns does not say which shards are here."""
+    from participant.runtime.execution.turn_log.log import TurnLog
+
+    patcher.method(TurnLog, "shards_changed", lambda _: lambda _self, _effect: None)
+
+
+def never_released(patcher: Patcher) -> None:
+    """A host that joins gets no shards."""
+    from participant.runtime.cluster.hosting.release import ShardRelease
+
+    patcher.method(ShardRelease, "entered", lambda _: lambda _self, _effect: None)
+
+
+def begins_without_doubt(patcher: Patcher) -> None:
+    """An agent that begins again beside another effect ledger takes its steps for new."""
+    from participant.agents.persistence.shard_notes import ShardNotes
+
+    patcher.method(ShardNotes, "ledgers", lambda _: lambda _self, _agent: [])
+
+
+def begins_without_undone(patcher: Patcher) -> None:
+    """An agent that begins again does not learn what its undone turns did."""
+    from participant.runtime.execution.steps.places import Places
+
+    patcher.method(Places, "add_host", lambda _: lambda _self, _host: None)

@@ -1,0 +1,1 @@
+"""Mutants of failure detection, failover and rollbacks."""

@@ -1,0 +1,38 @@
+"""Mutants of failover without application code (`participant.agents.persistence.carried`). The workload `routine` catches them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from participant.agents.persistence.carried import MissingKind
+from participant.agents.persistence.logged_state import OldFields
+from participant.machine.router import Router
+from participant.snapshots import capture
+from protocol.errors import RecoveryError
+
+if TYPE_CHECKING:
+    from simulations.world.patcher import Patcher
+
+
+def failover_needs_code(patcher: Patcher) -> None:
+    """A stand-in refuses agents whose class its host lacks."""
+
+    def refuse(_self: MissingKind, agent: str) -> None:
+        raise RecoveryError(f"this code has no class for {agent}")
+
+    patcher.method(MissingKind, "__init__", lambda _: refuse)
+
+
+def carried_turns_lost(patcher: Patcher) -> None:
+    """Logged turns are not applied to state that is carried as bytes."""
+    patcher.method(OldFields, "apply", lambda _: lambda self, change: None)
+
+
+def carried_state_unsaved(patcher: Patcher) -> None:
+    """An epoch saves the empty fields of the local class instead of the carried state."""
+    patcher.method(capture, "freeze_agent", lambda freeze: lambda *given: freeze(*given)._replace(carried=None))
+
+
+def newer_state_refused(patcher: Patcher) -> None:
+    """An old worker leaves shards with newer state to other members, although none of them can run it."""
+    patcher.method(Router, "has_code_for", lambda _: lambda self, agent, version: True)

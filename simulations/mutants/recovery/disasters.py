@@ -1,0 +1,25 @@
+"""Planted bugs in `cleancut recover`. The workload `fleet` finds them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from coordinator.ledger import recovery
+from simulations.options import Fault
+from simulations.world.event_queue import MS, SECOND
+
+if TYPE_CHECKING:
+    from simulations.world.patcher import Patcher
+
+WHOLE: Final = (Fault(kind="recover", at_ns=3 * SECOND, for_ns=200 * MS),)
+STEPS_LOST: Final = (Fault(kind="recover", at_ns=3 * SECOND, for_ns=200 * MS, nth=2),)
+
+
+def gap_unmarked(patcher: Patcher) -> None:
+    """No gap is opened."""
+    patcher.method(recovery, "mark_gap", lambda _: lambda state, found, at: None)
+
+
+def logs_given_up(patcher: Patcher) -> None:
+    """Everybody goes back, although all logs are whole."""
+    patcher.method(recovery, "_is_up_to_date", lambda _: lambda state, newest, seen: False)

@@ -1,0 +1,1 @@
+"""Mutants of drivers, transports and external interfaces."""

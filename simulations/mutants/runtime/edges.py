@@ -1,0 +1,120 @@
+"""Planted bugs in the log's reader and in the transports."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from simulations.world.patcher import Patcher
+
+# ruff: noqa: ANN401 - patches stand for the product's own methods
+
+
+def later_segments_unmissed(patcher: Patcher) -> None:
+    """A reader does not notice that segments were begun after it had listed the names."""
+    from participant.logs.recovery import newest_first
+    from participant.logs.segment import CorruptLog
+    from participant.runtime.persistence.disk import log_files
+
+    def make(segments_of: Any) -> Any:
+        def planted(*arguments: Any) -> Any:
+            try:
+                return segments_of(*arguments)
+            except CorruptLog as error:
+                if "the segments after it" not in error.reason:
+                    raise
+                return list(newest_first(*arguments))[::-1]
+
+        return planted
+
+    patcher.method(log_files, "segments_of", make)
+
+
+def batches_uncut(patcher: Patcher) -> None:
+    """A batch comes whole if it has any record that was asked for."""
+    from participant.runtime.persistence.disk import log_files
+
+    patcher.method(log_files, "batch_of", lambda cut: lambda run, after, _: cut(run, after, None) and cut(run, 0, None))
+
+
+def names_tell_changes(patcher: Patcher) -> None:
+    """A reader takes a folder for unchanged if its files have the same names."""
+    from participant.runtime.offline import folder_reader
+
+    patcher.method(folder_reader, "_files_in", lambda files_in: lambda folder: sorted(files_in(folder)))
+
+
+def any_key_opens(patcher: Patcher) -> None:
+    """A sealed frame is tried with the keys of all peers, whomever it names."""
+    from cryptography.exceptions import InvalidTag
+
+    from participant.runtime.network.transports.sealed import SealedTransport
+    from protocol.channels.frames import HEADER_BYTES
+
+    def received(self: Any, frame: bytes) -> None:
+        end = HEADER_BYTES + sum(frame[HEADER_BYTES - 2 : HEADER_BYTES])
+        for key in self._keys.arriving.values():
+            with suppress(InvalidTag, ValueError):
+                self._sink.frame_received(
+                    frame[:end] + key.decrypt(frame[end : end + 12], frame[end + 12 :], frame[:end])
+                )
+
+    patcher.method(SealedTransport, "frame_received", lambda _: received)
+
+
+def not_encrypted(patcher: Patcher) -> None:
+    """Frames get their tag, and stay readable."""
+    from participant.runtime.network.transports import sealed
+
+    def make(cipher: Any) -> Any:
+        class Readable:
+            def __init__(self, key: bytes) -> None:
+                self._cipher = cipher(key)
+
+            def encrypt(self, nonce: bytes, data: bytes, head: bytes) -> Any:
+                return data + self._cipher.encrypt(nonce, b"", head + data)
+
+            def decrypt(self, nonce: bytes, data: bytes, head: bytes) -> bytes:
+                self._cipher.decrypt(nonce, data[-16:], head + data[:-16])
+                return data[:-16]
+
+        return Readable
+
+    patcher.method(sealed, "AESGCM", make)
+
+
+def close_unconfirmed(patcher: Patcher) -> None:
+    """The connection to the broker is closed once the last frames are written."""
+    from participant.runtime.network.transports.mqtt import MqttTransport
+
+    def make(close: Any) -> Any:
+        async def planted(self: Any) -> None:
+            self._round_trip = lambda _: asyncio.sleep(0)
+            await close(self)
+
+        return planted
+
+    patcher.method(MqttTransport, "close", make)
+
+
+def subscribed_once(patcher: Patcher) -> None:
+    """Only the first connection to the broker subscribes."""
+    from participant.runtime.network.transports.mqtt import MqttTransport
+
+    def make(subscribe: Any) -> Any:
+        async def planted(self: Any, client: Any) -> None:
+            if not self._counts["connections"]:
+                await subscribe(self, client)
+
+        return planted
+
+    patcher.method(MqttTransport, "_subscribe", make)
+
+
+def silent_socket_kept(patcher: Patcher) -> None:
+    """A dialer keeps a silent WebSocket, although its peer answers on a new connection."""
+    from participant.runtime.network.transports.websocket.transport import WebSocketTransport
+
+    patcher.method(WebSocketTransport, "_answers", lambda _: lambda _self, _address: asyncio.sleep(0, result=False))

@@ -1,0 +1,301 @@
+"""Planted bugs in steps, outputs, outside input and their logs. The workload `orders` finds them."""
+
+from __future__ import annotations
+
+import itertools
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+if TYPE_CHECKING:
+    from simulations.world.patcher import Patcher
+
+
+def claim_after_call(patcher: Patcher) -> None:
+    """A step is claimed only after it was done."""
+    from participant.effects.ledger import Claimed, Known
+    from participant.runtime.execution.steps.attempts import StepCaller
+
+    def make(perform: Any) -> Any:  # noqa: ANN401 - the patched method
+        del perform
+
+        async def eager(self: Any, context: Any, _do: Any, _facts: Any, step: Any) -> Any:  # noqa: ANN401 - as the method
+            ledger, agent, call, token = self._ledger, step.agent, step.call, step.token
+            known = await ledger.ask(lambda: ledger.backend.entry(token))
+            if known is not None and known.ended:
+                return Known(known)
+            value: object = None
+            while True:
+                try:
+                    value = await self._limited(call, call.function, call.arguments, self._keywords(call, token))
+                    break
+                except Exception:  # noqa: BLE001 - the bank's failures: it tries again
+                    await self._pause(step, 50_000_000)
+            entry = ledger.new_entry(agent, context, call, token)
+            answer = await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence()))
+            assert isinstance(answer, Claimed), "nobody else does it"
+            return await self._record(step, entry.claim_id, value)
+
+        return eager
+
+    patcher.method(StepCaller, "perform", make)
+
+
+def token_of_chance(patcher: Patcher) -> None:
+    """A step gets a new token at each attempt."""
+    import participant.runtime.execution.steps.dispatch as steps
+
+    numbers = itertools.count()
+    patcher.method(
+        steps,
+        "effect_token",
+        lambda token: (
+            lambda cluster, agent, message, kind, name, _, key=b"": token(
+                cluster, agent, message, kind, name, next(numbers), key
+            )
+        ),
+    )
+
+
+def ledger_rolls_back(patcher: Patcher) -> None:
+    """A rollback also rolls the effect ledger back."""
+    from participant.effects.ledger import EffectLedger, Reopened
+
+    def make(apply: Any) -> Any:  # noqa: ANN401 - the patched method
+        def forgetful(self: Any, change: Any) -> None:  # noqa: ANN401 - as the method
+            if isinstance(change, Reopened):
+                for entry in list(self.entries.values()):
+                    if entry.closed_after >= change.base and entry.closed_in < change.incarnation:
+                        del self.entries[entry.token]
+            apply(self, change)
+
+        return forgetful
+
+    patcher.method(EffectLedger, "apply", make)
+
+
+def input_by_its_place(patcher: Patcher) -> None:
+    """An input's message is named after its place in the log."""
+    from participant.logs.inputs import process_message_ids
+    from participant.runtime.api.ingress.input_gate import InputGate
+
+    def make(mint: Any) -> Any:  # noqa: ANN401 - the patched method
+        del mint
+        return lambda self: next(process_message_ids(f"{self._core.id} {self.log._log.next}"))  # noqa: SLF001 - as the method
+
+    patcher.method(InputGate, "_mint", make)
+
+
+def identity_is_the_name(patcher: Patcher) -> None:
+    """Clusters of one name get one identity."""
+    import simulations.world.storage.object_store as stores
+
+    patcher.method(stores, "minted", lambda minted: lambda seed, cluster: minted(0 * seed, cluster))
+
+
+def undone_at_own_place(patcher: Patcher) -> None:
+    """What was done in undone turns is found at its own place alone."""
+    from participant.runtime.execution.steps.runner import StepRunner
+
+    def make(rolled_back: Any) -> Any:  # noqa: ANN401 - the patched method
+        def alone(self: Any, base: int, ancestry: Any = None, line: int = 0, shards: Any = None) -> None:  # noqa: ANN401 - as the method
+            del ancestry, line, shards
+            rolled_back(self, base)
+
+        return alone
+
+    patcher.method(StepRunner, "rolled_back", make)
+
+
+def undone_of_any_arguments(patcher: Patcher) -> None:
+    """A step gets what an undone one did, whatever that was for."""
+    from participant.effects.undone import UndoneEffects
+
+    def make(match: Any) -> Any:  # noqa: ANN401 - the patched method
+        def generous(self: Any, wanted: Any, *, again: bool) -> Any:  # noqa: ANN401 - as the method
+            found = [entry for entry in self._left.values() if entry.name == wanted.name and entry.ended]
+            return (found[0], "") if found and again else match(self, wanted, again=again)
+
+        return generous
+
+    patcher.method(UndoneEffects, "_match", make)
+
+
+class NoSync:
+    """Log files that are never synced."""
+
+    def __init__(self, files: Any) -> None:  # noqa: ANN401 - any `Files`
+        self._files = files
+
+    def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - as the files'
+        return getattr(self._files, name)
+
+    def sync(self, name: str) -> None:
+        """Does nothing."""
+
+
+def log_without_sync(patcher: Patcher) -> None:
+    """A log's records are acknowledged when they are written, without a sync."""
+    from participant.runtime.persistence.disk.log_files import LogFiles
+
+    def make(write: Any) -> Any:  # noqa: ANN401 - the patched method
+        def hasty(self: Any, *, sync: bool) -> None:  # noqa: ANN401 - as the method
+            files = self._files
+            self._files = NoSync(files)
+            try:
+                write(self, sync=sync)
+            finally:
+                self._files = files
+
+        return hasty
+
+    patcher.method(LogFiles, "_write", make)
+
+
+def acknowledged_at_once(patcher: Patcher) -> None:
+    """Input and steps are acknowledged before they are written."""
+    from participant.runtime.persistence.disk.log import LogPart
+
+    def make(wait: Any) -> Any:  # noqa: ANN401 - the patched method
+        async def hasty(self: Any, number: int | None = None) -> None:  # noqa: ANN401 - as the method
+            if self is self.log.turns:
+                await wait(self, number)
+            self.log.start()
+
+        return hasty
+
+    def keep(_: Any) -> Any:  # noqa: ANN401 - the patched method
+        async def hasty(self: Any, *records: bytes) -> None:  # noqa: ANN401 - as the method
+            self.append(*records)
+
+        return hasty
+
+    patcher.method(LogPart, "wait_durable", make)
+    patcher.method(LogPart, "keep", keep)
+
+
+def released_at_emit(patcher: Patcher) -> None:
+    """An output leaves as soon as its turn commits, before any epoch."""
+    from participant.machine.outbox import Outbox, OutputsEmitted
+
+    def make(step: Any) -> Any:  # noqa: ANN401 - the patched method
+        def eager(self: Any, event: Any, now: Any) -> Any:  # noqa: ANN401 - as the method
+            out = list(step(self, event, now))
+            if isinstance(event, OutputsEmitted):
+                self._release(self.newest, now, out)
+            return out
+
+        return eager
+
+    patcher.method(Outbox, "step", make)
+
+
+def released_by_the_newest(patcher: Patcher) -> None:
+    """A commit releases all outputs so far, also those that were emitted after the cut."""
+    from participant.machine.outbox import EpochCommitted, Outbox
+
+    def make(step: Any) -> Any:  # noqa: ANN401 - the patched method
+        def eager(self: Any, event: Any, now: Any) -> Any:  # noqa: ANN401 - as the method
+            if isinstance(event, EpochCommitted):
+                self._cuts[event.epoch] = self.newest
+            return step(self, event, now)
+
+        return eager
+
+    patcher.method(Outbox, "step", make)
+
+
+def outputs_forgotten(patcher: Patcher) -> None:
+    """A restore drops the outputs that the epoch holds."""
+    from participant.machine.outbox import Outbox, OutputsRestored
+
+    def make(step: Any) -> Any:  # noqa: ANN401 - the patched method
+        return lambda self, event, now: () if isinstance(event, OutputsRestored) else step(self, event, now)
+
+    patcher.method(Outbox, "step", make)
+
+
+def sinks_unfenced(patcher: Patcher) -> None:
+    """Before restore orders leave, only the store is fenced, and not the sinks."""
+    from coordinator.leader.rollbacks import Rollbacks
+
+    def make(begin: Any) -> Any:  # noqa: ANN401 - the patched method
+        def hasty(self: Any, *arguments: Any) -> None:  # noqa: ANN401 - as the method
+            begin(self, *arguments)
+            self._fences = ("store",)
+
+        return hasty
+
+    patcher.method(Rollbacks, "begin", make)
+
+
+def input_not_replayed(patcher: Patcher) -> None:
+    """Acknowledged input that came after the cut is not replayed."""
+    from participant.runtime.api.ingress.input_log import InputLog
+
+    def make(replay: Any) -> Any:  # noqa: ANN401 - the patched method
+        del replay
+
+        async def nothing(self: Any, ticket: int) -> int:  # noqa: ANN401 - as the method
+            self._demand(ticket)
+            self.position = self._log.next - 1
+            return 0
+
+        return nothing
+
+    patcher.method(InputLog, "_replay", make)
+
+
+def owner_unchecked(patcher: Patcher) -> None:
+    """A writer of a log does not check whether it still owns the folder."""
+    from participant.runtime.persistence.disk.log_files import LogFiles
+
+    def make(write: Any) -> Any:  # noqa: ANN401 - the patched method
+        def trusting(self: Any, runs: Any, *, sync: bool) -> None:  # noqa: ANN401 - as the method
+            owner, self._owner = self._owner, None
+            try:
+                write(self, runs, sync=sync)
+            finally:
+                self._owner = owner
+
+        return trusting
+
+    patcher.method(LogFiles, "write", make)
+
+
+def word_overrides(patcher: Patcher) -> None:
+    """An operator's decision counts although the step has ended already."""
+    from participant.effects.entries import State
+    from participant.effects.ledger import EffectLedger
+
+    def make(settle: Any) -> Any:  # noqa: ANN401 - the patched method
+        def obedient(self: Any, token: str, *arguments: Any, **more: Any) -> Any:  # noqa: ANN401 - as the method
+            entry = self.entries.get(token)
+            if entry is not None and entry.ended:
+                self.entries[token] = msgspec.structs.replace(entry, state=State.CLAIMED)
+            return settle(self, token, *arguments, **more)
+
+        return obedient
+
+    patcher.method(EffectLedger, "settle", make)
+
+
+def fork_charges(patcher: Patcher) -> None:
+    """A fork in dry-run carries out its steps."""
+    from participant.sinks.dry_run import DryRunEffects
+
+    patcher.method(DryRunEffects, "claim", lambda _: lambda self, entry, fence: self._inner.claim(entry, fence))
+
+
+def fork_delivers(patcher: Patcher) -> None:
+    """A fork in dry-run writes to its program's sinks."""
+    from participant.sinks import dry_run
+
+    patcher.method(dry_run, "dry_run_sinks", lambda _: lambda sinks, _folder: tuple(sinks))
+
+
+def older_copy_unnoticed(patcher: Patcher) -> None:
+    """A folder is taken for the newest one, whatever the coordinators know of it."""
+    from protocol.control.written import Written
+
+    patcher.method(Written, "lacks", lambda _: lambda _self, other: False)

@@ -1,0 +1,51 @@
+"""The benchmarks by name, in the order in which they run. Each is a module with a docstring, `NAME` and ``async def run``."""
+
+from __future__ import annotations
+
+import importlib
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from simulations.processes.bench.measure import Row, Settings
+
+NAMES: Final = (
+    *("call-http", "call-folder", "call-postgres", "solo-start", "load", "syncs", "bucket", "sleepers", "workspace"),
+    *("one-url", "turn-path", "path-overhead", "latency-in-epoch"),
+    *("capture-stall", "capture-memory", "incremental", "idle-epoch", "epoch-bulk"),
+    *("kill-to-work", "recover-all", "recover-one"),
+)
+PEERS_OF: Final = {
+    "call-http": ("Restate", "Temporal"),
+    "call-folder": ("DBOS", "LangGraph"),
+    "call-postgres": ("DBOS",),
+    "solo-start": ("DBOS",),
+    "load": ("Bytewax",),
+}
+GROUPS: Final = {"peers": tuple(PEERS_OF), "one-folder": ("call-folder", "solo-start")}
+RETIRED: Final = {
+    "wire-tax": "turn-path",
+    "epoch-scale": "bucket",
+    "real-epoch": "bucket",
+    "durable-append": "syncs",
+    "raft-commit": "call-http",
+    "participant-start": "solo-start",
+    "cli-start": "solo-start",
+    "simulator": "turn-path",
+}
+"""Names that scripts may still use -> the nearest benchmark that there is."""
+
+
+def module_of(name: str) -> Any:  # noqa: ANN401 - a benchmark's module
+    """The module of a benchmark."""
+    return importlib.import_module(f"simulations.processes.bench.measurements.{name.replace('-', '_')}")
+
+
+def title_of(name: str) -> str:
+    """The first line of a benchmark's docstring."""
+    return str(module_of(name).__doc__).partition("\n")[0]
+
+
+async def run_benchmark(name: str, settings: Settings) -> list[Row]:
+    """Run a benchmark in this process."""
+    rows: list[Row] = await module_of(name).run(settings)
+    return rows

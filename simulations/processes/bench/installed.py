@@ -1,0 +1,95 @@
+"""Finds the peers. They may have an environment of their own, because Cleancut does not depend on them."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from simulations.processes.bench.measure import Peer
+from simulations.processes.bench.running import environment
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+
+class Needs(NamedTuple):
+    """What a peer needs, and what the tables call it."""
+
+    label: str
+    """``{0}`` is the version of its first package, and ``{1}`` that of its server."""
+    packages: tuple[str, ...]
+    server: str = ""
+    how: str = ""
+
+
+PEERS: Final = {
+    "Restate": Needs(
+        "Restate {1}",
+        ("restate-sdk", "hypercorn"),
+        "restate-server",
+        "npm install --ignore-scripts @restatedev/restate-server",
+    ),
+    "Temporal": Needs(
+        "Temporal {1} (development server)", ("temporalio",), "temporal", "conda install -c conda-forge temporalio-cli"
+    ),
+    "DBOS": Needs("DBOS {0} on PostgreSQL {1}", ("dbos",), "postgres", "apt-get install postgresql"),
+    "LangGraph": Needs("LangGraph {0} on SQLite", ("langgraph", "langgraph-checkpoint-sqlite")),
+    "Bytewax": Needs("Bytewax {0}", ("bytewax",)),
+}
+_VERSIONS: Final = """
+import importlib.metadata as m, json, sys
+print(json.dumps({name: each.version for name in sys.argv[1:] for each in m.distributions(name=name)}))
+"""
+
+
+def find(python: str, wanted: Iterable[str]) -> tuple[dict[str, Peer], list[str]]:
+    """The peers that can run with this interpreter, and for each other one a line that says how to install it.
+
+    Raises:
+        ValueError: It is no interpreter.
+    """
+    packages = [package for needs in PEERS.values() for package in needs.packages]
+    try:
+        versions = json.loads(_output(python, "-c", _VERSIONS, *packages))
+    except ValueError:
+        raise ValueError(f"{python} does not run as Python; name bin/python of the peers' environment") from None
+    found, missing = {}, []
+    for name in wanted:
+        needs, steps = PEERS[name], []
+        if absent := [package for package in needs.packages if package not in versions]:
+            steps.append(f"run `{shlex.quote(python)} -m pip install {' '.join(absent)}`")
+        server = needs.server and server_of(name)
+        # `temporal` names its own version first, and then its server's.
+        numbers = (
+            re.findall(r"(?:[Ss]erver|\(PostgreSQL\)) (\d+(?:\.\d+)+)", _output(server, "--version")) if server else []
+        )
+        if needs.server and not numbers:
+            steps.append(f"put a `{needs.server}` that runs on PATH (`{needs.how}`)")
+        if steps:
+            missing.append(f"{name} is left out: {', and '.join(steps)}.")
+        else:
+            label = needs.label.format(versions[needs.packages[0]], *numbers)
+            found[name] = Peer(label, python, server)
+    return found, missing
+
+
+def server_of(peer: str) -> str:
+    """The program of a peer's server; "": it is not installed."""
+    # Debian keeps PostgreSQL's server out of PATH.
+    path = os.pathsep.join(map(str, (*os.get_exec_path(), *Path("/usr/lib/postgresql").glob("*/bin"))))
+    found = shutil.which(PEERS[peer].server, path=path)
+    return "" if found is None else str(Path(found).resolve())
+
+
+def _output(*command: str) -> str:
+    """What a command prints; nothing if it fails."""
+    try:
+        return subprocess.check_output(command, stdin=subprocess.DEVNULL, text=True, env=environment())  # noqa: S603 - the user's own programs
+    except (OSError, subprocess.CalledProcessError):
+        return ""

@@ -1,0 +1,43 @@
+"""A call in one folder: without steps, and with ten steps on a slower disk.
+
+Measured: ``participant.call`` in a program with ``folder=``. For the ten steps, each sync of every process takes 2 ms longer.
+
+References: a workflow of DBOS on PostgreSQL, and a graph of LangGraph on SQLite. Each is called within its process, too.
+
+Bound: one sync for the call, and one for each step.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from simulations.processes.bench.measure import Row, Settings, in_turns, rows_beside_peers
+from simulations.processes.bench.running import python_program
+from simulations.processes.bench.systems import systems
+
+NAME = "call-folder"
+
+
+async def run(settings: Settings) -> list[Row]:
+    """Start all systems, and call them in turns."""
+    peers, rows = settings.peers, []
+    seconds, cycles = settings.pick((0.0, 1), (0.6, 5), (3.0, 15))
+    async with systems() as each:
+        cases = [("a call in one folder", 0, 0, 0.25)]
+        if await each.control_syncs():
+            cases.append(("a call with ten steps, each sync 2 ms slower", 10, 2, 0.6))
+        callers = {"Cleancut": await each.start(python_program("counter", "counter", "folder", "turn"))}
+        if "DBOS" in peers:
+            callers["DBOS"] = await each.start(await each.dbos_command(peers["DBOS"]))
+        if "LangGraph" in peers:
+            callers["LangGraph"] = await each.start(
+                python_program("langgraph_counter", python=peers["LangGraph"].python)
+            )
+        for case, steps, sync_ms, bar in cases:
+            measures = {
+                name: partial(each.median_ms, caller, seconds, steps=steps, sync_ms=sync_ms)
+                for name, caller in callers.items()
+            }
+            await in_turns(measures, 1)
+            rows += rows_beside_peers(NAME, case, "ms", await in_turns(measures, cycles), peers, bars={"DBOS": bar})
+    return rows

@@ -1,0 +1,160 @@
+"""A fleet that is one URL: what a call costs, what workers ask of the database, and how long a takeover takes.
+
+Measured: ``participant.call`` in a worker with ``database=``; then a ``Client`` that calls 1, 2, 4 and 16 workers, with the
+server's own counts; then the time from the loss of one of three workers until all agents have answered that client.
+
+Reference: the same program with ``log=`` beside one coordinator, on the same server.
+
+Bound: one commit for a call. A takeover waits for a lease of 2 s, unless the worker's machine says that the process is gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import sys
+import time
+from contextlib import asynccontextmanager, closing
+from functools import partial
+from importlib.util import find_spec
+from itertools import product
+from typing import TYPE_CHECKING, Final
+
+from coordinator.runtime.database.rows import read_ledger
+from coordinator.runtime.database.worker import SILENCE_VARIABLE
+from participant import Client
+from protocol.postgres.cluster import DEFAULT_NAME
+from protocol.postgres.pool import Pool
+from protocol.shards import fair_share
+from simulations.processes.bench.installed import server_of
+from simulations.processes.bench.measure import Row, Settings, interleave, row_alone, row_of
+from simulations.processes.bench.programs.counter import Add
+from simulations.processes.bench.running import python_program
+from simulations.processes.bench.systems import Systems, systems
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from simulations.processes.bench.running import Program
+
+NAME = "one-url"
+_SPREAD_SECONDS: Final = 300
+_COUNTS: Final = """
+SELECT pg_snapshot_xmax(pg_current_snapshot())::text::float8, (pg_current_wal_insert_lsn() - '0/0')::float8,
+  (SELECT count(*) - 1 FROM pg_stat_activity WHERE backend_type = 'client backend' AND datname = current_database())"""
+"""Transactions that have written, bytes of the write-ahead log, and the connections of others."""
+
+
+async def run(settings: Settings) -> list[Row]:
+    """Start the server, and measure one thing after the other."""
+    if not (server := server_of("DBOS")) or find_spec("psycopg") is None:
+        sys.stderr.write(
+            f"{NAME} is left out: run `apt-get install postgresql` and `pip install 'cleancut[postgres]'`.\n"
+        )
+        return []
+    async with systems() as each:
+        rows = await _beside_a_coordinator(each, await each.postgres(server), settings)
+    async with _fleet(server, settings) as fleet:
+        for size in settings.pick([2], [1, 2, 4, 16], [1, 2, 4, 16]):
+            rows += await fleet.under_load(size)
+    # A fleet of their own, since agents write more for a while after a takeover.
+    async with _fleet(server, settings) as fleet:
+        return rows + await fleet.takeovers()
+
+
+@asynccontextmanager
+async def _fleet(server: str, settings: Settings) -> AsyncIterator[_Fleet]:
+    async with systems() as each:
+        with closing(Pool(url := await each.postgres(server))) as pool:
+            async with Client(database=url) as client:
+                yield _Fleet(each, url, pool, client, settings)
+
+
+async def _beside_a_coordinator(each: Systems, url: str, settings: Settings) -> list[Row]:
+    # Many short cycles, since the time of a sync drifts by more than the tenth that is to be told apart.
+    seconds, clients, cycles = settings.pick((0.0, 4, 1), (0.15, 64, 41), (0.3, 64, 101))
+    with closing(Pool(url)) as pool:
+        await asyncio.to_thread(pool.run, "CREATE SCHEMA raft")
+    cluster = await each.cluster({"durability": "turn"})
+    theirs = await each.start(python_program("counter", "counter", cluster.folder, "turn", f"{url}?schema=raft"))
+    ours = await each.start(python_program("counter", "counter", "", "turn", url))
+    one = await interleave(partial(each.median_ms, ours, seconds), partial(each.median_ms, theirs, seconds), cycles)
+    crowd = partial(each.per_second, seconds=3 * seconds, clients=clients)
+    many = await interleave(partial(crowd, ours), partial(crowd, theirs), cycles)
+    row = partial(row_of, NAME, metric="database= / log=", against="`log=`")
+    return [
+        row("a call", samples=one, unit="ms", bar=1.1),
+        row(f"calls from {clients} clients", samples=many, unit="a second", bar=0.9, at_least=True),
+    ]
+
+
+class _Fleet:
+    """Workers on one database, and a client that checks each reply."""
+
+    def __init__(self, each: Systems, url: str, pool: Pool, client: Client, settings: Settings) -> None:
+        self._each, self._url, self._pool, self._client, self._settings = each, url, pool, client, settings
+        self._workers: dict[str, Program] = {}
+        self._counts = dict.fromkeys((f"counter/k{number}" for number in range(64)), 0)
+
+    async def under_load(self, size: int) -> list[Row]:
+        await self._grow(size)
+        calls, began = sum(self._counts.values()), time.monotonic()
+        (before,) = await asyncio.to_thread(self._pool.run, _COUNTS)
+        await self._call(self._settings.pick(0, 10, 30))  # as long as from one epoch to the next
+        (after,) = await asyncio.to_thread(self._pool.run, _COUNTS)
+        calls, case = sum(self._counts.values()) - calls, f"{size} worker{'s' * (size > 1)}"
+        return [
+            row_alone(NAME, f"{case}: calls over HTTPS", "a second", [calls / (time.monotonic() - began)]),
+            row_alone(NAME, f"{case}: commits", "for a call", [(after[0] - before[0]) / calls]),
+            row_alone(NAME, f"{case}: write-ahead log", "kB for a call", [(after[1] - before[1]) / calls / 1000]),
+            row_alone(NAME, f"{case}: connections", "in all", [after[2]]),
+        ]
+
+    async def takeovers(self) -> list[Row]:
+        rows = []
+        for how, leads in product((signal.SIGKILL, signal.SIGSTOP), (False, True)):
+            took = [await self._lose(how, leads=leads) for _ in range(self._settings.pick(1, 3, 9))]
+            case = f"from {how.name} to {'the leader' if leads else 'a worker'} until all agents have answered"
+            rows.append(row_of(NAME, case, "s", [(each, 1) for each in took], unit="s", bar=5, always=True))
+        return rows
+
+    async def _lose(self, how: signal.Signals, *, leads: bool) -> float:
+        await self._grow(3)
+        ((holder,),) = await asyncio.to_thread(self._pool.run, "SELECT holder FROM cleancut_cluster")
+        worker = self._workers.pop(next(name for name in self._workers if holder.startswith(f"{name}.") == leads))
+        began = time.monotonic()
+        worker.process.send_signal(how)
+        await self._call(0)
+        if worker.process.returncode is None:
+            worker.process.kill()
+        return time.monotonic() - began
+
+    async def _grow(self, size: int) -> None:
+        while len(self._workers) < size:
+            # A short silence timeout, so that the rows for SIGSTOP measure the takeover and not the wait.
+            command = python_program("counter", "counter", "", "turn", self._url)
+            worker = await self._each.start(command, {SILENCE_VARIABLE: "2s"})
+            self._workers[f"counter-{worker.process.pid}"] = worker
+        async with asyncio.timeout(_SPREAD_SECONDS):
+            while not await asyncio.to_thread(self._is_spread):  # noqa: ASYNC110 - other processes do it
+                await asyncio.sleep(0.25)
+        await self._call(self._settings.pick(0, 1, 1))
+
+    def _is_spread(self) -> bool:
+        state = read_ledger(self._pool, DEFAULT_NAME).state
+        shares = [member.shards.count("counter") for member in state.topology.members]
+        return len(shares) == len(self._workers) and max(shares) <= fair_share(len(shares)) and not state.suspended
+
+    async def _call(self, seconds: float) -> None:
+        """Call all agents side by side, each at least once."""
+        end = time.monotonic() + seconds
+
+        async def call(agent: str) -> None:
+            while True:
+                self._counts[agent] += 1
+                if (count := await self._client.call(agent, Add(0), answer=int)) != self._counts[agent]:
+                    raise RuntimeError(f"{agent} has answered call {self._counts[agent]} with {count}")
+                if time.monotonic() >= end:
+                    return
+
+        await asyncio.gather(*map(call, self._counts))

@@ -1,0 +1,55 @@
+"""Sleepers: CPU and memory of a restart with 100,000 agents that sleep.
+
+Measured: a whole life of a program with one folder. It starts, calls one agent, takes a last epoch, and ends. So work that it
+puts off until after the first reply counts, too.
+
+Reference: the same on an empty folder.
+
+Bound: the same as on an empty folder, if only the record of the agent that is called is read.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from simulations.processes.bench.measure import Row, Settings, in_turns, row_of, scratch_folder
+from simulations.processes.bench.running import python_program, run_to_end
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+NAME = "sleepers"
+
+
+async def run(settings: Settings) -> list[Row]:
+    """Fill a folder, and start on it a few times."""
+    count, cycles = settings.pick((20, 1), (100_000, 3), (100_000, 15))
+    with scratch_folder() as folder:
+        await _life(folder, count)
+        found = await in_turns({"full": partial(_life, folder), "empty": partial(_first_life)}, cycles)
+    if found["full"][-1][2] != 2 + cycles:
+        raise RuntimeError("the agent that was called has lost its count")
+    return [
+        row_of(
+            NAME,
+            f"{what} of a restart with {count:,} sleepers",
+            "full / empty folder",
+            [(full[at], empty[at]) for full, empty in zip(*found.values(), strict=True)],
+            bar=1.3,
+            against="an empty folder",
+            unit=unit,
+        )
+        for at, (what, unit) in enumerate((("CPU", "s"), ("memory", "MB")))
+    ]
+
+
+async def _life(folder: Path, new_agents: int = 0) -> tuple[float, float, int]:
+    """Seconds of CPU, the peak of memory in MB, and the reply."""
+    cpu, peak, reply = (await run_to_end(python_program("sleepers", "folder", new_agents), folder)).split()
+    return float(cpu), int(peak) / 1e6, int(reply)
+
+
+async def _first_life() -> tuple[float, float, int]:
+    with scratch_folder() as folder:
+        return await _life(folder)

@@ -1,0 +1,49 @@
+"""Restart of one folder: from ``kill -9`` to the next reply.
+
+Measured: the program of ``call-folder``. It is killed in the middle of calls with ten steps, and started again at once.
+
+Reference: the same with DBOS, whose PostgreSQL keeps running.
+
+Bound: Python's start, and the imports.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from functools import partial
+from typing import TYPE_CHECKING
+
+from simulations.processes.bench.measure import Row, Settings, in_turns, rows_beside_peers
+from simulations.processes.bench.running import python_program, running
+from simulations.processes.bench.systems import systems
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+NAME = "solo-start"
+
+
+async def run(settings: Settings) -> list[Row]:
+    """Measure some restarts."""
+    seconds, cycles = settings.pick((0.05, 1), (0.3, 5), (3.0, 15))
+    async with systems() as each:
+        commands = {"Cleancut": python_program("counter", "counter", "folder", "turn")}
+        if "DBOS" in settings.peers:
+            commands["DBOS"] = await each.dbos_command(settings.peers["DBOS"])
+        measures = {name: partial(_restart_ms, command, each.folder(), seconds) for name, command in commands.items()}
+        found = await in_turns(measures, cycles)
+    return rows_beside_peers(NAME, "from `kill -9` to the next reply", "ms", found, settings.peers, bars={"DBOS": 0.7})
+
+
+async def _restart_ms(command: list[object], folder: Path, seconds: float) -> float:
+    async with running(command, folder) as program:
+        await program.line()
+        program.order("10 1 inf")
+        await asyncio.sleep(seconds)
+        killed = time.perf_counter()
+    async with running(command, folder) as program:
+        await program.line()
+        program.order("0 1 0")
+        await program.line()
+        return 1000 * (time.perf_counter() - killed)

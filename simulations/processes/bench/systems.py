@@ -1,0 +1,187 @@
+"""Starts Cleancut and its peers with the same counters, and times calls to them. All listen on loopback, without telemetry."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import mmap
+import os
+import shutil
+import signal
+import struct
+import sys
+import tempfile
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import aiohttp
+
+from simulations.processes.bench.measure import Peer, median, scratch_folder
+from simulations.processes.bench.running import PROGRAMS, Program, python_program, run_to_end, running
+from simulations.processes.demo.cluster import LocalCluster
+from simulations.processes.demo.ports import free_ports
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+
+_START_SECONDS: Final = 120
+_POLL_SECONDS: Final = 0.1
+_DISK: Final = struct.Struct("QQ")
+"""What `slow_syncs.c` shares: the syncs so far, and the microseconds that it adds to each."""
+_RESTATE: Final = """
+disable-telemetry = true
+listen-mode = "tcp"
+bind-ip = "127.0.0.1"
+advertised-host = "127.0.0.1"
+bind-port = {}
+default-num-partitions = 4
+log-filter = "warn"
+admin.bind-address = "127.0.0.1:{}"
+ingress.bind-address = "127.0.0.1:{}"
+"""
+
+
+class Systems:
+    """The processes of one benchmark. A method that starts a system returns the program that takes its orders."""
+
+    def __init__(self, stack: AsyncExitStack) -> None:
+        self._stack = stack
+        self._root = stack.enter_context(scratch_folder())
+        self._root.chmod(0o711)  # PostgreSQL may run as another user
+        self._variables: dict[str, str] = {}
+        self._disk = mmap.mmap(-1, _DISK.size)
+
+    async def control_syncs(self) -> bool:
+        """Make it possible to slow the syncs of what starts from now on. If that cannot be done, say so and return False."""
+        if sys.platform != "linux" or not shutil.which("cc"):
+            sys.stderr.write("Slower syncs are left out: they need Linux and a C compiler (`apt-get install gcc`).\n")
+            return False
+        # LD_PRELOAD takes no path with a blank, which the working directory may have.
+        folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory()))
+        await run_to_end(["cc", "-O2", "-shared", "-fPIC", "-o", "slow.so", PROGRAMS / "slow_syncs.c"], folder)
+        with (folder / "disk").open("w+b") as file:
+            file.truncate(_DISK.size)
+            self._disk = mmap.mmap(file.fileno(), _DISK.size)
+        for name, mode in (("", 0o711), ("slow.so", 0o755), ("disk", 0o666)):
+            (folder / name).chmod(mode)
+        self._variables = {"LD_PRELOAD": str(folder / "slow.so"), "SLOW_SYNCS": str(folder / "disk")}
+        return True
+
+    async def median_ms(self, caller: Program, seconds: float, *, steps: int = 0, sync_ms: int = 0) -> float:
+        """The median time of the calls of one client, with `sync_ms` added to each sync.
+
+        Raises:
+            RuntimeError: The system has made fewer slow syncs than calls. So it is not durable, or was not slowed.
+        """
+        self._disk[:] = _DISK.pack(0, 1000 * sync_ms)
+        caller.order(f"{steps} 1 {seconds}")
+        took = json.loads(await caller.line())["took"]
+        syncs, _ = _DISK.unpack(self._disk)
+        self._disk[:] = _DISK.pack(0, 0)
+        if sync_ms and syncs < len(took):
+            raise RuntimeError(f"{caller.command} made {len(took)} calls with {syncs} slow syncs")
+        return 1000 * median(took)
+
+    async def per_second(self, caller: Program, seconds: float, clients: int) -> float:
+        """The calls a second of many clients."""
+        caller.order(f"0 {clients} {seconds}")
+        found = json.loads(await caller.line())
+        return len(found["took"]) / float(found["seconds"])
+
+    def folder(self) -> Path:
+        """A new folder."""
+        return Path(tempfile.mkdtemp(dir=self._root))
+
+    async def start(self, command: Sequence[object], variables: dict[str, str] | None = None) -> Program:
+        """Start a program in a new folder, and wait until it is ready."""
+        environment = {**self._variables, **(variables or {})}
+        program = await self._stack.enter_async_context(running(command, self.folder(), environment))
+        await program.line()
+        return program
+
+    async def cluster(self, policy: dict[str, Any], store: str | None = None) -> LocalCluster:
+        """A cluster with one coordinator, and no participant yet."""
+        cluster = LocalCluster(self.folder(), "bench", 1, variables=self._variables, store_url=store)
+        await asyncio.to_thread(cluster.prepare, policy)
+        self._stack.push_async_callback(cluster.stop)
+        await cluster.start_coordinators()
+        return cluster
+
+    async def cleancut(self, durability: str) -> Program:
+        """A cluster with the default policy, one host, and a caller that goes straight to that host."""
+        cluster = await self.cluster({"durability": durability})
+        program = await self.start(python_program("counter", "counter", cluster.folder, durability))
+        await self.median_ms(program, 0)  # after its first reply, it is known to host the counters
+        (host,) = (await cluster.call("GET", "/v1/hosts?agent=counter/k0"))["hosts"]
+        port = host["url"].rpartition(":")[2]
+        return await self.start(python_program("http_caller", "cleancut", port, cluster.keys.token("participant")))
+
+    async def restate(self, peer: Peer) -> Program:
+        """Restate's server, the service, and a caller over HTTP."""
+        node, admin, ingress, service = free_ports(4)
+        (folder := self.folder()).joinpath("restate.toml").write_text(_RESTATE.format(node, admin, ingress))
+        server = await self._server([peer.server, "--config-file", "restate.toml"], folder)
+        program = await self._server(python_program("restate_counter", service, python=peer.python), folder)
+        await _until(server, partial(_request, "GET", f"{admin}/health"))
+        await _until(program, partial(_request, "POST", f"{admin}/deployments", {"uri": f"http://127.0.0.1:{service}"}))
+        await _until(server, partial(_request, "POST", f"{ingress}/counter/first/add", 0))
+        return await self.start(python_program("http_caller", "restate", ingress, ""))
+
+    async def temporal(self, peer: Peer, keys: int) -> Program:
+        """Temporal's development server, a worker, and a caller over HTTP."""
+        grpc, http = free_ports(2)
+        command = [peer.server, "server", "start-dev", "--headless", "--ip", "127.0.0.1", "--log-level", "error"]
+        command += ["--port", str(grpc), "--http-port", str(http), "--db-filename", "temporal.sqlite"]
+        command += ["--sqlite-pragma", "journal_mode=WAL", "--sqlite-pragma", "synchronous=FULL"]
+        command += ["--dynamic-config-value", "history.maxTotalUpdates=1000000"]
+        server = await self._server(command, self.folder(), TEMPORAL_VERSION_CHECK_DISABLED="1")
+        await _until(server, partial(_request, "GET", f"{http}/api/v1/namespaces/default/workflows"))
+        await self.start(python_program("temporal_counter", grpc, keys, python=peer.python))
+        return await self.start(python_program("http_caller", "temporal", http, ""))
+
+    async def dbos_command(self, peer: Peer) -> list[object]:
+        """Start PostgreSQL. Returns the command of the program that uses it."""
+        return python_program("dbos_counter", await self.postgres(peer.server), python=peer.python)
+
+    async def postgres(self, program: str) -> str:
+        """Start PostgreSQL with its defaults. Returns its URL."""
+        (port,), folder, programs = free_ports(1), self.folder(), Path(program).parent
+        if user := ("nobody" if os.geteuid() == 0 else None):  # it refuses to run as root
+            shutil.chown(folder, user)
+        setup = [programs / "initdb", "--no-sync", "--no-locale", "-E", "UTF8", "-U", "postgres", "data"]
+        await run_to_end(setup, folder, user=user)
+        command = [program, "-D", "data", "-h", "127.0.0.1", "-p", port, "-k", ""]
+        # After SIGKILL it would leave its shared memory behind.
+        starting = running(command, folder, self._variables, server=True, user=user, end_with=signal.SIGQUIT)
+        server = await self._stack.enter_async_context(starting)
+        await _until(server, partial(run_to_end, [programs / "pg_isready", "-h", "127.0.0.1", "-p", port], folder))
+        return f"postgresql://postgres:none@127.0.0.1:{port}/postgres"
+
+    async def _server(self, command: Sequence[object], folder: Path, **variables: str) -> Program:
+        return await self._stack.enter_async_context(running(command, folder, variables, server=True))
+
+
+@asynccontextmanager
+async def systems() -> AsyncIterator[Systems]:
+    """At the end, all that was started is ended and its folders are deleted."""
+    async with AsyncExitStack() as stack:
+        yield Systems(stack)
+
+
+async def _until(server: Program, attempt: Callable[[], Awaitable[object]]) -> None:
+    """Try something until a server that starts lets it succeed."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_START_SECONDS):
+            while server.process.returncode is None:
+                with suppress(RuntimeError, aiohttp.ClientError):
+                    await attempt()
+                    return
+                await asyncio.sleep(_POLL_SECONDS)
+    raise server.failure()
+
+
+async def _request(method: str, place: str, body: object = None) -> None:
+    async with aiohttp.request(method, f"http://127.0.0.1:{place}", json=body, raise_for_status=True):
+        pass

@@ -1,0 +1,178 @@
+"""``python -m simulations.chaos``."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+
+import click
+import msgspec
+
+from protocol.errors import ConfigError, StoreError
+from protocol.storage.urls import folder_of
+from simulations.processes.chaos import SECONDS, fleet, one_url
+from simulations.processes.chaos.network import Network
+from simulations.processes.chaos.outcome import Outcome
+from simulations.processes.chaos.routine.run import RoutineRun
+from simulations.processes.chaos.run import host_names, run
+
+
+@click.command()
+@click.option(
+    "--seconds",
+    type=click.FloatRange(1, 86_400),
+    help=f"Of failures [{SECONDS:g}; with --database or --routine, {one_url.SECONDS:g}].",
+)
+@click.option("--seed", type=int, default=None, help="Of the failures. Without it: another one each time; it is said.")
+@click.option("--participants", type=click.IntRange(2, 16), default=4, show_default=True, help="Participant processes.")
+@click.option(
+    "--transport",
+    type=click.Choice(["websocket", "mqtt"]),
+    default="websocket",
+    show_default=True,
+    help="What carries the messages; mqtt starts a mosquitto of its own.",
+)
+@click.option(
+    "--dir",
+    "folder",
+    type=click.Path(file_okay=False, path_type=Path),
+    default=None,
+    help="Where everything is put, and stays. Without it: a temporary folder, which stays if something was wrong.",
+)
+@click.option("--store", help="Where the epochs go, and stay: a folder, s3://bucket/prefix or another store's URL.")
+@click.option(
+    "--hosts",
+    is_flag=True,
+    help="Give each process a network namespace, and let the network fail in place of the processes. Needs root, ip and nft.",
+)
+@click.option(
+    "--log",
+    type=click.Choice(["disk", "postgres"]),
+    default="disk",
+    show_default=True,
+    help="Where participants keep their logs. postgres, with --hosts, starts a server, and lets hosts vanish for good.",
+)
+@click.option(
+    "--database",
+    is_flag=True,
+    help="Run workers with database= on such hosts. They vanish, stand still and are deployed, and their PostgreSQL fails over.",
+)
+@click.option(
+    "--routine",
+    is_flag=True,
+    help="Only deploys, scaling, pauses and database maintenance, on loopback. Counts what needs an operator. "
+    "Needs PostgreSQL's programs, but not root.",
+)
+@click.option("--durability", type=click.Choice(["epoch", "turn"]), help="Of the cluster [epoch; with postgres, turn].")
+@click.option("--json", "as_json", is_flag=True, help="One JSON document at the end, nothing else on standard output.")
+def main(
+    *,
+    seconds: float | None,
+    seed: int | None,
+    participants: int,
+    transport: str,
+    folder: Path | None,
+    store: str | None,
+    hosts: bool,
+    log: str,
+    database: bool,
+    routine: bool,
+    durability: str | None,
+    as_json: bool,
+) -> None:
+    """Kill, freeze and double the processes of a whole cluster, then check whether anything was lost or done twice.
+
+    Exit code 4: something was lost or done twice, or with --hosts, a failure was not told,
+    or with --routine, an operator was needed.
+    """
+    if routine and any((hosts, database, store, durability, log != "disk", transport != "websocket")):
+        raise click.UsageError(
+            "--routine uses default settings: combine it only with --seconds, --seed, --participants, --dir and --json"
+        )
+    if database and (store or durability == "epoch"):
+        raise click.UsageError(
+            "the workers of --database have the default settings: leave --store and --durability out"
+        )
+    hosts = hosts or database
+    seconds = seconds or (one_url.SECONDS if database or routine else SECONDS)
+    if hosts and (transport == "mqtt" or "://" in (store or "").removeprefix("file://")):
+        raise click.UsageError(
+            "the hosts of --hosts reach no broker and no server: use websocket, and a folder as store"
+        )
+    if log == "postgres" and not hosts:
+        raise click.UsageError("--log postgres needs --hosts")
+    try:
+        names = () if database else fleet.COORDINATORS if log == "postgres" else host_names(participants)
+        network = Network(names) if hosts else None
+    except ConfigError as error:
+        raise click.ClickException(str(error)) from None
+    made = folder is None
+    if folder is None:
+        folder = Path(tempfile.mkdtemp(prefix="cleancut-chaos-"))
+    else:
+        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        if any(folder.iterdir()):
+            raise click.UsageError(f"--dir {folder} is not empty")
+    seed = secrets.randbelow(1 << 32) if seed is None else seed
+    say = lambda line: click.echo(line, err=as_json)  # noqa: E731 - progress is not the document
+    folder = folder.resolve()
+
+    async def work() -> Outcome:
+        if routine:
+            outcome = Outcome(seed=seed, participants=participants, transport=transport)
+            await RoutineRun(folder, outcome, say).run(seconds)
+            return outcome
+        if network is None or (log == "disk" and not database):
+            return await run(
+                folder,
+                seed=seed,
+                seconds=seconds,
+                participants=participants,
+                transport=transport,
+                store=store,
+                durability=durability or "epoch",
+                network=network,
+                say=say,
+            )
+        outcome = Outcome(seed=seed, participants=participants, coordinators=0 if database else 3, transport=transport)
+        epochs = Path.cwd() / (folder_of(store or str(folder / "store")) or "")
+        kind = one_url.OneUrl if database else fleet.Fleet
+        await kind(folder, network, outcome, say).run(seconds, str(epochs), durability or "turn")
+        return outcome
+
+    try:
+        outcome = asyncio.run(work())
+    except (ConfigError, StoreError) as error:
+        raise click.ClickException(str(error)) from None
+    if as_json:
+        click.echo(msgspec.json.encode(outcome).decode())
+    else:
+        _print_summary(outcome, folder)
+    if made and outcome.consistent:
+        shutil.rmtree(folder, ignore_errors=True)
+    sys.exit(0 if outcome.consistent else 4)
+
+
+def _print_summary(outcome: Outcome, folder: Path) -> None:
+    events = "failures" if outcome.interventions is None else "operations"
+    click.echo(
+        f"{sum(outcome.faults.values())} {events}, {outcome.rollbacks} rollbacks, {outcome.epochs_committed} epochs committed, "
+        f"{outcome.charges} charges: {outcome.charges_duplicated} twice, {outcome.charges_lost} lost"
+    )
+    if outcome.inputs:
+        click.echo(f"{outcome.inputs} inputs acknowledged, {outcome.replies} of them answered calls")
+    for problem in outcome.problems:
+        click.echo(f"WRONG: {problem}")
+    click.echo(
+        "nothing lost, nothing twice" if outcome.consistent else f"seed {outcome.seed}; everything is in {folder}"
+    )
+    if outcome.interventions is not None:
+        click.echo(f"interventions: {outcome.interventions}")
+
+
+if __name__ == "__main__":
+    main()

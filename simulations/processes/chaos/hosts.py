@@ -1,0 +1,209 @@
+"""Failures of the network between hosts, one at a time. During each, the cluster's views must say what is wrong.
+
+Every host still reaches the store and the bank. So one that is cut off and replaced could charge an order that its successor charges, too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final
+
+from aiohttp import web
+
+from simulations.processes.chaos.faults import network_rounds
+from simulations.processes.chaos.looking import POLL_SECONDS, is_at_rest, status_of
+from simulations.processes.chaos.network import ROUTER
+from simulations.processes.demo.agents import CASHIER
+from simulations.processes.demo.cluster import ClusterFailed
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from simulations.processes.chaos.faults import NetworkFault
+    from simulations.processes.chaos.network import Network
+    from simulations.processes.chaos.outcome import Outcome
+    from simulations.processes.demo.charges import BankProcess
+    from simulations.processes.demo.cluster import LocalCluster
+
+POLICY: Final = {"takeover_after_ms": 1_000, "deadline_ms": 4_000}
+"""Added to the policy of other runs."""
+WAIT_SECONDS: Final = 45.0
+"""For anything that must come. A busy machine needs much."""
+ALERT_SECONDS: Final = 8.0
+"""An alert is due within 5 s. The rest is for a busy machine, and for asking."""
+LATE_CHARGE_SECONDS: Final = 1.0
+"""Time that a replaced host gets to make the charge that it must not make."""
+LOSS_PERCENT: Final = 20
+ELECTIONS_MAX: Final = {"deaf-follower": 1, "packet-loss": 3}
+"""A busy machine may cause an election by itself."""
+
+
+class CardService:
+    """Answers the look-up that comes before each charge. It can keep one host waiting, whose cashier is then about to charge."""
+
+    def __init__(self) -> None:
+        self.url = ""
+        self.waits = asyncio.Event()
+        """A request of the slow host has come."""
+        self._slow = ""
+        self._released = asyncio.Event()
+        application = web.Application()
+        application.router.add_get("/{order}", self._look_up)
+        self._runner = web.AppRunner(application, access_log=None)
+
+    async def start(self) -> None:
+        """Listen where all hosts reach it."""
+        await self._runner.setup()
+        await web.TCPSite(self._runner, ROUTER, 0).start()
+        self.url = f"http://{ROUTER}:{self._runner.addresses[0][1]}"
+
+    def hold(self, address: str) -> None:
+        """Answer this host no more until `release`."""
+        self._slow = address
+        self._released.clear()
+        self.waits.clear()
+
+    def release(self) -> None:
+        """Answer all."""
+        self._slow = ""
+        self._released.set()
+
+    async def stop(self) -> None:
+        """End."""
+        self.release()
+        await self._runner.cleanup()
+
+    async def _look_up(self, request: web.Request) -> web.Response:
+        if request.remote == self._slow:
+            self.waits.set()
+            await self._released.wait()
+        return web.Response()
+
+
+class NetworkNemesis:
+    """Carries out the failures, and notes in the outcome what the cluster has done wrong or has failed to say."""
+
+    def __init__(
+        self,
+        cluster: LocalCluster,
+        network: Network,
+        bank: BankProcess,
+        cards: CardService,
+        say: Callable[[str], None],
+        outcome: Outcome,
+    ) -> None:
+        self._cluster = cluster
+        self._network = network
+        self._bank = bank
+        self._cards = cards
+        self._say = say
+        self._participants = sorted(cluster.participants)
+        self._clock = asyncio.get_running_loop().time
+        self._begun = self._clock()
+        self._outcome = outcome
+
+    async def work(self, seed: int, seconds: float) -> None:
+        """Begin rounds until the time is over. A round has each kind of failure once."""
+        for faults in network_rounds(seed, len(self._participants)):
+            for fault in faults:
+                status = await self._until("all work again", self._is_well)
+                try:
+                    await self._do(fault, status)
+                finally:
+                    self._cards.release()
+                    await asyncio.to_thread(self._network.heal)
+                self._outcome.faults[fault.kind] = self._outcome.faults.get(fault.kind, 0) + 1
+                if (most := ELECTIONS_MAX.get(fault.kind)) is not None:
+                    terms = (await self._until("all work again", self._is_well))["term"] - status["term"]
+                    self._tell(f"  new terms: {terms}")
+                    if terms > most:
+                        self._outcome.problems.append(f"{fault.kind} for {fault.seconds:.1f} s has cost {terms} terms")
+            self._outcome.seconds = round(self._clock() - self._begun, 1)
+            if self._outcome.seconds >= seconds:
+                return
+
+    def _is_well(self, status: dict[str, Any]) -> bool:
+        # Elections stay a problem for a minute.
+        problems = [each for each in status["problems"] if each["name"] != "elections"]
+        return not problems and is_at_rest(status, len(self._participants))
+
+    async def _do(self, fault: NetworkFault, status: dict[str, Any]) -> None:
+        leader, everybody = status["leader"], list(self._network.addresses)
+        match fault.kind:
+            case "cut-off":
+                await self._cut_off_the_cashier()
+            case "peers-cut":
+                await self._cut_peers(*(self._participants[index] for index in fault.participants))
+            case "deaf-follower":
+                followers = [each.id for each in self._cluster.coordinators if each.id != leader]
+                deaf = followers[fault.participants[0] % len(followers)]
+                self._tell(f"{deaf}, a follower, hears nothing for {fault.seconds:.1f} s")
+                await asyncio.to_thread(self._network.drop, everybody, [deaf])
+                await asyncio.sleep(fault.seconds)
+            case "deaf-leader":
+                self._tell(f"{leader}, the leader, hears nothing")
+                await asyncio.to_thread(self._network.drop, everybody, [leader])
+                await self._until(
+                    "another one leads, and counts the election",
+                    lambda now: now["leader"] != leader and now["elections"]["last_minute"] > 0,
+                )
+            case "packet-loss":
+                self._tell(f"{LOSS_PERCENT} % of all packets are lost for {fault.seconds:.1f} s")
+                await asyncio.to_thread(self._network.drop, everybody, everybody, LOSS_PERCENT)
+                await asyncio.sleep(fault.seconds)
+
+    async def _cut_off_the_cashier(self) -> None:
+        """Its look-up is answered only when the successor has charged the same order."""
+        name = next(each["id"] for each in (await self._listed()).values() if CASHIER in each["agents"])
+        self._cards.hold(self._network.addresses[name])
+        try:
+            await asyncio.wait_for(self._cards.waits.wait(), WAIT_SECONDS)
+        except TimeoutError:
+            raise ClusterFailed(f"the cashier at {name} has looked nothing up for {WAIT_SECONDS:.0f} s") from None
+        self._tell(f"{name} is cut off from all but the bank and the store, just before a charge")
+        await asyncio.to_thread(self._network.cut, [name], list(self._network.addresses))
+        charged = len(self._bank.charges())
+        await self._until(f"{name} is named as replaced", lambda now: self._names(now, "replaced", name))
+        await self._until("its successor charges", lambda _: len(self._bank.charges()) > charged)
+        self._cards.release()
+        await asyncio.sleep(LATE_CHARGE_SECONDS)
+
+    async def _cut_peers(self, one: str, other: str) -> None:
+        listed = await self._listed()
+        addresses = [listed[name]["address"] for name in (one, other)]
+        logs = {path: path.stat().st_size for path in (self._cluster.participants[name].log for name in (one, other))}
+        self._tell(f"{one} and {other} cannot reach each other")
+        await asyncio.to_thread(self._network.cut, [one], [other])
+        begun = self._clock()
+        await self._until("an alert has both addresses", lambda now: self._names(now, "unreachable-peer", *addresses))
+        self._outcome.alert_seconds.append(took := round(self._clock() - begun, 1))
+        self._tell(f"  an alert names them after {took} s")
+        if took > ALERT_SECONDS:
+            self._outcome.problems.append(f"the cut between {one} and {other} was an alert only after {took} s")
+
+        def both_have_logged(_: object) -> bool:
+            new = [path.read_bytes()[size:].decode(errors="replace").splitlines() for path, size in logs.items()]
+            return all(any(all(each in line for each in addresses) for line in lines) for lines in new)
+
+        await self._until("both logs have both addresses", both_have_logged)
+
+    @staticmethod
+    def _names(status: dict[str, Any], problem: str, *words: str) -> bool:
+        return any(each["name"] == problem and all(w in each["detail"] for w in words) for each in status["problems"])
+
+    async def _listed(self) -> dict[str, dict[str, Any]]:
+        document = await self._cluster.call("GET", "/v1/participants")
+        return {each["id"]: each for each in document["participants"]}
+
+    async def _until(self, what: str, holds: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+        """The first status for which it holds."""
+        limit, status = self._clock() + WAIT_SECONDS, dict[str, Any]()
+        while self._clock() < limit:
+            if (status := await status_of(self._cluster)) and holds(status):
+                return status
+            await asyncio.sleep(2 * POLL_SECONDS)
+        said = "; ".join(f"{each['name']}: {each['detail']}" for each in status.get("problems", ()))
+        raise ClusterFailed(f"waited {WAIT_SECONDS:.0f} s in vain until {what}; the status says: {said or 'nothing'}")
+
+    def _tell(self, line: str) -> None:
+        self._say(f"{self._clock() - self._begun:7.2f}  {line}")

@@ -1,0 +1,91 @@
+"""One of the equal workers of `fleet.py`: ``python -m simulations.processes.chaos.worker ID KEYS DISK DATABASE BANK VERSION``."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+import sys
+from dataclasses import dataclass
+from typing import Any
+
+from participant import Agent, Context, Participant, Rejected, Retry, handler, keyed, migration, value
+from simulations.processes.demo.agents import BankClient
+
+
+@dataclass(frozen=True)
+class Buy:
+    """Charge an order, and write it into the customer's book."""
+
+    order: str
+
+
+@dataclass(frozen=True)
+class ShowBook:
+    """Asks for all lines."""
+
+
+@dataclass(frozen=True)
+class Line:
+    """One line of a book, and the reply to its `Buy`."""
+
+    order: str
+    receipt: str
+    stamp: str
+    """Drawn in the turn. So a turn that is undone and runs again has another reply."""
+
+
+class Customer(Agent, kind="customer"):
+    """Begins on demand. It does not look for orders that it has had, so one that comes twice has two lines."""
+
+    book = keyed(int, Line)
+    points = value(int, default=0)
+    """An order is worth as many as the state version says. So a turn that is replayed on migrated state shows."""
+
+    def __init__(self, name: str, bank: BankClient) -> None:
+        super().__init__(name)
+        self._bank = bank
+
+    @handler
+    async def on_buy(self, ctx: Context, buy: Buy) -> Line:
+        bank = self._bank
+        receipt = await ctx.step(bank.charge, buy.order, 100, resolve=bank.find_charge, retry=Retry(attempts=5))
+        line = self.book[len(self.book)] = Line(buy.order, receipt, secrets.token_hex(4))
+        self.points += self.state_version
+        return line
+
+    @handler
+    def on_show(self, _ctx: Context, _show: ShowBook) -> list[Line]:
+        if self.points != self.state_version * len(self.book):
+            raise Rejected(
+                f"{self.id} has {self.points} points for {len(self.book)} orders in version {self.state_version}"
+            )
+        return list(self.book.values())
+
+
+def release(version: int) -> type[Customer]:
+    """The class as a deploy has it, with a migration from each earlier version."""
+
+    def from_version(old: int) -> object:
+        def migrate(state: dict[str, Any]) -> dict[str, Any]:
+            return {**state, "points": state["points"] // old * (old + 1)}
+
+        return staticmethod(migration(old)(migrate))
+
+    migrations = {f"_from_{old}": from_version(old) for old in range(1, version)}
+    return type("Customer", (Customer,), migrations, kind="customer", state_version=version)
+
+
+def main(name: str, keys: str, disk: str, database: str, bank: str, version: str) -> None:
+    """Work until SIGTERM. Without keys, the database has everything."""
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s")
+    client, kind = BankClient(bank), release(int(version))
+    place: dict[str, Any] = {"database": database}
+    if keys:
+        place = {"id": name, "folder": keys, "local": disk, "log": database, "listen": "0.0.0.0:7600"}
+    worker = Participant(hosts={kind: lambda customer: kind(customer, client)}, idle_after="10s", **place)
+    asyncio.run(worker.run())
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,186 @@
+"""Users' agents that go on from a recorded moment. Each run is a fork of it, with stand-ins for steps."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Any
+
+from participant.agents.context import Context
+from participant.agents.hosting.host import AgentHost
+from participant.agents.scheduling.schedules import duration_ns
+from participant.testing.moment import anew
+from participant.testing.stand_ins import StandIns
+from protocol.errors import ConfigError
+from protocol.keys import ClusterKeys
+from simulations.faults.operators.forking import FORK_NAME, FORK_SECRET, Forked
+from simulations.oracles.cuts.membership import StartedWith
+from simulations.user_agents.leaps import ANSWER, SLEEP, Leaps, awaited_in, of_kind
+from simulations.user_agents.on_demand import HostingPlan, HostingWorkload
+from simulations.user_agents.story import Story
+from simulations.world.patcher import Patcher
+from simulations.world.prng import stream
+from simulations.world.storage.object_store import minted
+from simulations.world.storage.store_view import OpenMemory
+from simulations.world.violations import LivenessViolation
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping
+
+    from participant import Agent, Restoration
+    from participant.machine.events import Delivery
+    from participant.sinks.base import Sink
+    from participant.testing.moment import Moment
+    from protocol.offline.reader import EpochReader
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
+    from simulations.options import Options, Run
+    from simulations.user_agents.workload import UserWorkload
+    from simulations.world.prng import Prng
+
+
+class MomentPlan(HostingPlan):
+    """The arguments of `simulate` with ``begin``."""
+
+    def __init__(
+        self,
+        agents: Any,  # noqa: ANN401 - what `Moment.placed` takes, or a function that gives it
+        *,
+        moment: Moment,
+        stand_ins: Mapping[Any, object],
+        hosts: Any,  # noqa: ANN401 - as for `Participant`
+        leaps: int = 0,
+        **others: Any,  # noqa: ANN401 - those of `HostingPlan`
+    ) -> None:
+        makes = (callable(agents) and not isinstance(agents, type)) or agents is tuple
+
+        def make_agents() -> list[list[Agent]]:
+            groups = moment.placed(agents() if makes else agents)[0]
+            return groups if makes else [[anew(type(each), each.id) for each in group] for group in groups]
+
+        groups, hosted = moment.placed(agents() if makes else agents, hosts)
+        moment.demand_fit(groups, hosted)
+        self.classes = [*hosted, *(type(agent) for group in groups for agent in group)]
+        super().__init__(make_agents, hosts=hosted, **others)
+        if self.after_loss:
+            raise ConfigError("after_loss", "agents that go on from a moment always come back: leave it out")
+        self.sinks = tuple(sorted({*self.sinks, *moment.sinks}))
+        self.unknown_sinks: set[str] = set()
+        self._stand_ins = stand_ins
+        self.leaps_max = leaps
+        self.awaited = set(awaited_in(moment.reader()))
+        """What agents have waited for in any run."""
+        self.asks = any(each.startswith(ANSWER) for each in self.awaited)
+        """The moment has an open question."""
+        self.came: set[str] = set()
+        """What has come in any run."""
+        self.begin_at(moment)
+
+    def begin_at(self, moment: Moment) -> None:
+        """Let all later runs begin with this moment."""
+        self.moment, target = moment, OpenMemory(FORK_NAME)
+        identity = moment.identity or minted(0, FORK_NAME)
+        fork = moment.fork(target, FORK_NAME, ClusterKeys.from_secret(FORK_SECRET), identity)
+        objects = {key: target.find(key) or b"" for key in target.keys()}  # noqa: SIM118 - no dict
+        started = StartedWith(topology=0, incarnation=fork.incarnation, sessions={}, agents={}, channels=())
+        self.forked = Forked(fork, objects, started, {}, None, identity)
+
+    def begin_run(self, what: Run) -> None:
+        self.stand_ins = StandIns(self._stand_ins, self.moment)
+        super().begin_run(what)
+        self.story, self.leaps = Story(), Leaps(what.options.seed, self.leaps_max)
+        self.outside.may_decide = self.leaps.may_decide
+        self.unanswered: list[str] = []
+        """The questions for which this run has waited in vain."""
+
+        # A restore gives an agent what was in flight channel by channel. In the original, any order could have come about.
+        def in_drawn_order(come_back: Callable[..., None]) -> Callable[..., None]:
+            def drawn(
+                host: AgentHost, cluster: str, told: Restoration, flying: Iterable[Delivery], **more: int
+            ) -> None:
+                if told.epoch == self.moment.epoch:
+                    flying = _interleaved(flying, stream(what.options.seed, f"in flight to {host.id}"))
+                come_back(host, cluster, told, flying, **more)
+
+            return drawn
+
+        def noted(emit: Callable[..., object]) -> Callable[..., object]:
+            def emits(context: Context, sink: Any, *arguments: object, **keywords: object) -> object:  # noqa: ANN401 - the method's own
+                if (name := str(getattr(sink, "name", sink))) not in self.sinks:
+                    self.unknown_sinks.add(name)
+                return emit(context, sink, *arguments, **keywords)
+
+            return emits
+
+        def timed(sleep: Callable[..., object]) -> Callable[..., object]:
+            def sleeps(context: Context, duration: float | str) -> object:
+                end = self.story.cluster.world.now + duration_ns("sleep", duration)
+                self.leaps.sleeps[of_kind(SLEEP, context.self_id)].append(end)
+                return sleep(context, duration)
+
+            return sleeps
+
+        patcher = Patcher()
+        self._watching.callback(patcher.undo)
+        patcher.method(AgentHost, "come_back", in_drawn_order)
+        patcher.method(Context, "emit", noted)
+        patcher.method(Context, "sleep", timed)
+        self.story.watch(patcher)
+
+    def demand_complete(self) -> None:
+        if names := sorted(self.unknown_sinks.difference(self.sinks)):
+            raise ConfigError("sinks", f"agents emit to sinks that are not named: give sinks={[*self.sinks, *names]}")
+        self.stand_ins.demand_all()
+        story, sleeps = self.story, self.leaps.sleeps
+        self.awaited |= {*story.set, *self.leaps.awaited, *sleeps}
+        self.came |= {sort for sort in self.leaps.made if sort.startswith(SLEEP)}
+        self.came |= story.came | {sort for sort, ends in sleeps.items() if min(ends) <= story.cluster.world.now}
+
+    def workload(self, options: Options, targets: dict[str, tuple[str, ...]]) -> UserWorkload:
+        made = MomentWorkload(self, options, targets)
+        made.begins_with = self.forked
+        made.settings = {"hooks": [self.stand_ins], "settled_ledgers": self.moment.ledgers}
+        return made
+
+
+class MomentWorkload(HostingWorkload):
+    """One future of a moment."""
+
+    _plan: MomentPlan  # type: ignore[mutable-override]  # only that plan makes this
+
+    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+        self._plan.story.cluster = life.cluster
+        super().connect(life, sinks)
+
+    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+        self._plan.story.judged = reader.manifest.epoch
+        self._plan.leaps.cut = reader.manifest.epoch, cluster.world.now
+        super().judge(cluster, reader)
+
+    def demand(self, cluster: SimulatedCluster) -> None:
+        self._plan.leaps.go_on(cluster)
+        try:
+            super().demand(cluster)
+        except LivenessViolation:
+            self._note_unanswered(cluster)
+            raise
+        if self._plan.asks:  # a turn that sleeps while it waits does not count as hanging
+            self._note_unanswered(cluster)
+
+    def _note_unanswered(self, cluster: SimulatedCluster) -> None:
+        asked = (each for life in cluster.lives.values() for each in life.participant.questions())
+        self._plan.unanswered = [
+            f"{each.agent} asks {each.question!r:.200}" for each in asked if each.expires_in is None
+        ]
+
+
+def _interleaved(messages: Iterable[Delivery], random: Prng) -> list[Delivery]:
+    """The same messages in a drawn order, in which those of each sender keep theirs."""
+    queues: dict[str, deque[Delivery]] = {}
+    for message in messages:
+        queues.setdefault(message[0].source, deque()).append(message)
+    waiting, drawn = list(queues.values()), []
+    while waiting:
+        drawn.append(waiting[at := random.below(len(waiting))].popleft())
+        if not waiting[at]:
+            del waiting[at]
+    return drawn

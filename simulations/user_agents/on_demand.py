@@ -1,0 +1,111 @@
+"""Users' agents with ``hosts=``. Their worlds always have recovery, since shards outlive their hosts."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+from participant import Agent, Context, value
+from participant.agents.messaging.messages import MessageRegistry
+from participant.config import read_idle_after
+from participant.runtime.shared.program import hosted_classes
+from protocol.errors import ConfigError
+from protocol.ids import agent_id
+from simulations.user_agents.workload import Cut, UserPlan, UserWorkload
+from simulations.world.event_queue import MS, SECOND
+from simulations.world.prng import log_uniform, stream
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from protocol.offline.reader import EpochReader
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.options import Options
+
+STARTER: Final = "simulation/start"
+
+
+class Starter(Agent, kind="simulation"):
+    """Sends all `start` messages in one turn, so each cut has all of them once, or none."""
+
+    sent = value(bool, default=False)
+
+    def __init__(self, messages: list[tuple[str, object]]) -> None:
+        super().__init__("start")
+        self._messages = messages
+
+    async def on_start(self, ctx: Context) -> None:
+        """Send them."""
+        for agent, message in self._messages:
+            ctx.send(agent, message)
+        self.sent = True
+
+
+class HostingCut(Cut):
+    """A cut of the users' agents alone."""
+
+    def agents(self) -> tuple[str, ...]:
+        """Ids of all agents that have begun, asleep or not, sorted."""
+        return tuple(agent for agent in super().agents() if agent != STARTER)
+
+
+class HostingPlan(UserPlan):
+    """The arguments of `simulate` with ``hosts``."""
+
+    hosts_kinds: ClassVar[bool] = True
+
+    def __init__(
+        self,
+        make_agents: Callable[[], Sequence[Agent | Sequence[Agent]]],
+        *,
+        hosts: object,
+        idle_after: float | str | None,
+        **others: Any,  # noqa: ANN401 - those of `UserPlan`
+    ) -> None:
+        self.hosted = hosted_classes(hosts)
+        self.makers = {cls.kind: make for cls, make in self.hosted.items()}
+        self.draws_idle = idle_after == "any"
+        self.idle_after = None if self.draws_idle else read_idle_after(idle_after)
+        super().__init__(make_agents, **others)
+        if self.topology != "mesh":
+            raise ConfigError("topology", "with hosts= an agent may be anywhere, so all send to all: leave it out")
+        self.registry = MessageRegistry.of_agents(list(self.hosted), self.registry.types())
+
+    def check_start(self, agent: str, known: Sequence[str]) -> None:
+        if agent.partition("/")[0] in self.makers:
+            agent_id(agent)
+        else:
+            super().check_start(agent, [*known, *(f"{kind}/*" for kind in self.makers)])
+
+    def agents(self, index: int) -> list[Agent]:
+        start = sorted((number, agent, message) for agent, each in self.start.items() for number, message in each)
+        messages = [(agent, message) for number, agent, message in start if number not in self.left_out]
+        return super().agents(index) + ([] if index else [Starter(messages)])
+
+    def start_of(self, agent: str) -> list[tuple[int, object]]:
+        """None: agents on demand begin only when a message comes, so `Starter` sends them."""
+        return []
+
+    def workload(self, options: Options, targets: dict[str, tuple[str, ...]]) -> UserWorkload:
+        return HostingWorkload(self, options, targets)
+
+
+class HostingWorkload(UserWorkload):
+    """Users' agents, named and on demand, in one run."""
+
+    cut: ClassVar[type[Cut]] = HostingCut
+
+    def __init__(self, plan: HostingPlan, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
+        super().__init__(plan, options, targets)
+        self._makers = plan.makers
+        self.hosted = tuple(plan.hosted)  # type: ignore[misc]  # of this run
+        drawn = log_uniform(stream(options.seed, "idle after"), 100 * MS, 2 * SECOND) / SECOND
+        self.idle_after = drawn if plan.draws_idle else plan.idle_after
+
+    def take(self, agent: str) -> Agent:
+        kind, _, name = agent.partition("/")
+        return self._makers[kind](name)
+
+    def losses(self, cluster: SimulatedCluster, reader: EpochReader) -> int | None:
+        """See `UserWorkload`. Only cuts with the `start` messages are judged."""
+        begun = STARTER in reader.agents() and reader.state(STARTER).fields["sent"]
+        return super().losses(cluster, reader) if begun else None

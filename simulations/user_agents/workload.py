@@ -1,0 +1,438 @@
+"""Users' agents as a workload of the simulator, and the `Cut` that their invariants check."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+from participant.agents.agent import Agent
+from participant.agents.failures.policies import DeadLettered, Stopped
+from participant.agents.hosting.host import decode_envelope
+from participant.agents.messaging.messages import MessageRegistry
+from participant.rules.cut import EpochView
+from participant.rules.rule import Verdict
+from protocol.envelope import Envelope
+from protocol.epochs.manifest import Manifest
+from protocol.errors import ConfigError, SnapshotError
+from protocol.offline.reader import EpochReader
+from protocol.ports import ObjectStore
+from simulations.cluster.hanging import demand_turns_end, running_turns
+from simulations.options import TOPOLOGIES
+from simulations.oracles.cuts.channel_states import cuts_of
+from simulations.oracles.ghost import GhostLog
+from simulations.oracles.liveness import commits_at_work, demand_commits
+from simulations.user_agents.outside import Outside
+from simulations.user_agents.turns import Handlers, watched_turns
+from simulations.workloads.base import Workload
+from simulations.world.event_queue import SECOND
+from simulations.world.state_forms import AwaitingForms
+from simulations.world.violations import LivenessViolation, Violation
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from participant import Question
+    from participant.effects.parked import Parked
+    from participant.machine.events import DeadLetter
+    from participant.sinks.base import Sink
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
+    from simulations.options import Options, Run
+
+ANY: Final = "any"
+"""Each seed draws a topology, or a durability."""
+_SHOWN: Final = 160
+_AGENTS_SHOWN: Final = 12
+
+
+class Cut(EpochView):
+    """A committed epoch of a simulated cluster.
+
+    Attributes:
+        losses: Members whose agents have lost their memory, and have begun anew.
+        put_aside: Reasons of all dead letters, stopped agents and turns that nobody settles so far, in order.
+        seconds: Virtual time since the run began.
+    """
+
+    def __init__(
+        self,
+        store: ObjectStore,
+        manifest: Manifest,
+        registry: MessageRegistry,
+        *,
+        ghost: GhostLog,
+        losses: int,
+        put_aside: Sequence[str],
+        seconds: float,
+        outside: Outside | None = None,
+    ) -> None:
+        super().__init__(store, manifest, registry)
+        self.losses = losses
+        self.put_aside = tuple(put_aside)
+        self.seconds = seconds
+        self._ghost = ghost
+        self._outside = outside
+
+    def delivered(self, sink: str) -> list[Any]:
+        """Payloads that a sink has taken so far, in order. `outputs` has those that were still waiting at the cut.
+
+        Raises:
+            ConfigError: `simulate` was not given this sink.
+        """
+        sinks = {} if self._outside is None else self._outside.sinks
+        if sink not in sinks:
+            raise ConfigError("sinks", f"there is no sink {sink!r}: give simulate sinks=[{sink!r}]")
+        return sinks[sink].values
+
+    def total(
+        self, state: str | Callable[[str, dict[str, Any]], Any], message: Callable[[Any], Any] | None = None
+    ) -> Any:  # noqa: ANN401 - what is summed
+        """As `EpochView.total`, but also accounts for messages to and from lives that have ended."""
+        found = super().total(state, message)
+        if message is not None and self.losses:
+            for sent, data in self._strangers():
+                for decoded in self._decoded([decode_envelope(data)]):
+                    found = found + message(decoded) if sent else found - message(decoded)
+        return found
+
+    def _strangers(self) -> Iterator[tuple[bool, bytes]]:
+        """Messages to or from lives that are no members: whether a member has sent it, and the encoded envelope."""
+        sessions = {member.session for member in self.manifest.members}
+        for cut in cuts_of(self._ghost, self.manifest).values():
+            for stream, count in cut.sent.items():
+                if stream.target_session not in sessions:
+                    yield from ((True, data) for data in stream.sent[:count])
+            for stream, count in cut.received.items():
+                if stream.source_session not in sessions:
+                    yield from ((False, data) for data in stream.sent[:count])
+
+
+class UserPlan:
+    """The arguments of `simulate`, checked once, and the findings of the current run."""
+
+    hosts_kinds: ClassVar[bool] = False
+    """There are agents on demand."""
+
+    def __init__(
+        self,
+        make_agents: Callable[[], Sequence[Agent | Sequence[Agent]]],
+        *,
+        start: tuple[tuple[str, object], ...],
+        invariants: tuple[Callable[[Cut], Any], ...],
+        participants: int | None,
+        topology: str = "mesh",
+        messages: tuple[type, ...],
+        after_loss: bool,
+        patience_ns: int,
+        eventually: tuple[Callable[[Cut], Any], ...] = (),
+        sinks: tuple[str, ...] = (),
+        answer: Callable[[Question], object] | None = None,
+        settle: Callable[[Parked], object] | None = None,
+        reset: Callable[[], object] | None = None,
+        durability: str = ANY,
+    ) -> None:
+        """Check the agents.
+
+        Raises:
+            ConfigError: The agents do not make a valid cluster.
+        """
+        self.make_agents = make_agents
+        self.invariants = invariants
+        self.eventually = eventually
+        self.sinks, self.answer, self.settle, self._reset = sinks, answer, settle, reset
+        self.after_loss = after_loss
+        if durability not in (ANY, "epoch", "turn"):
+            raise ConfigError("durability", f"there is no {durability!r}; there are any, epoch, turn")
+        self.durability = durability
+        self.patience_ns = patience_ns
+        """Virtual time within which a turn must end in a healed world."""
+        self._participants = participants
+        if topology not in (ANY, *TOPOLOGIES):
+            raise ConfigError("topology", f"there is no {topology!r}; there are {', '.join((ANY, *TOPOLOGIES))}")
+        self.topology = topology
+        self.groups = [[agent.id for agent in group] for group in self._grouped()]
+        agents = [agent for group in self._grouped() for agent in group]
+        ids = [agent.id for agent in agents]
+        if len(set(ids)) != len(ids):
+            raise ConfigError("make_agents", f"two agents have the same id: {', '.join(sorted(ids))}")
+        self.registry = MessageRegistry.of_agents(agents, [*messages, *(type(message) for _, message in start)])
+        self.start: dict[str, list[tuple[int, object]]] = {}
+        """Agent -> messages from outside, each with its number among all of them."""
+        self.messages_from_outside = len(start)
+        for number, (agent, message) in enumerate(start):
+            self.check_start(agent, ids)
+            self.start.setdefault(agent, []).append((number, message))
+        self.nodes = len(self.groups)
+        """Participants of this run. If there are fewer than groups of agents, the last one hosts the rest."""
+        self.left_out: frozenset[int] = frozenset()
+        """`start` messages that this run leaves out. Only looked up, never iterated."""
+        self.handlers = Handlers()
+        """Counts of all runs."""
+        self._watching = ExitStack()
+        self.outside: Outside
+        """Of the current run."""
+        self.put_aside: list[str] = []
+        self.cuts = 0
+
+    def check_start(self, agent: str, known: Sequence[str]) -> None:
+        """Refuse a `start` message that no agent would get."""
+        if agent not in known:
+            raise ConfigError("start", f"there is no agent {agent!r}; there are {', '.join(sorted(known))}")
+
+    def _grouped(self) -> list[list[Agent]]:
+        made = [[item] if isinstance(item, Agent) else list(item) for item in self.make_agents()]
+        if self._participants is not None:
+            if self._participants < 1:
+                raise ConfigError("participants", "a cluster has at least one")
+            spread: list[list[Agent]] = [[] for _ in range(self._participants)]
+            for index, group in enumerate(made):
+                spread[index % self._participants] += group
+            made = spread
+        if not any(made) and not self.hosts_kinds:
+            raise ConfigError("make_agents", "a cluster has at least one agent, or hosts a kind")
+        while len(made) < 2:
+            made.append([])  # faults of channels need two ends, so there is a participant without agents
+        return made
+
+    def agents(self, index: int) -> list[Agent]:
+        """Make fresh agents for a participant.
+
+        Raises:
+            ConfigError: They differ from the agents of earlier calls.
+        """
+        # If there are fewer participants than groups, the last one hosts the rest.
+        hosted = slice(index, index + 1 if index + 1 < self.nodes else None)
+        made = [agent for group in self._grouped()[hosted] for agent in group]
+        expected = [agent for group in self.groups[hosted] for agent in group]
+        if [agent.id for agent in made] != expected:
+            raise ConfigError("make_agents", f"gave {made} where it gave {expected} before")
+        return made
+
+    def start_of(self, agent: str) -> list[tuple[int, object]]:
+        """The messages that an agent finds in its mailbox when it begins, each with its number."""
+        return [each for each in self.start.get(agent, ()) if each[0] not in self.left_out]
+
+    def workload(self, options: Options, targets: dict[str, tuple[str, ...]]) -> UserWorkload:
+        """The workload of one run."""
+        return UserWorkload(self, options, targets)
+
+    def begin_run(self, what: Run) -> None:
+        """Forget the findings of the last run, and watch the turns until `end_run`."""
+        self.nodes = min(what.options.nodes, len(self.groups))
+        self.left_out = frozenset(what.user.left_out if what.user is not None else ())
+        self.put_aside = []
+        self.cuts = 0
+        self.outside = Outside(
+            what.options.seed,
+            sinks=self.sinks,
+            answer=self.answer,
+            settle=self.settle,
+            unsettled=self.put_aside.append,
+        )
+        if self._reset is not None:
+            self._reset()
+        self._watching.enter_context(watched_turns(self.handlers, self.start_of))
+
+    def end_run(self) -> None:
+        """Leave turns alone again."""
+        self._watching.close()
+
+    def demand_complete(self) -> None:
+        """Raise `ConfigError` if the last run has lacked something that the test must give."""
+
+
+class UserWorkload(Workload):
+    """Users' agents in one run."""
+
+    comes_to_rest: ClassVar[bool] = False
+    outside_world: ClassVar[bool] = True
+    cut: ClassVar[type[Cut]] = Cut
+
+    def __init__(self, plan: UserPlan, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
+        super().__init__(options, targets)
+        self._plan = plan
+        self.messages = plan.registry.types()  # type: ignore[misc]  # of this run
+        self.forms = AwaitingForms()
+        self._awaited: Violation | None = None
+        """Why the test's `eventually` does not hold so far; None: it is not awaited."""
+
+    def agents(self, participant: str) -> list[Agent]:
+        """Make fresh agents for one life."""
+        return self._plan.agents(int(participant.removeprefix("p")) - 1)
+
+    def brings(self, agent: str) -> int:
+        """As `share`."""
+        return 0
+
+    def sinks(self, life: ParticipantLife) -> list[Sink]:
+        """All processes write to the same sinks."""
+        return [*self._plan.outside.sinks.values()]
+
+    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+        """Users' tasks run in asyncio's own order."""
+        life.loop.in_order = True
+
+    def raise_fence(self, incarnation: int) -> None:
+        for sink in self._plan.outside.sinks.values():
+            sink.fence.raise_fence(incarnation)
+
+    def begin(self, life: ParticipantLife) -> None:
+        """Let people look at a new member, and let cuts decode the types that are only sent, too."""
+        assert life.driver is not None, "it is a member"
+        life.driver.program.registry.sent = self._plan.registry.sent
+        if not life.visited:
+            life.visited = True
+            self._plan.outside.watch(life)
+            life.run(self._listen(life), name="listener")
+
+    async def _listen(self, life: ParticipantLife) -> None:
+        """Note dead letters. The events also have those that no turn has caused, such as a message without a channel."""
+        with suppress(SnapshotError):
+            async for event in life.participant.events():
+                if isinstance(event, DeadLettered):
+                    self._plan.put_aside.append(event.reason)
+                    life.note("DeadLetter", event.reason)
+
+    def parked(self, life: ParticipantLife, turn: Parked) -> None:
+        """After a crash a user's step may be in doubt."""
+        life.note("Parked", turn.reason)
+        self._plan.outside.parked(life, turn)
+
+    def put_aside(self, life: ParticipantLife, letter: DeadLettered | Stopped | DeadLetter) -> None:
+        """Note an agent that has stopped. Users' handlers may raise; their invariant judges the consequences."""
+        if isinstance(letter, Stopped):
+            self._plan.put_aside.append(letter.reason)
+            life.note("Stopped", letter.reason)
+
+    def losses(self, cluster: SimulatedCluster, reader: EpochReader) -> int | None:
+        """See `Cut.losses`. None: the epoch lacks agents, and is not judged."""
+        if self.options.recovery:
+            return 0 if {*reader.agents()}.issuperset(agent for group in self._plan.groups for agent in group) else None
+        members = reader.manifest.members
+        if len(members) != len(cluster.participants):
+            return None
+        return sum(1 for member in members if cluster.ghost.lives[member.session].number > 1)
+
+    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+        """Check the invariants, and look whether that has come about which the test waits for.
+
+        Raises:
+            Violation: An invariant does not hold.
+        """
+        plan = self._plan
+        if not plan.invariants and self._awaited is None:
+            return
+        if self.options.deploys:
+            # The oracles' reader lacks the agents that are between two hosts.
+            reader = EpochReader.open(cluster.store.meant, reader.manifest.epoch)
+        losses = self.losses(cluster, reader)
+        if losses is None:
+            return
+        cut = self.cut(
+            cluster.store.meant,
+            reader.manifest,
+            plan.registry,
+            ghost=cluster.ghost,
+            losses=losses,
+            put_aside=plan.put_aside,
+            seconds=cluster.world.now / SECOND,
+            outside=plan.outside,
+        )
+        judged = plan.after_loss or not losses
+        if judged and plan.invariants:
+            plan.cuts += 1
+            if broken := first_broken(plan.invariants, cut, unnamed="the invariant"):
+                raise broken
+        if self._awaited is not None:
+            self._awaited = first_broken(plan.eventually, cut, unnamed="eventually") if judged else None
+
+    def demand(self, cluster: SimulatedCluster) -> None:
+        """Check that no handler waits for ever, and that the test's `eventually` comes about.
+
+        Raises:
+            LivenessViolation: One of them is not so.
+        """
+        plan, world = self._plan, cluster.world
+        self._demand_turns_end(cluster)
+        if self.begins_with is not None and plan.invariants and commits_at_work(cluster):
+            demand_commits(cluster, 1)  # A moment is about its open turns, and those that end last are in no cut yet.
+        if plan.eventually:
+            self._awaited = Violation("eventually", "no epoch with all agents has committed")
+            if not world.run(world.now + plan.patience_ns, until=lambda: self._awaited is None):
+                raise LivenessViolation(
+                    self._awaited.invariant,
+                    f"still not so {plan.patience_ns / SECOND:.0f} s after the last fault: {self._awaited.text}"
+                    + "".join(f"\n  {line}" for line in self._hindrances(cluster)),
+                )
+        if plan.sinks:
+            # Agents may go on for ever, so this is no demand. It leaves events for the rest of the run.
+            enough = (world.steps + self.options.steps_max) // 2
+            world.run(world.now + plan.patience_ns, until=lambda: world.steps >= enough or _at_rest(cluster))
+
+    def _demand_turns_end(self, cluster: SimulatedCluster) -> None:
+        running = [
+            turn
+            for life in cluster.lives.values()
+            if life.driver is not None
+            for turn in running_turns(life, life.loop, life.driver.scheduler)
+        ]
+        try:
+            demand_turns_end(cluster, running, self._plan.patience_ns)
+        except LivenessViolation as stuck:
+            text = "\n  ".join([stuck.text, *self._hindrances(cluster)])
+            raise LivenessViolation(stuck.invariant, text) from None
+
+    def _hindrances(self, cluster: SimulatedCluster) -> list[str]:
+        """The likely reasons why agents do not get on."""
+        lines = [*self._plan.handlers.only_failed().values()]
+        lines += [f"put aside: {reason}" for reason in dict.fromkeys(self._plan.put_aside)]
+        for life in cluster.lives.values():
+            for asked in life.participant.questions():
+                lines.append(f"{asked.agent} asks {asked.question!r}; answer=... of simulate answers questions")
+        return lines[:_AGENTS_SHOWN]
+
+    def share(self, participant: str) -> int:
+        """0: it is not known what users' agents conserve."""
+        return 0
+
+    def held(self, fields: dict[str, Any]) -> int:
+        """As `share`."""
+        return 0
+
+    def held_bytes(self, state: bytes) -> int:
+        """As `share`."""
+        return 0
+
+    def carried(self, envelope: Envelope) -> int:
+        """As `share`."""
+        return 0
+
+
+def first_broken(conditions: Sequence[Callable[[Any], Any]], cut: EpochView, *, unnamed: str) -> Violation | None:
+    """Ask the test's functions about a cut. False or an exception is a violation; None is not."""
+    for condition in conditions:
+        name = getattr(condition, "__name__", repr(condition))
+        name = unnamed if name == "<lambda>" else name
+        where = f"epoch {cut.number}" + (f" at {cut.seconds:.3f} s" if isinstance(cut, Cut) else "")
+        try:
+            answer = condition(cut)
+        except Exception as error:  # noqa: BLE001 - the user's code
+            return Violation(name, f"{where}: {str(error) or type(error).__name__}{_shown(cut)}")
+        if isinstance(answer, Verdict) and not answer:
+            return Violation(name, f"{where}: {answer.says or 'the rule is broken'}{_shown(cut)}")
+        if answer is not None and not answer:
+            return Violation(name, f"{answer!r} of {where}{_shown(cut)}")
+    return None
+
+
+def _at_rest(cluster: SimulatedCluster) -> bool:
+    """Whether only timers are left: no message waits for a turn or for its retry, and no output for its sink."""
+    hosts = (host for life in cluster.lives.values() for host in life.hosts)
+    return cluster.idle() and not any(host.outputs or host.next_retry() is not None for host in hosts)
+
+
+def _shown(cut: EpochView) -> str:
+    """Describe the cut for people: each agent's state and all messages, shortened."""
+    lines = [f"\n  {agent}: {str(cut.state(agent))[:_SHOWN]}" for agent in cut.agents()[:_AGENTS_SHOWN]]
+    return "".join(lines) + f"\n  messages: {str(cut.messages())[:_SHOWN]}"

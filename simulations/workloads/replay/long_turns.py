@@ -1,0 +1,129 @@
+"""The workload `long-turns`. It is `same-way`, but each job is a loop with commits, and some steps are made of steps.
+
+Each round of a job has a drawn handler of its own, which the judge of P11 follows as one turn. So does each step that is
+made of steps.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, ClassVar, Final, cast
+
+import msgspec
+
+from participant import Agent, Backoff, Context, Retry, current, handler, keyed, value
+from simulations.oracles.delivery.commits import CommitJudge
+from simulations.workloads.replay.tools import CALLER
+from simulations.workloads.replay.trees import Node, draw_tree
+from simulations.workloads.replay.walk import Walk
+from simulations.workloads.replay.workload import Actor, Clerk, Job, Note, Request, SameWay
+from simulations.world.prng import stream
+
+if TYPE_CHECKING:
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.world.prng import Prng
+
+_INNER_ONE_OF: Final = 4
+
+
+class Round(msgspec.Struct, frozen=True):
+    """What each turn of a job sends."""
+
+    job: str
+    number: int
+
+
+def with_inner_steps(random: Prng, node: Node) -> Node:
+    """A tree in which some parts are the functions of steps."""
+    node = node._replace(children=tuple(with_inner_steps(random, child) for child in node.children))
+    return Node("inner", f"{node.path}^", (node,)) if random.chance(1, _INNER_ONE_OF) else node
+
+
+class InnerWalk(Walk):
+    """Also runs the form ``inner``."""
+
+    async def _inner(self, node: Node, given: str) -> object:
+        name, (child,) = f"{self._run.job}{node.path}", node.children
+
+        async def sub_agent(name: str, given: str) -> str:
+            judged = self._workload.judged
+            judged.reached_outside(CALLER.get())
+            run = judged.begins(self._life, current(), name, str(child))
+            with run:
+                return await InnerWalk(self._workload, self._life, current(), run).node(child, given)
+
+        return await self.end(node.path, "", lambda: self._ctx.step(sub_agent, name, given, idempotent=True))
+
+
+class Counter(Clerk, kind="clerk"):
+    """Also counts the messages of each job."""
+
+    got = keyed(str, int)
+
+    @handler
+    def on_round(self, ctx: Context, sent: Round) -> None:
+        """Tell the judge."""
+        before = self.got.get(sent.job, 0)
+        cast("LongTurns", self._workload).commits.arrived(sent.job, sent.number, bytes(ctx.message_id), before)
+        self.got[sent.job] = before + 1
+        ctx.send(ctx.source, Note())
+
+
+class Looper(Actor, kind="actor"):
+    """Does jobs in rounds."""
+
+    # With this order, only its commits keep other messages from overtaking a job that has failed.
+    failure = Retry(attempts=4, backoff=Backoff(first=0.05), order="sender")
+    within = value(str, default="")
+    rounds = value(list[int], default=[])
+
+    @handler
+    async def on_job(self, ctx: Context, job: Job) -> None:
+        """Run the rounds that are left."""
+        workload, name = cast("LongTurns", self._workload), f"{job.origin}-{job.number}"
+        random = stream(workload.options.seed, f"job {name}")
+        count, commits_again = random.between(2, 3), random.chance(1, 2)
+        if not ctx.committed:
+            self.within, self.result, self.rounds = name, name, []
+        elif commits_again and ctx.attempt > 1:
+            await ctx.commit()  # as a loop does that begins with its commit
+        self.life.cluster.probes.hit("long.from_a_commit" if ctx.committed else "long.from_the_start")
+        rounds = self.rounds
+        while len(rounds) < count:
+            workload.commits.turn_begins(name, ctx.committed, self.rounds)
+            await self._round(ctx, workload, name, len(rounds))
+            ctx.send(workload.request(name)[0], Round(name, len(rounds)))
+            rounds.append(len(rounds))
+            await ctx.commit()
+        self.within = ""
+        if self.life.now < workload.options.faults_ns:
+            ctx.after(0.05, Job(job.origin, job.number + 1))
+
+    async def _round(self, ctx: Context, workload: LongTurns, job: str, number: int) -> None:
+        name = f"{job}/{number}"
+        random = stream(workload.options.seed, f"round {name}")
+        tree = with_inner_steps(random, draw_tree(random, depth=2))
+        run = workload.judged.begins(self.life, ctx, name, str(tree))
+        with run:
+            self.result = await InnerWalk(workload, self.life, ctx, run).node(tree, self.result)
+            CALLER.set(run.so_far())
+            await ctx.step(workload.tools.close, name, idempotent=True)
+
+    @handler
+    def on_note(self, ctx: Context, note: Note) -> None:
+        """It must wait for the end of a job."""
+        cast("LongTurns", self._workload).commits.other_message(self.id, self.within)
+
+
+class LongTurns(SameWay):
+    """The workload."""
+
+    messages: ClassVar[tuple[type, ...]] = (Job, Request, Note, Round)
+    kinds: ClassVar[tuple[type[Agent], ...]] = (Looper, Counter)
+
+    def connected(self, cluster: SimulatedCluster) -> None:
+        super().connected(cluster)
+        self.commits = CommitJudge(cluster)
+
+    def take(self, agent: str) -> Agent:
+        kind, _, name = agent.partition("/")
+        return (Looper if kind == Looper.kind else Counter)(name, self)

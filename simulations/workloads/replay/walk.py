@@ -1,0 +1,224 @@
+"""Runs a tree as the plain asyncio that a user would write, and tells the judge what the handler sees."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager, nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from blake3 import blake3
+
+from participant import CallTimeout, QuestionExpired
+from simulations.workloads.replay.tools import CALLER, Card, Cash, Declined, Down
+from simulations.workloads.replay.trees import Node
+from simulations.world.prng import shuffled
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+
+    from participant import Context
+    from simulations.cluster.participant import ParticipantLife
+    from simulations.oracles.delivery.same_way import TurnRun
+    from simulations.workloads.replay.workload import SameWay
+
+_CAUGHT = (Declined, Down, QuestionExpired, CallTimeout)
+
+
+def mixed(*parts: object) -> str:
+    """A short text that depends on all of these."""
+    return blake3(repr(parts).encode()).hexdigest(length=4)
+
+
+class Walk:
+    """One run of one turn. Each node takes the result of what came before it, so another way also shows in later arguments."""
+
+    def __init__(self, workload: SameWay, life: ParticipantLife, ctx: Context, run: TurnRun) -> None:
+        self._workload = workload
+        self._tools = workload.tools
+        self._life = life
+        self._ctx = ctx
+        self._run = run
+
+    async def node(self, node: Node, given: str) -> str:
+        """Run a node, and return a digest of all that it has seen."""
+        self._life.cluster.probes.hit(f"way.{node.form}")
+        found = await getattr(self, f"_{node.form}")(node, given)
+        if node.form != "jitter":  # a pause that is left out has no place in the order
+            self._run.decided(node.path or "root", repr(found))
+        return mixed(given, found)
+
+    async def end(self, path: str, what: str, call: Callable[[], Awaitable[Any]], *, is_answer: bool = False) -> Any:  # noqa: ANN401 - the call's own
+        """Make a step, question or call, whose result begins with `what`."""
+        CALLER.set(caller := self._run.so_far())
+        try:
+            result = await call()
+        except Exception as error:
+            if isinstance(error, _CAUGHT):
+                self._run.saw_error(path, f"{type(error).__name__}: {error}")
+            raise
+        if result is not None:  # a sleep has none
+            caller.carries_weight()
+        self._run.saw(path, what, result, is_answer=is_answer)
+        return result
+
+    async def question(self, path: str, text: str, seconds: float | None = None) -> str:
+        """Ask the people."""
+        self._workload.people.askers[self._life, text] = self._run.so_far()
+        return str(await self.end(path, text, lambda: self._ctx.ask(text, answer=str, timeout=seconds), is_answer=True))
+
+    # --- leaves -------------------------------------------------------------------------------------------------------
+
+    async def _once(self, node: Node, given: str) -> object:
+        return await self._step(node, given, resolve=self._tools.find)
+
+    async def _thread(self, node: Node, given: str) -> object:
+        return await self._step(node._replace(how="partial"), given, resolve=self._tools.find)
+
+    async def _idempotent(self, node: Node, given: str) -> object:
+        return await self._step(node, given, idempotent=True)
+
+    async def _model(self, node: Node, given: str) -> object:
+        return await self._step(node._replace(how="method"), f"{given}, prompt {self._run.number}", repeatable=True)
+
+    async def _step(self, node: Node, given: str, what: str = "", **options: Any) -> object:  # noqa: ANN401 - of `ctx.step`
+        tool, what, may_fail = getattr(self._tools, node.form), what or self._named(node), node.may_fail
+
+        async def closure(token: str) -> str:
+            return str(await tool(what, given, may_fail, token))
+
+        shapes: dict[str, tuple[Any, ...]] = {
+            "method": (tool, what, given, may_fail),
+            "lambda": (lambda token: tool(what, given, may_fail, token),),
+            "closure": (closure,),
+            "partial": (partial(tool, what, given, may_fail),),
+        }
+        function, *arguments = shapes[node.how]
+        return await self.end(node.path, what, lambda: self._ctx.step(function, *arguments, **options))
+
+    async def _ask(self, node: Node, given: str) -> object:
+        return await self.question(node.path, f"{self._named(node)} {given}", node.seconds if node.may_fail else None)
+
+    async def _call(self, node: Node, given: str) -> object:
+        what, seconds = f"{self._named(node)} {given}", node.seconds if node.may_fail else None
+        target, request = self._workload.request(what)
+        return await self.end(node.path, what, lambda: self._ctx.call(target, request, timeout=seconds))
+
+    async def _pause(self, node: Node, given: str) -> None:
+        await asyncio.sleep(node.seconds)
+
+    async def _jitter(self, node: Node, given: str) -> None:
+        await asyncio.sleep(self._workload.random.pick((0, node.seconds)))
+
+    async def _sleep(self, node: Node, given: str) -> None:
+        await self.end(node.path, "", lambda: self._ctx.sleep(node.seconds))
+
+    async def _now(self, node: Node, given: str) -> object:
+        return self._ctx.now()
+
+    async def _random(self, node: Node, given: str) -> object:
+        return self._ctx.random.random()
+
+    async def _uuid(self, node: Node, given: str) -> object:
+        return self._ctx.uuid()
+
+    def _named(self, node: Node) -> str:
+        return f"{self._run.job} {node.path}"
+
+    # --- asyncio ------------------------------------------------------------------------------------------------------
+
+    async def _chain(self, node: Node, given: str) -> object:
+        for child in node.children:
+            given = await self.node(child, given)
+        return given
+
+    async def _gather(self, node: Node, given: str) -> object:
+        async with self._children(node, given) as tasks:
+            return await asyncio.gather(*tasks)
+
+    async def _group(self, node: Node, given: str) -> object:
+        # Before Python 3.13 a group whose task fails leaves its caller marked as cancelled, which breaks a later time limit.
+        async with _tasks([self._in_group(node, given)]) as (task,):
+            return await task
+
+    async def _in_group(self, node: Node, given: str) -> object:
+        try:
+            async with asyncio.TaskGroup() as group:
+                tasks = [group.create_task(self.node(child, given)) for child in node.children]
+        except ExceptionGroup as errors:
+            raise min(errors.exceptions, key=str) from None
+        return [task.result() for task in tasks]
+
+    async def _wait(self, node: Node, given: str) -> object:
+        async with self._children(node, given) as tasks:
+            done, _ = await asyncio.wait(tasks, timeout=2 * node.seconds)
+            return [task.result() if task in done else None for task in tasks]
+
+    async def _race(self, node: Node, given: str) -> object:
+        async with self._children(node, given) as tasks:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            return [task.result() if task in done else None for task in tasks]
+
+    async def _as_completed(self, node: Node, given: str) -> object:
+        async with self._children(node, given) as tasks:
+            return [await each for each in asyncio.as_completed(tasks)]
+
+    async def _wait_for(self, node: Node, given: str) -> object:
+        try:
+            return await asyncio.wait_for(self.node(node.children[0], given), node.seconds)
+        except TimeoutError:
+            return await self.node(node.children[1], mixed(given, "too late"))
+
+    async def _timeout(self, node: Node, given: str) -> object:
+        try:
+            async with asyncio.timeout(node.seconds):
+                return await self.node(node.children[0], given)
+        except TimeoutError:
+            return await self.node(node.children[1], mixed(given, "too late"))
+
+    async def _fallback(self, node: Node, given: str) -> object:
+        try:
+            return await self.node(node.children[0], given)
+        except _CAUGHT as error:
+            given = mixed(given, type(error).__name__)
+        return await self.node(node.children[1], given)
+
+    async def _twins(self, node: Node, given: str) -> object:
+        """Two steps with one name and the same arguments, each after a step of its own.
+
+        Unless only their tasks tell them apart, these begin in any order, as those of a framework may.
+        """
+        ctx, find, what = self._ctx, self._tools.find, self._named(node)
+        self._life.cluster.probes.hit(f"way.twins.{node.how}")
+        self._workload.judged.allow_twice(what)
+
+        async def twin(number: int) -> object:
+            path = f"{node.path}.{number}"
+            with ctx.lane(f"twin {path}") if node.how == "lanes" else nullcontext():
+                await self._once(Node("once", f"{path} before", how="method"), given)
+                if node.how in {"tasks", "lanes"}:
+                    return await self._step(Node("once", path, how="method"), given, what, resolve=find)
+                if node.how != "classes":
+                    return await self._once(Node("once", path, how=node.how), given)
+                pay = (Card, Cash)[number](self._tools).pay
+                return await self.end(path, f"{what} {number}", lambda: ctx.step(pay, what, given, resolve=find))
+
+        order = [0, 1] if node.how == "tasks" else shuffled(self._workload.random, [0, 1])
+        async with _tasks(map(twin, order)) as tasks:
+            return sorted(zip(order, await asyncio.gather(*tasks), strict=True))
+
+    def _children(self, node: Node, given: str) -> Any:  # noqa: ANN401 - that of `_tasks`
+        return _tasks(self.node(child, given) for child in node.children)
+
+
+@asynccontextmanager
+async def _tasks(works: Iterable[Coroutine[Any, Any, Any]]) -> AsyncIterator[list[asyncio.Task[Any]]]:
+    """Start tasks, and leave none behind."""
+    tasks = [asyncio.create_task(work) for work in works]
+    try:
+        yield tasks
+    finally:
+        if not tasks[0].get_loop().dropped:  # type: ignore[attr-defined]  # the process was killed
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,0 +1,278 @@
+"""The agents of `same-way`. An actor does one job after the other, each with a handler that the seed draws for it.
+
+In most jobs the code stays the same, and nobody may have to settle anything. In the others it changes when the turn runs
+again: a step is renamed, a question has another text, or the fix for a failed attempt pays through another function. If
+the turn is parked for that, the old code is restored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextvars import Context as Variables
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, ClassVar, Final, cast
+
+import msgspec
+
+from participant import Agent, Backoff, Context, Retry, handler, value
+from participant.effects.ledger import EffectLedger
+from simulations.oracles.delivery.same_way import SameWayJudge
+from simulations.workloads.awaited import WorkloadWithoutTotal
+from simulations.workloads.external.bank import Outside, Ways
+from simulations.workloads.external.shared_ledger import SharedEffects
+from simulations.workloads.replay.tools import CALLER, Down, People, Tools
+from simulations.workloads.replay.trees import SHAPES, Node, draw_tree
+from simulations.workloads.replay.walk import Walk, mixed
+from simulations.world.event_queue import MS, SECOND
+from simulations.world.prng import log_uniform, stream
+from simulations.world.topologies import names_of
+from simulations.world.violations import LivenessViolation, Violation
+
+if TYPE_CHECKING:
+    from participant.effects.parked import Parked
+    from participant.sinks.base import Sink
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
+    from simulations.options import Options
+    from simulations.oracles.delivery.same_way import TurnRun
+    from simulations.world.prng import Prng
+
+CHANGED_ONE_OF: Final = 5
+"""In one of so many jobs the code changes."""
+_DONE_NS: Final = 120 * SECOND
+_USER: Final = ContextVar("for whom a turn works", default="")
+
+
+class Job(msgspec.Struct, frozen=True):
+    """Its name draws its handler."""
+
+    origin: str
+    number: int
+
+
+class Request(msgspec.Struct, frozen=True):
+    """A call of a clerk."""
+
+    what: str
+
+
+class Note(msgspec.Struct, frozen=True):
+    """For a handler that never awaits."""
+
+
+class _Connected(Agent, kind="connected"):
+    def __init__(self, name: str, workload: SameWay) -> None:
+        super().__init__(name)
+        self._workload = workload
+        self.life: ParticipantLife
+
+    def __cleancut_program__(self) -> tuple[object, ...]:
+        # All releases share one interpreter and one class here, so the workload says which one runs.
+        return (self._workload.release_of(self.life, self.id),)
+
+    def _enter(self) -> None:
+        """Set a context variable, and never reset it."""
+        self._workload.judged.expect(not _USER.get(), f"a turn of {self.id} has the context variable of {_USER.get()}")
+        _USER.set(self.id)
+
+
+class Clerk(_Connected, kind="clerk"):
+    """Answers calls. A rollback undoes that, so the answer depends on the request alone."""
+
+    @handler
+    async def on_request(self, ctx: Context, request: Request) -> str:
+        """Take a while."""
+        self._enter()
+        await asyncio.sleep(self._workload.tools.seconds() / 2)
+        return f"{request.what} #{mixed(request.what)}"
+
+    @handler
+    def on_note(self, ctx: Context, note: Note) -> None:
+        """Leave a context variable behind."""
+        self._enter()
+
+
+class Actor(_Connected, kind="actor"):
+    """Does jobs."""
+
+    failure = Retry(attempts=4, backoff=Backoff(first=0.05))
+    result = value(str, default="")
+
+    async def on_start(self, ctx: Context) -> None:
+        """Begin with the first job. An agent that begins anew has other jobs."""
+        ctx.send(self.id, Job(ctx.message_id.hex()[:6], 0))
+
+    @handler
+    async def on_job(self, ctx: Context, job: Job) -> None:
+        """Run the job's handler."""
+        self._enter()
+        workload, name = self._workload, f"{job.origin}-{job.number}"
+        random = stream(workload.options.seed, f"job {name}")
+        change = random.pick(("renamed", "reworded")) if random.chance(1, CHANGED_ONE_OF) else ""
+        tree = workload.draw(random)
+        run = workload.judged.begins(self.life, ctx, name, change or str(tree))
+        workload.fixed.discard((self.life, self.id))
+        walk = Walk(workload, self.life, ctx, run)
+        if change == "renamed" and random.chance(1, 2):
+            self.result = await self._fixed(ctx, walk, run)
+        elif change:
+            self.result = await self._changed(ctx, walk, run, renamed=change == "renamed")
+        else:
+            with run:
+                self.result = await walk.node(tree, name)
+                CALLER.set(run.so_far())
+                await ctx.step(workload.tools.close, name, idempotent=True)
+        workload.judged.expect(_USER.get() == self.id, f"{self.id} has lost its context variable")
+        if workload.switch.on:
+            for _ in range(2):
+                ctx.send(workload.request(name)[0], Note())
+            ctx.after(0.05, Job(job.origin, job.number + 1))
+
+    async def _fixed(self, ctx: Context, walk: Walk, run: TurnRun) -> str:
+        """Pay and then fail. The retry runs a new release, which pays through another function."""
+        workload = self._workload
+        workload.changing[ctx.message_id] = run.job
+        restored = run.job in workload.put_back
+        is_fixed = ctx.attempt > 1 and not restored
+        if is_fixed:
+            self.life.cluster.probes.hit("way.fixed")
+            workload.fixed.add((self.life, self.id))
+        pay = workload.tools.idempotent if is_fixed else workload.tools.once
+        result = await walk.end(
+            "pay", run.job, lambda: ctx.step(pay, run.job, "", may_fail=False, resolve=workload.tools.find)
+        )
+        if not (is_fixed or restored):
+            raise Down("the receipt has no link")
+        return str(result)
+
+    async def _changed(self, ctx: Context, walk: Walk, run: TurnRun, *, renamed: bool) -> str:
+        workload, tools = self._workload, self._workload.tools
+        workload.changing[ctx.message_id] = run.job
+        new = run.job not in workload.put_back and (run.has_results if renamed else run.number > 1)
+        if new:
+            self.life.cluster.probes.hit("way.renamed" if renamed else "way.reworded")
+        if not renamed:
+            text = f"{run.job}: pay {900_000 if new else 5}?"
+            return await walk.question(text, text)
+        name = "new_name" if new else "old_name"
+        result = await walk.end(
+            "pay", run.job, lambda: ctx.step(tools.once, run.job, "", may_fail=False, name=name, resolve=tools.find)
+        )
+        await asyncio.sleep(1)
+        return str(result)
+
+
+class SameWay(WorkloadWithoutTotal):
+    """The workload: an actor and a clerk on each participant; tools and people outside."""
+
+    messages: ClassVar[tuple[type, ...]] = (Job, Request, Note)
+    outside_world: ClassVar[bool] = True
+    kinds: ClassVar[tuple[type[Agent], ...]] = (Actor, Clerk)
+
+    def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
+        super().__init__(options, targets)
+        self.random = stream(options.seed, "same way")
+        self.changing: dict[bytes, str] = {}
+        """Jobs whose code changes, by the id of their message."""
+        self.put_back: set[str] = set()
+        """Those among them that have their old code again."""
+        self.fixed: set[tuple[ParticipantLife, str]] = set()
+        """Actors whose current turn runs the release with a fix."""
+        self._joined: set[str] = set()
+        self._ledger = EffectLedger()
+        """The shared effect ledger of worlds in which agents move."""
+
+    def connected(self, cluster: SimulatedCluster) -> None:
+        self.judged = SameWayJudge(cluster)
+        self.tools = Tools(cluster, self.judged)
+        self.people = People(self.options.seed, self.judged)
+        self._outside = Outside(cluster, there_ns=log_uniform(self.random, MS, 50 * MS))
+
+    def agents(self, participant: str) -> list[Agent]:
+        return [self.take(f"{kind.kind}/{participant}") for kind in self.kinds]
+
+    def take(self, agent: str) -> Agent:
+        kind, _, name = agent.partition("/")
+        return (Actor if kind == Actor.kind else Clerk)(name, self)
+
+    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+        life.loop.in_order = True
+        for agent in life.agents:
+            self.taken(life, agent)
+
+    def taken(self, life: ParticipantLife, agent: Agent) -> None:
+        cast("_Connected", agent).life = life
+
+    def effect_ledger(self, life: ParticipantLife) -> SharedEffects | None:
+        return SharedEffects(self._ledger, Ways(self._outside, life)) if self.options.elsewhere else None
+
+    def release_of(self, life: ParticipantLife, agent: str) -> int:
+        """The number of the release that an agent runs."""
+        return int((life, agent) in self.fixed)
+
+    def draw(self, random: Prng) -> Node:
+        """The handler of a job."""
+        return draw_tree(random)
+
+    def request(self, what: str) -> tuple[str, Request]:
+        """The clerk for a matter, and the message."""
+        homes = names_of(self.options)
+        return f"{Clerk.kind}/{homes[int(mixed(what), 16) % len(homes)]}", Request(what)
+
+    def begin(self, life: ParticipantLife) -> None:
+        self._joined.add(life.name)
+        if not life.visited:
+            life.visited = True
+            life.later(1, self.people.look, life)
+
+    def may_go(self, participant: str) -> bool:
+        """See `Workload`. Nobody takes over a clerk that has never begun, so its callers would rightly wait for ever."""
+        return participant in self._joined
+
+    def parked(self, life: ParticipantLife, turn: Parked) -> None:
+        """Only new code may park a turn. Then the old code is put back.
+
+        Raises:
+            Violation: P11.
+        """
+        job = self.changing.get(turn.message.id)
+        # If the old step's end never became durable, the new code finds that step in doubt.
+        if job is None or (turn.cause == "in-doubt" and not self.judged.may_have_lost(job)):
+            raise Violation("P11", f"with the same code, somebody has to settle a turn: {turn.reason}")
+        life.cluster.probes.hit("way.diverged")
+        self.put_back.add(job)
+        life.loop.call_later(0.1, life.scheduler.resume, turn.agent, context=Variables())
+
+    def demand(self, cluster: SimulatedCluster) -> None:
+        """Every job ends.
+
+        Raises:
+            LivenessViolation: P11.
+        """
+        self.switch.on = False
+
+        def at_work() -> list[str]:
+            return [
+                host.id for life in cluster.lives.values() for host in life.hosts if host.unhandled() or host.timers
+            ]
+
+        if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not at_work() and cluster.idle()):
+            raise LivenessViolation("P11", f"turns of {at_work()} do not end: {self.judged.newest()}")
+        listed = [asked.question for life in cluster.lives.values() for asked in life.participant.questions()]
+        if listed:
+            raise Violation("P11", f"all turns have ended, and these questions are still listed: {listed}")
+
+
+class Sooner(SameWay):
+    """The workload `sooner`. Beside each tree runs a lane whose pauses differ from run to run."""
+
+    def draw(self, random: Prng) -> Node:
+        limit, how = log_uniform(random, 30, 500) / 1000, random.pick(SHAPES)
+
+        def late_step(path: str) -> Node:
+            return Node("chain", path, (Node("jitter", f"{path}.0", (), 2 * limit), Node("once", f"{path}.1", how=how)))
+
+        limited = Node("timeout", ".a", (late_step(".a.0"), late_step(".a.1")), limit)
+        both = Node("gather", ".g", (limited, draw_tree(random, ".b", 2)))
+        # Timers before a turn's first call are not recorded.
+        return Node("chain", "", (Node("once", ".first", how="method"), both, Node("ask", ".last")))

@@ -1,0 +1,271 @@
+"""A participant's own disk: the owner of its folder, and the logs in it. It keeps what fsync promises and nothing more.
+
+`LocalDisk` outlives the participant's lives. Each life has a `SimulatedFolder`, in place of the product's
+`participant.runtime.persistence.disk.folder.LocalFolder`. When a process ends, its machine may have lost power. Then the next life finds only
+what was synced, and a frozen process of the same name is gone, too. `FolderOfLife` dies with its process: no thread of a killed
+process continues to write.
+"""
+
+from __future__ import annotations
+
+from itertools import zip_longest
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from participant.logs.parts import PartName
+from participant.logs.recovery import contents_of, segments_of
+from participant.logs.segment import CorruptLog
+from participant.runtime.persistence.disk.log_files import LogFiles
+from participant.runtime.persistence.disk.turn_base import BASE_NAME, TurnBase, decode_base
+from protocol.errors import FencedError
+from protocol.system.disk_space import DiskSpace
+from protocol.system.folder import LOG_NAME
+from simulations.world.storage.log_disk import ProcessDied, SimulatedFiles
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from participant.runtime.persistence.disk.folder import Life
+    from simulations.world.prng import Prng
+
+ROOT: Final = Path("/simulated")
+
+
+class LocalDisk:
+    """The disk of one participant."""
+
+    def __init__(self, participant: str, random: Prng, taken_over: Callable[[str, int], None]) -> None:
+        """Make an empty disk.
+
+        Args:
+            participant: Its owner.
+            random: Draws what a power loss leaves.
+            taken_over: Called with each incarnation that has become durable here.
+        """
+        self.participant = participant
+        self.owner: Life | None = None
+        self.takings = 0
+        """How often the file that names the owner has changed."""
+        self.logs: dict[str, SimulatedFiles] = {}
+        self.small: dict[str, bytes] = {}
+        """Files beside the logs. Each is replaced as a whole, durably."""
+        self.harmed = False
+        """The disk has lost something durable since its participant began to log turns."""
+        self.ever_harmed = False
+        self.aside: list[str] = []
+        """The parts of the log that were given up."""
+        self.stops = 0
+        """How often its machine has lost power."""
+        self._random = random
+        self._taken_over = taken_over
+
+    def files(self, log: str) -> SimulatedFiles:
+        """A log's folder."""
+        found = self.logs.get(log)
+        if found is None:
+            where = str(ROOT / self.participant / log)
+            found = self.logs[log] = SimulatedFiles(self._random, where)
+        return found
+
+    def base(self) -> TurnBase | None:
+        """The base of the log of turns."""
+        return decode_base(self.small[BASE_NAME], BASE_NAME) if BASE_NAME in self.small else None
+
+    def take(self, life: Life) -> int:
+        """Replace the owner's file durably. Returns its number."""
+        self.owner = life
+        self.takings += 1
+        self._taken_over(self.participant, life.incarnation)
+        return self.takings
+
+    def stops_with_its_process(self) -> bool:
+        """A process has ended: draw whether its machine has lost power, too. Without logs there is nothing to lose."""
+        return bool(self.logs) and self._random.chance(1, 2)
+
+    def machine_stopped(self) -> None:
+        """Lose power. No process that writes here may survive: it would write behind the end of files that are shorter now."""
+        self.stops += 1
+        for files in self.logs.values():
+            files.lose_power()
+
+    def set_aside(self, part: str, *, without: str) -> None:
+        """Give up a part of the log, and delete a file beside it, durably."""
+        self.small.pop(without, None)
+        self.aside.append(part)
+
+    def read(self) -> LogFiles:
+        """The log as a process would find it now. Raises `CorruptLog`."""
+        found = LogFiles(self.files(LOG_NAME), None)
+        found.open()
+        return found
+
+    # --- what no fsync keeps from happening ---------------------------------------------------------------------------
+
+    def lose(self, how: int) -> bool:
+        """Lose what was durable: all of it (0), the log (1), the base of its turns (2), or its oldest turns (3). Returns whether there was any."""
+        found = self.logs.get(LOG_NAME)
+        if BASE_NAME not in self.small or found is None or not found.names():
+            return False
+        if how == 0:
+            self.lose_all()
+        elif how == 1:
+            del self.logs[LOG_NAME]
+        elif how == 2:
+            del self.small[BASE_NAME]
+        else:
+            return self.rot(oldest=True)
+        self.harmed = self.ever_harmed = True
+        return True
+
+    def lose_all(self) -> bool:
+        """An empty disk takes its place; whether there was anything on it."""
+        lost = self.owner is not None
+        self.logs.clear()
+        self.small.clear()
+        self.owner = None
+        self.harmed = self.ever_harmed = True
+        return lost
+
+    def rot(self, *, oldest: bool = False) -> bool:
+        """Flip a bit in durable turns, but not in the log's last write, where it would look like a torn write.
+
+        Input and steps in the same batch stay whole, and must still be read.
+        """
+        found = self.logs.get(LOG_NAME)
+        if BASE_NAME not in self.small or found is None:
+            return False
+        try:
+            turns = list(_turns_in(found))
+        except CorruptLog:
+            return False
+        if not turns:
+            return False
+        name, start, size = turns[0] if oldest else self._random.pick(turns)
+        found.flip_bit(name, start + self._random.below(size), self._random.below(8))
+        self.harmed = self.ever_harmed = True
+        return True
+
+
+def _turns_in(files: SimulatedFiles) -> Iterator[tuple[str, int, int]]:
+    """File, offset and size of each run of turns that `LocalDisk.rot` may hit."""
+    segments = segments_of(files.names(), files.read_head, None, files.where)
+    for segment, following in zip_longest(segments, segments[1:]):
+        data, at = files.read(segment.name), 0
+        for run in contents_of(data, segment, None, following, segment.name).runs[PartName.TURNS]:
+            at = data.index(run.data, at)
+            if following is not None or at + len(run.data) <= files.older_bytes(segment.name):
+                yield segment.name, at, len(run.data)
+            at += len(run.data)
+
+
+class SimulatedFolder:
+    """One process's folder, in place of `LocalFolder`."""
+
+    def __init__(self, disk: LocalDisk) -> None:
+        self.disk = disk
+        self.path: Path | None = ROOT / disk.participant
+        """The path that people are shown. None: the folder has no place for files other than logs."""
+        self._life: Life | None = None
+        self._taking = 0
+        self.space = DiskSpace()
+
+    def files(self, log: str, *, wait: bool = True) -> SimulatedFiles | FilesOfLife:
+        return self.disk.files(log)
+
+    def get(self, name: str) -> bytes | None:
+        return self.disk.small.get(name)
+
+    def has(self, name: str) -> bool:
+        return name in self.disk.small or name in self.disk.logs
+
+    def replace(self, name: str, data: bytes) -> None:
+        self.disk.small[name] = data
+
+    def set_aside(self, part: str, *, without: str) -> None:
+        self.disk.set_aside(part, without=without)
+
+    def highest(self) -> Life | None:
+        return self.disk.owner
+
+    def take_over(self, life: Life) -> None:
+        if self._life is not None and life <= self._life:
+            self.check()
+            return
+        highest = self.disk.owner
+        if highest is not None and life < highest:
+            raise self._fenced(life)
+        self._taking = self.disk.take(life)
+        self._life = life
+
+    def check(self) -> None:
+        assert self._life is not None, "taken over before"
+        if self.disk.takings != self._taking:
+            raise self._fenced(self._life)
+
+    def is_replaced(self) -> bool:
+        """Whether another process has taken the folder from this one."""
+        return self._life is not None and self.disk.takings != self._taking
+
+    def close(self) -> None:
+        self._life = None
+
+    def _fenced(self, life: Life) -> FencedError:
+        return FencedError(f"{self.path} belongs to {self.disk.owner} now; {life} must stop")
+
+
+class FolderOfLife(SimulatedFolder):
+    """A `SimulatedFolder` whose calls raise once its process is dead, so that the callers end, too."""
+
+    def __init__(self, disk: LocalDisk) -> None:
+        super().__init__(disk)
+        self.dead = False
+
+    def look_alive(self) -> None:
+        """Raise if the process is dead. Each call comes here first."""
+        if self.dead:
+            raise ProcessDied
+
+    def files(self, log: str, *, wait: bool = True) -> FilesOfLife:
+        return FilesOfLife(self, self.disk.files(log))
+
+    def get(self, name: str) -> bytes | None:
+        self.look_alive()
+        return super().get(name)
+
+    def replace(self, name: str, data: bytes) -> None:
+        self.look_alive()
+        super().replace(name, data)
+
+    def set_aside(self, part: str, *, without: str) -> None:
+        self.look_alive()
+        super().set_aside(part, without=without)
+
+    def take_over(self, life: Life) -> None:
+        self.look_alive()
+        super().take_over(life)
+
+    def check(self) -> None:
+        self.look_alive()
+        super().check()
+
+
+class FilesOfLife:
+    """The `SimulatedFiles` of one process."""
+
+    def __init__(self, folder: FolderOfLife, files: SimulatedFiles) -> None:
+        self._folder = folder
+        self._files = files
+        self.where = files.where
+        self.space = files.space
+
+    def __getattr__(self, name: str) -> Callable[..., object]:
+        """Each method of `Files` raises once the process is dead."""
+
+        def call(*arguments: object) -> object:
+            self._folder.look_alive()
+            return getattr(self._files, name)(*arguments)
+
+        return call
+
+    def close(self) -> None:
+        pass

@@ -1,0 +1,305 @@
+"""The tables ``cleancut_ledgers`` and ``cleancut_steps`` in memory, for `simulations.world.storage.tables`."""
+
+from __future__ import annotations
+
+import base64
+import json
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+
+import msgspec
+
+from participant.effects.entries import Entry
+from participant.runtime.persistence.postgres import database, step_rows
+from participant.runtime.persistence.postgres.step_rows import Change
+from protocol.limits import MIB
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+# ruff: noqa: SLF001, S608 - the texts of the product's statements are the keys here
+
+Values: TypeAlias = dict[str, Any]
+Rows: TypeAlias = list[tuple[Any, ...]]
+REFUSED: Final = "the effect ledger refuses"
+"""In the reason for which a process ends, unless somebody has settled its step."""
+
+
+class Failed(Exception):
+    """A statement has failed."""
+
+
+class Step(NamedTuple):
+    """A row of ``cleancut_steps``."""
+
+    token: str
+    version: int
+    kind: str
+    state: str
+    agent: str
+    lasts: int
+    moved: bool
+    claimed_at: int
+    closed_after: int
+    closed_in: int
+    checksum: int
+    data: bytes
+
+    @property
+    def sent(self) -> tuple[Any, ...]:
+        """The columns that a reader gets."""
+        return self.version, self.closed_after, self.closed_in, self.checksum, self.data
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        """Of two rows with one token, a move keeps the one with the higher rank."""
+        return {"released": 0, "done": 2, "failed": 2}.get(self.state, 1), self.claimed_at
+
+
+@dataclass
+class Ledger:
+    """A row of ``cleancut_ledgers``."""
+
+    names: list[str]
+    fences: dict[str, int] = field(default_factory=dict)
+    gap: str = ""
+
+
+class StepTables:
+    """The steps of all clusters. Each method is one statement."""
+
+    def __init__(self) -> None:
+        self.made = False
+        self.ledgers: dict[str, Ledger] = {}
+        """By the cluster's name."""
+        self.rows: dict[str, dict[str, Step]] = {}
+        """By the cluster's identity, and token."""
+
+    def make(self, _values: Values) -> None:
+        """Create the tables."""
+        self.made = True
+
+    def _ours(self, values: Values) -> list[Ledger]:
+        found = self.ledgers.get(_cluster(values))
+        return [] if found is None else [found]
+
+    def _of(self, values: Values) -> dict[str, Step]:
+        return self.rows.get(values["ledger"], {})
+
+    def _name(self, values: Values) -> None:
+        self.ledgers.setdefault(_cluster(values), Ledger([values["name"]]))
+
+    def _stand_for(self, values: Values) -> None:
+        for ledger in self._ours(values):
+            ledger.names.append(values["name"])
+
+    def _close_gap(self, values: Values) -> None:
+        for ledger in self._ours(values):
+            ledger.gap = "" if ledger.gap in values["names"] else ledger.gap
+
+    def _note_gap(self, values: Values) -> Rows:
+        found: Rows = [(ledger.gap,) for ledger in self._ours(values)]
+        if found != [("",)]:
+            return found
+        (ledger,) = self._ours(values)
+        ledger.gap = values["gap"]
+        for name in ledger.fences:
+            self.rows[name] = {token: row for token, row in self.rows[name].items() if row.state != "released"}
+        return [(ledger.gap,), *found]
+
+    def _count(self, values: Values) -> Rows:
+        closed = (row for row in self._of(values).values() if _is_closed(row, values))
+        return [(sum(row.kind == "step" and row.state != "released" for row in closed),)]
+
+    def _add(self, values: Values) -> None:
+        rows = self.rows.setdefault(values["ledger"], {})
+        for columns in json.loads(values["rows"]):
+            new = Step(**columns)._replace(data=base64.b64decode(columns["data"]))
+            old = rows.get(new.token, new)
+            after = old.closed_after, new.closed_after
+            rows[new.token] = (new if new.rank > old.rank else old)._replace(
+                kind=old.kind,
+                lasts=max(old.lasts, new.lasts),
+                closed_in=max(old.closed_in, new.closed_in),
+                closed_after=-1 if -1 in after else max(after),
+            )
+
+    def _page(self, values: Values, *, fits: _Condition, key: list[str], down: bool, later: bool) -> Rows:
+        found = [
+            (tuple(getattr(row, name) for name in key), row) for row in self._of(values).values() if fits(row, values)
+        ]
+        if later:
+            last = tuple(values[name] for name in key)
+            found = [(place, row) for place, row in found if (place < last if down else place > last)]
+        return first_bytes([place + row.sent for place, row in sorted(found, reverse=down)[: values["rows"]]], 8 * MIB)
+
+    def change(self, values: Values) -> Rows:
+        """The function ``cleancut_change_steps``. If it raises `Failed`, it has changed nothing."""
+        (ledger,), name = self._ours(values), values["ledger"]
+        # It works on copies, which count only if it comes to its end.
+        rows, fence = dict(self._of(values)), ledger.fences.get(name, 0)
+        answers: Rows = []
+        columns: tuple[Any, ...] = (None, None, None)  # the function does not clear these between two changes
+        for number, change in enumerate(msgspec.json.decode(values["changes"], type=list[Change])):
+            outcome = amount = data = None
+            if change.incarnation < fence:
+                outcome, amount = "fenced", fence
+            elif change.what in {"put", "end"}:
+                if not _put(rows, change, values["entries"]):
+                    there = rows.get(change.token or "")
+                    amount, *rest, data = (None,) * 5 if there is None else there.sent
+                    outcome, columns = "other" if amount != change.version else None, tuple(rest)
+                if outcome is None and change.expected is None and change.kind == "step" and ledger.gap:
+                    outcome, data = "gap", ledger.gap.encode()
+            elif change.what == "open":
+                fence = change.incarnation
+            elif change.what in {"close", "spare"}:
+                _mark(rows, change)
+            else:
+                outcome, amount = "count", _sweep(rows, change)
+            if change.what == "end" and outcome is not None:
+                raise Failed(f"step {change.token} {_why_no_end(outcome, rows.get(change.token or ''))}")
+            if outcome is not None:
+                answers.append((number, outcome, amount, *columns, data))
+        self.rows[name] = rows
+        if fence:
+            ledger.fences[name] = fence
+        return answers
+
+
+def _why_no_end(outcome: str, row: Step | None) -> str:
+    """The server has one sentence for all causes. The oracle has to tell them apart."""
+    if outcome == "fenced":
+        return f"has ended in an incarnation that {REFUSED}"
+    if row is not None and msgspec.msgpack.decode(row.data, type=Entry).settled:
+        return "was settled"
+    return f"has changed, and {REFUSED} its end, although nobody has settled it"
+
+
+def _put(rows: dict[str, Step], change: Any, entries: bytes) -> bool:  # noqa: ANN401 - a `Change` with all columns
+    old = rows.get(change.token)
+    if change.expected != (None if old is None else old.version):
+        return False
+    new = Step(
+        **{name: getattr(change, name) for name in Step._fields if not name.startswith("closed_")},
+        closed_after=-1,
+        closed_in=0,
+    )._replace(data=bytes(entries[change.at - 1 : change.at - 1 + change.size]))
+    rows[change.token] = (
+        new
+        if old is None
+        else new._replace(
+            kind=old.kind,
+            lasts=max(old.lasts, new.lasts),
+            closed_after=-1 if change.reopens else old.closed_after,
+            closed_in=old.closed_in,
+        )
+    )
+    return True
+
+
+def _mark(rows: dict[str, Step], change: Any) -> None:  # noqa: ANN401 - a `Change` with the columns of its kind
+    closed = {"closed_after": change.epoch, "closed_in": change.incarnation}
+    for token in change.tokens:
+        if token in rows:
+            rows[token] = rows[token]._replace(**closed if change.what == "close" else {"lasts": change.lasts})
+
+
+def _sweep(rows: dict[str, Step], change: Any) -> int:  # noqa: ANN401 - as above
+    if change.what == "reopen":
+        found = [
+            row for row in rows.values() if row.closed_after >= change.epoch and row.closed_in < change.incarnation
+        ]
+        rows.update((row.token, row._replace(closed_after=-1)) for row in found[: change.most])
+    else:
+        found = [row for row in rows.values() if row.lasts <= change.lasts and 0 <= row.closed_after < change.epoch]
+        for row in found[: change.most]:
+            del rows[row.token]
+    return len(found[: change.most])
+
+
+def first_bytes(rows: Rows, most: int) -> Rows:
+    """The rows that have fewer than so many bytes ahead of them. The last column has the bytes."""
+    ahead = 0
+    for number, row in enumerate(rows):
+        if ahead >= most:
+            return rows[:number]
+        ahead += len(row[-1])
+    return rows
+
+
+def _cluster(values: Values) -> str:
+    return str(values["log"]).partition("/")[0]
+
+
+def _is_closed(row: Step, values: Values) -> bool:
+    return bool(values["first"] <= row.closed_after <= values["last"])
+
+
+def _is_closed_and_lasts(lasts: int, row: Step, values: Values) -> bool:
+    return row.lasts == lasts and _is_closed(row, values)
+
+
+_Condition: TypeAlias = "Callable[[Step, Values], bool]"
+_Statement: TypeAlias = "Callable[[StepTables, Values], Rows | None]"
+_SEARCHES: Final[dict[str, tuple[str, _Condition]]] = {
+    "true": ("", lambda *_: True),
+    "state = 'claimed' AND NOT (kind = 'question' AND lasts = 2 AND closed_after >= 0)": (
+        "",
+        lambda row, _: (
+            row.state == "claimed" and not (row.kind == "question" and row.lasts == 2 and row.closed_after >= 0)
+        ),
+    ),
+    "moved": ("", lambda row, _: row.moved),
+    **{
+        f"lasts = {lasts} AND {step_rows._CLOSED}": ("closed_after", partial(_is_closed_and_lasts, lasts))
+        for lasts in range(3)
+    },
+    "claimed_at <= %(until)s": ("claimed_at", lambda row, values: row.claimed_at <= values["until"]),
+    "claimed_at <= %(until)s AND convert_to(agent, 'UTF8') IN (%(agent)s, %(ascii)s)": (
+        "claimed_at",
+        lambda row, values: (
+            row.claimed_at <= values["until"] and row.agent.encode() in {values["agent"], values["ascii"]}
+        ),
+    ),
+}
+"""Condition -> the column that orders its rows before the token does, and what it means."""
+
+
+def _pages() -> Iterator[tuple[str, _Statement]]:
+    """The statements for the first page of each search, and for its later ones."""
+    for where, (by, fits) in _SEARCHES.items():
+        key, down = [by, "token"] if by else ["token"], by == "claimed_at"
+        names, order = ", ".join(key), ", ".join(f"{each} DESC" if down else each for each in key)
+        after = f" AND ({names}) {'<' if down else '>'} ({', '.join(f'%({each})s' for each in key)})"
+        for later in ("", after):
+            page = partial(StepTables._page, fits=fits, key=key, down=down, later=bool(later))
+            yield step_rows._PAGE.format(key=names, order=order, where=where + later), page
+
+
+_OUR_LEDGER: Final = database._OUR_LEDGER
+STATEMENTS: Final[dict[str, _Statement]] = {
+    "SELECT to_regclass('cleancut_ledgers') IS NULL": lambda tables, _: [(not tables.made,)],
+    "SELECT 1 FROM cleancut_ledgers WHERE fences ? %(ledger)s": lambda tables, values: [
+        (1,) for ledger in tables.ledgers.values() if values["ledger"] in ledger.fences
+    ],
+    f"SELECT names FROM cleancut_ledgers WHERE {_OUR_LEDGER}": lambda tables, values: [
+        (list(ledger.names),) for ledger in tables._ours(values)
+    ],
+    "INSERT INTO cleancut_ledgers VALUES (split_part(%(log)s, '/', 1), ARRAY[%(name)s]) ON CONFLICT DO NOTHING": (
+        StepTables._name
+    ),
+    f"UPDATE cleancut_ledgers SET names = names || %(name)s::text WHERE {_OUR_LEDGER}": StepTables._stand_for,
+    database._LOSSES: lambda tables, values: [(next((each.gap for each in tables._ours(values)), None), False)],
+    f"UPDATE cleancut_ledgers SET gap = '' WHERE {_OUR_LEDGER} AND gap = ANY(%(names)s)": StepTables._close_gap,
+    database._GAP: StepTables._note_gap,
+    f"SELECT {step_rows._COLUMNS} {step_rows._OURS} AND token = %(token)s": lambda tables, values: [
+        row.sent for row in [tables._of(values).get(values["token"])] if row is not None
+    ],
+    f"SELECT count(*) {step_rows._OURS} AND lasts IN (0, 1, 2) AND {step_rows._CLOSED} AND kind = 'step' "
+    "AND state <> 'released'": StepTables._count,
+    step_rows._ADD: StepTables._add,
+    **dict(_pages()),
+}
+"""Text -> what the statement does."""

@@ -1,0 +1,31 @@
+"""A request waits for as long as its server answers pings."""
+
+import asyncio
+
+import pytest
+
+from participant.runtime.api.calling import silent_servers
+
+
+async def test_only_requests_to_a_server_that_has_stopped_answering_are_given_up(monkeypatch):
+    monkeypatch.setattr(silent_servers, "_QUIET_SECONDS", 0.001)
+    monkeypatch.setattr(silent_servers, "_PATIENCE_SECONDS", 0.01)
+    servers, reply, pings = silent_servers.SilentServers(), asyncio.Event(), []
+
+    async def request(url):
+        async def ping():
+            pings.append(url)
+            if url == "freezes" and pings.count(url) == 3:
+                await asyncio.Event().wait()
+
+        async with servers.watching(url, ping):
+            return await reply.wait()
+
+    *given_up, slow = (asyncio.create_task(request(url)) for url in ("freezes", "freezes", "slow"))
+    for each in given_up:
+        with pytest.raises(TimeoutError):
+            await each
+    assert pings.count("freezes") == 3
+    reply.set()
+    assert await slow
+    await servers.close()

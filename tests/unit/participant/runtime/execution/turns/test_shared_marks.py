@@ -1,0 +1,72 @@
+"""What the next worker makes of the marks that a lost one has written."""
+
+import threading
+
+import msgspec
+import pytest
+
+from participant.agents.failures.deaths import Legacy, Mark, State
+from participant.runtime.execution.turns import shared_marks
+from participant.runtime.execution.turns.shared_marks import SharedMarks
+from tests.waiting import block_until
+
+
+class Worker:
+    """Has the suspects of five deaths."""
+
+    def __init__(self, write=None):
+        self.written = []
+        self.marks, self.slots = SharedMarks(write or self.written.append), {}
+        for mark in Legacy(noted=(b"a", b"b")).after_death().after_death().suspects():
+            self.slots[mark.message] = self.marks.take()
+            self.slots[mark.message].write(mark._replace(deaths=5))
+
+    def left(self):
+        return msgspec.msgpack.decode(self.written[-1], type=Legacy)
+
+    def guilty(self):
+        return {
+            mark.message: mark.deaths for mark in self.left().after_death().suspects() if mark.state == State.GUILTY
+        }
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch):
+    monkeypatch.setattr(shared_marks, "_WRITE_SECONDS", 60)
+
+
+def test_only_the_message_that_runs_alone_at_the_sixth_death_is_guilty():
+    worker = Worker()
+    worker.slots[b"a"].set_state(State.RUNS)
+    assert worker.guilty() == {b"a": 6}
+    worker.slots[b"b"].set_state(State.RUNS)
+    assert worker.guilty() == {}
+    worker.slots[b"a"].set_state(State.WAITS)
+    block_until(lambda: worker.guilty() == {b"b": 6})
+    worker.slots[b"b"].clear()
+    block_until(lambda: worker.guilty() == {})
+
+
+def test_a_turn_that_wakes_all_the_time_costs_one_write_for_each_step():
+    worker = Worker()
+    worker.slots[b"a"].set_state(State.RUNS)
+    worker.written.clear()
+    for wake in range(300):
+        worker.slots[b"a"].set_steps(wake // 100)
+        worker.slots[b"a"].set_state(State.RUNS)
+    assert len(worker.written) == 3
+
+
+def test_a_worker_that_leaves_in_order_adds_no_death():
+    left = Legacy(marks=(Mark(b"a", State.RUNS, 2), Mark(b"b", State.RUNS)), noted=(b"c",))
+    assert left.suspects() == [Mark(b"a", State.NOT_BEGUN, 2)]
+
+
+def test_turns_wait_only_once_for_a_database_that_hangs(monkeypatch):
+    back = threading.Event()
+    worker = Worker(lambda _: back.wait())
+    for seconds, slot in zip((0.01, 3600), worker.slots.values(), strict=True):
+        monkeypatch.setattr(shared_marks, "_WRITE_SECONDS", seconds)
+        slot.set_state(State.RUNS)
+        slot.set_state(State.WAITS)
+    back.set()

@@ -1,0 +1,93 @@
+"""The first start of a copied folder says so, however it was copied, and no other start does."""
+
+import asyncio
+import os
+import shutil
+import subprocess
+
+import pytest
+
+from participant import Agent, Participant
+from participant.runtime.persistence.disk import original
+from participant.runtime.persistence.disk.original import Original
+from protocol.system.folder import ORIGINAL_NAME
+from protocol.system.original import _SLACK_NS
+from tests.waiting import block_until
+
+
+def starts_as_a_copy(folder, caplog) -> bool:
+    caplog.clear()
+    Original(folder, tasks=None).begin()
+    return "is a copy" in caplog.text
+
+
+@pytest.fixture
+def shop(tmp_path, caplog, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    folder = tmp_path / "shop"
+    folder.mkdir()
+    assert not starts_as_a_copy(folder, caplog)
+    let_time_pass(folder)
+    return folder
+
+
+def let_time_pass(folder):
+    """Until the file system's clock is beyond the slack."""
+    clock, stamped = folder.parent / "clock", next(folder.rglob(ORIGINAL_NAME)).stat().st_ctime_ns
+    block_until(lambda: clock.touch() or clock.stat().st_ctime_ns > stamped + 2 * _SLACK_NS)
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        "cp -a shop backup && rm -r shop && cp -a backup shop",
+        "cp -r shop backup && rm -r shop && mv backup shop",
+        "cp -a shop backup && cp -a backup/. shop",
+        "cp -r shop backup && cp -r backup/. shop",
+        "tar cf backup.tar shop && tar xf backup.tar",
+        "cp -a shop backup && chmod -R g+r backup && rm -r shop && mv backup shop",
+    ],
+)
+def test_a_copy_says_so_once(shop, caplog, commands):
+    subprocess.run(["sh", "-c", commands], check=True)
+    assert starts_as_a_copy(shop, caplog)
+    assert "may be done again" in caplog.text
+    assert not starts_as_a_copy(shop, caplog)
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        "cp -a shop backup",
+        "mv shop other && mv other shop",
+        "chmod -R g+r shop",
+        "mkdir backup && ln shop/* backup",
+        f"rm shop/{ORIGINAL_NAME}",
+        f": > shop/{ORIGINAL_NAME}",
+    ],
+)
+def test_the_original_says_nothing(shop, caplog, commands):
+    subprocess.run(["sh", "-c", commands], check=True)
+    assert not starts_as_a_copy(shop, caplog)
+
+
+def test_a_file_system_with_a_clock_of_its_own_says_nothing(shop, caplog, monkeypatch):
+    monkeypatch.setattr(original.time, "time_ns", lambda: 10**18)
+    assert not starts_as_a_copy(shop, caplog)
+    assert not starts_as_a_copy(shop, caplog)
+
+
+class Idle(Agent, kind="idle"): ...
+
+
+async def test_a_program_says_it_and_each_epoch_renews_the_time(tmp_path, caplog):
+    mark = tmp_path / "shop" / "local" / "main" / ORIGINAL_NAME
+    async with Participant(Idle("a"), folder=tmp_path / "shop"):
+        os.utime(mark, (1, 1))
+    assert mark.stat().st_mtime > 1, "a program that copies what has changed would skip it"
+    async with Participant(Idle("a"), folder=tmp_path / "shop"):
+        assert "is a copy" not in caplog.text
+    await asyncio.to_thread(let_time_pass, tmp_path / "shop")
+    shutil.copytree(tmp_path / "shop", tmp_path / "backup")
+    async with Participant(Idle("a"), folder=tmp_path / "backup"):
+        assert "is a copy, such as a backup, and its last epoch or start was at 20" in caplog.text
