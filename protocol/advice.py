@@ -14,6 +14,7 @@ PLACED: Final = (
     *("agent", "audit", "dead-letters", "doctor", "effects", "epoch", "events", "keys list", "participants", "policy"),
     *("questions", "rules", "status", "store check", "store gc", "store usage", "task", "timers", "ui"),
     "files list",
+    "steps",
 )
 """The commands that take ``--dir`` and its like."""
 _WORD: Final = r"""(?:'[^']*'|"[^"]*"|[^`'" ])+"""

@@ -54,10 +54,6 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
         "coordinator.cli.commands.operations.doctor:doctor",
         "Check what commonly goes wrong, and say what to do.",
     ),
-    "effects": (
-        "coordinator.cli.commands.agents.steps:effects",
-        "What agents did in the world; settle what is in doubt.",
-    ),
     "epoch": (
         "coordinator.cli.commands.epochs.epoch:epoch",
         "Look at epochs; start, abort, name and verify them; go back to one.",
@@ -85,6 +81,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
         "What must hold over all agents; try a rule on old epochs.",
     ),
     "status": ("coordinator.cli.commands.operations.cluster:status", "Whether all is well, and what waits."),
+    "steps": ("coordinator.cli.commands.agents.steps:effects", "List agents' steps, and settle those in doubt."),
     "store": (
         "coordinator.cli.commands.storage.store:store",
         "The store of epochs: check it, see what fills it, copy it.",
@@ -97,10 +94,13 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
 }
 """Name -> where it is, and its line in the list."""
 
+ALIASES: Final = {"effects": "steps"}
+"""Alias -> command. An alias runs its command, but is not shown in the help or the reference."""
+
 GROUPS: Final = {
     "Begin": ("quickstart", "new", "demo"),
     "See what agents do": ("ui", "status", "doctor", "task", "agent", "files", "timers", "events"),
-    "Decide what waits for you": ("questions", "effects", "dead-letters"),
+    "Decide what waits for you": ("questions", "steps", "dead-letters"),
     "Test your code": ("check", "rules", "simulate", "bench"),
     "Keep data, and go back": ("epoch", "policy", "backup", "recover", "verify", "store", "move"),
     "Run a cluster": ("keys", "coordinator", "coordinators", "participants", "topology", "audit", "log", "mqtt"),
@@ -118,12 +118,12 @@ class LazyGroup(click.Group):
     """A group that knows its commands' names and lines, and imports one when it is named."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """All names, sorted."""
-        return sorted({*COMMANDS, *plugin_commands()})
+        """Return all accepted names, including aliases, sorted."""
+        return sorted({*COMMANDS, *ALIASES, *plugin_commands()})
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Import a command."""
-        known = COMMANDS.get(cmd_name)
+        known = COMMANDS.get(ALIASES.get(cmd_name, cmd_name))
         if known is not None:
             module, _, attribute = known[0].partition(":")
             command = getattr(importlib.import_module(module), attribute)
@@ -147,7 +147,7 @@ class LazyGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """As click does, but suggest the nearest name for a misspelt one."""
         name = args[0]
-        if name.startswith("-") or name in COMMANDS or name in plugin_commands():
+        if name.startswith("-") or name in COMMANDS or name in ALIASES or name in plugin_commands():
             return super().resolve_command(ctx, args)
         import difflib
 

@@ -1,4 +1,4 @@
-"""``cleancut effects list | settle``: steps that agents did outside of the cluster, and decisions about those in doubt."""
+"""``cleancut steps list | settle``: steps that agents did outside of the cluster, and decisions about those in doubt."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ WORD_SECONDS = SETTLE_SECONDS
 CELL = 60
 
 
-@click.group()
+@click.group(name="steps")
 def effects() -> None:
     """Steps that agents did outside of the cluster; settle those that are in doubt.
 
@@ -128,12 +128,12 @@ def settle(
     if "" in filters.values():
         raise Failure(Exit.USAGE, "a filter is empty", "use --all to settle every step")
     if bool(tokens) == (every or wanted != Filter()):
-        raise Failure(Exit.USAGE, "give either tokens, or filters or --all", "see `cleancut effects list --in-doubt`")
+        raise Failure(Exit.USAGE, "give either tokens, or filters or --all", "see `cleancut steps list --in-doubt`")
     if (result is not None) + did_not_happen + take_recorded != 1:
         raise Failure(
             Exit.USAGE,
             "say one thing: --result JSON, --did-not-happen or --take-recorded",
-            "`cleancut effects list --in-doubt` says what is known",
+            "`cleancut steps list --in-doubt` says what is known",
         )
     body: dict[str, Any] = {"did_not_happen": True} if did_not_happen else {"take_recorded": True}
     if result is not None:

@@ -1,4 +1,4 @@
-"""``cleancut effects settle`` with filters or several tokens: applies one decision to many steps, after a preview."""
+"""``cleancut steps settle`` with filters or several tokens: applies one decision to many steps, after a preview."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Filter(NamedTuple):
     left_over: bool = False
 
     def matches(self, row: dict[str, Any]) -> bool:
-        """Whether a row of ``effects list`` passes."""
+        """Whether a row of ``steps list`` passes."""
         if self.tokens and row["token"] not in self.tokens:
             return False
         patterns = (
@@ -76,7 +76,7 @@ def settle_matching(session: Session, wanted: Filter, body: dict[str, Any], *, c
     if missing := sorted(wanted.tokens - {row["token"] for row in rows}):
         # The next command often settles all remaining steps the other way, so a named one must not be skipped.
         problem = f"nothing was settled: no step waits for this decision under {listed(missing)}"
-        raise Failure(Exit.NOT_FOUND, problem, "see `cleancut effects list --in-doubt`", code="no-effect")
+        raise Failure(Exit.NOT_FOUND, problem, "see `cleancut steps list --in-doubt`", code="no-effect")
     if not session.as_json:
         _preview(rows, decision, skipped)
 

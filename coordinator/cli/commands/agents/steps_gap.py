@@ -1,4 +1,4 @@
-"""``cleancut effects close-gap``: closes a gap, and can release the steps that only the gap has blocked."""
+"""``cleancut steps close-gap``: closes a gap, and can release the steps that only the gap has blocked."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def close_gap(session: Session, *, name: str, release: bool) -> None:
     first make sure that nobody resends input from that period.
 
     Steps that are already in doubt stay so unless you give --release. Before that, settle those that did happen in the
-    lost period with `cleancut effects settle --result`. A step that was interrupted while it ran is never released.
+    lost period with `cleancut steps settle --result`. A step that was interrupted while it ran is never released.
     """
     document = _close(session, name)
     if not session.as_json:
@@ -44,7 +44,7 @@ def close_gap(session: Session, *, name: str, release: bool) -> None:
     elif release:
         say(f"released {plural(len(document['released']), 'step')}")
     else:
-        note(f"steps that it has put in doubt stay so. To run them: `cleancut effects close-gap {name} --release`")
+        note(f"steps that it has put in doubt stay so. To run them: `cleancut steps close-gap {name} --release`")
 
 
 def _close(session: Session, name: str) -> dict[str, Any]:

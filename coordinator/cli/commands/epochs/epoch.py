@@ -450,7 +450,7 @@ def _tell_waiting(session: Session) -> None:
     if stuck:
         say(
             runnable(
-                "No epoch waits for agents that wait for a decision; now these do (`cleancut effects list --in-doubt`):"
+                "No epoch waits for agents that wait for a decision; now these do (`cleancut steps list --in-doubt`):"
             )
         )
     for row in stuck:

@@ -53,7 +53,7 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
         running = "none runs"
         recovery = _recovery_line(field(document, "recovery"))
         problems = []
-        alerts = "not known; see `cleancut dead-letters list` and `cleancut effects list --in-doubt`"
+        alerts = "not known; see `cleancut dead-letters list` and `cleancut steps list --in-doubt`"
         if field(document, "recovery", "state") != "stopped":
             recovery = "does not run; it goes on when it is started"
     for each in problems:
@@ -234,7 +234,7 @@ def _waiting_line(waiting: Any) -> str | None:  # noqa: ANN401 - JSON
         named = [f"{field(each, 'agent')} ({field(each, 'cause')})" for each in items(waiting, "agents")]
         more = count - len(named[:6])
         shown = listed(named[:6]) + (f" and {more} more" if more > 0 else "")
-        parts.append(f"{plural(count, 'agent')} for a decision: {shown}; see `cleancut effects list --in-doubt`")
+        parts.append(f"{plural(count, 'agent')} for a decision: {shown}; see `cleancut steps list --in-doubt`")
     if questions:
         parts.append(f"{plural(questions, 'question')} open; see `cleancut questions list`")
     return runnable("; ".join(parts)) or None

@@ -87,7 +87,7 @@ def recover(
     Stop the program, or all coordinators, and run it once. Participants go on from their logs of turns if these are whole. Otherwise
     everybody goes back to that epoch, and handles the logged input again. Nothing is deleted, and what is left counts before a backup.
 
-    Unless it sees that no step is forgotten, it opens a gap: unknown steps are resolved or in doubt until `cleancut effects close-gap`.
+    Unless it sees that no step is forgotten, it opens a gap: unknown steps are resolved or in doubt until `cleancut steps close-gap`.
 
     \b
     The coordinators' data is lost:
@@ -348,7 +348,7 @@ def _tell(session: Session, made: Recovered, index: Index | None, brought: list[
         warnings.append(
             f"{gap.why}. So steps that are not known {fate}, also those of new orders. "
             "A step without key= is found only in the turn of the same message, so send that time's input in its old order. "
-            f"When you have checked that time: `cleancut effects close-gap {gap.name}`"
+            f"When you have checked that time: `cleancut steps close-gap {gap.name}`"
         )
     savepoints = {name: each.epoch for name, each in sorted(state.savepoints.items())}
     if session.as_json:

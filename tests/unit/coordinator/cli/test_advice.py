@@ -12,7 +12,7 @@ from protocol.advice import PLACED, with_place
 @pytest.mark.parametrize(
     "wanted",
     [
-        "see `cleancut status@`, or `cleancut effects list --in-doubt@`",
+        "see `cleancut status@`, or `cleancut steps list --in-doubt@`",
         "it's `cleancut agent resume 'a/o'\"'\"'n `x` -- y'@`, isn't it",
         "`cleancut task show@ -- '-a b'`",
         "`cleancut status --dir other` `cleancut epoch --help` `cleancut new my-team` `cleancut agents`",
@@ -36,4 +36,4 @@ def test_these_commands_take_the_place(words):
 def test_the_help_begins_with_quickstart_and_has_each_command_once(cli):
     names = re.findall(r"^  ([a-z][a-z-]+)  ", cli("--help").out, re.MULTILINE)
     assert names[0] == "quickstart"
-    assert sorted(names) == root.list_commands(click.Context(root))
+    assert sorted([*names, "effects"]) == root.list_commands(click.Context(root))

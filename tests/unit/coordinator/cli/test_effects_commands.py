@@ -291,3 +291,10 @@ def test_a_local_folder_is_read_without_any_coordinator(cli: Cli, tmp_path: Path
     ended = cli("agent", "history", "buyer/a", "--local", tmp_path, "--json")
     assert ended.code == 4
     assert json.loads(ended.out)["error"]["exit"] == 4
+
+
+@pytest.mark.parametrize("name", ["steps", "effects"])
+def test_steps_and_its_alias_list_the_same_rows(api, ask, name):
+    page = {"effects": [EFFECT, DONE], "more": False, "unanswered": []}
+    api.on("GET", "/v1/effects", page)
+    assert ask(name, "list", "--json").document == page
