@@ -38,7 +38,7 @@ TRANSPORTS = ("websocket", "memory", "mqtt://host:port", "mqtts://host:port")
 
 
 def check_interpreter(*, assertions: bool = __debug__) -> None:
-    """Refuse an interpreter in which the guards would not hold.
+    """Refuse to run with assertions disabled, because safety checks rely on them.
 
     Raises:
         ConfigError: ``python -O``.
@@ -49,7 +49,7 @@ def check_interpreter(*, assertions: bool = __debug__) -> None:
 
 @dataclass(frozen=True, kw_only=True)
 class ParticipantConfig:
-    """What a participant is told; checked as a whole when it is made.
+    """A participant's settings, validated together on construction.
 
     Raises:
         ConfigError: Names the setting and what to do.
@@ -62,12 +62,12 @@ class ParticipantConfig:
     database: str = field(default="", repr=False)
     """``postgresql://user:password@host:port/database``, in place of `folder`: all processes with this URL are one
     cluster, and need nothing else. Without it: the variable ``CLEANCUT_DATABASE``, which also replaces a `folder`
-    without data. "" ignores the variable. It needs the extra ``cleancut[postgres]``."""
+    without data. "" ignores the variable. Requires ``pip install 'psycopg[binary]'``."""
     coordinators: Sequence[str] = ()
-    """``host:port`` or ``https://host:port`` of each coordinator's API. One that answers is enough to find the others."""
+    """``host:port`` or ``https://host:port`` of each coordinator's API. One reachable address is enough."""
     transport: str = field(default="websocket", repr=False)
-    """How participants reach each other: ``websocket`` (directly), ``mqtt[s]://[user:password@]host:port`` (through a broker) or
-    ``memory`` (all in one process)."""
+    """How participants reach each other: ``websocket`` (directly), ``mqtt[s]://[user:password@]host:port`` (through a
+    broker) or ``memory`` (all in one process)."""
     mqtt_ca_file: str | None = None
     """Authority that has signed the certificate of an ``mqtts://`` broker. Without it: what this machine trusts."""
     mqtt_cert_file: str | None = None
@@ -75,44 +75,45 @@ class ParticipantConfig:
     mqtt_key_file: str | None = None
     """Its private key."""
     store: str | ObjectStore = field(default="", repr=False)
-    """Where epochs are kept: ``file:/path``, ``/path``, a URL such as ``s3://bucket/prefix``, ``memory:name``, or an object. Required; all participants and coordinators share one."""
+    """Where epochs are kept: ``file:/path``, ``/path``, a URL such as ``s3://bucket/prefix``, ``memory:name``, or an
+    object. Required; all participants and coordinators share one."""
     local: str | None = None
-    """Folder on this machine's own disk for what a participant must remember over restarts: its logs of input, steps and turns. Several
-    participants may share it. Without one, outside input is lost when the work that it caused is rolled back."""
+    """Folder on the local disk for the logs of input, steps and turns, which must survive restarts. Several
+    participants may share it. Without one, external input is lost when the work that it caused is rolled back."""
     log: str = field(default="", repr=False)
-    """``postgresql://user:password@host:port/database``: keep the log of input, steps and turns there, and not in `local`. A process
-    with the same id then goes on from it on any host. It needs the extra ``cleancut[postgres]``."""
+    """``postgresql://user:password@host:port/database``: keep the log of input, steps and turns there, and not in
+    `local`. A process with the same id can then resume on any host. Requires ``pip install 'psycopg[binary]'``."""
     durability: str = "epoch"
-    """What a crash costs. ``epoch``: everybody goes back to the newest epoch. ``turn``: this participant continues from the log of its
-    turns, for which it needs `local` or `log`, and the others notice nothing. Without it: the cluster's, which the participant asks
-    the coordinators for when it starts."""
+    """How a crash is recovered. ``epoch``: the whole cluster rolls back to the newest epoch. ``turn``: only this
+    participant recovers, from its turn log, which requires `local` or `log`. Defaults to the cluster's mode, which is
+    fetched from the coordinators at startup."""
     effects: str | EffectBackend = field(default="", repr=False)
-    """Where steps and questions are recorded: ``redis://[user:password@]host:port`` (``rediss://``), or without it a log in `local`.
-    With `log` they are in its database instead. That and Redis are for agents that go to other participants: with a log in `local`, a
-    participant does not know what an agent has done elsewhere, so such steps are resolved again or in doubt."""
+    """Where steps and questions are recorded: ``redis://[user:password@]host:port`` (``rediss://``), or by default a
+    log in `local`. With `log`, the default is that database. Use a database or Redis if agents move between
+    participants: a local log lacks the steps done elsewhere, so those are resolved again or reported in doubt."""
     settled_ledgers: Sequence[str] = ()
-    """Effect ledgers of lost disks and former hosts that need not be asked for any more, by the names that steps in doubt give as their
-    reason. Name one when somebody has seen to what was done there. Until then steps of these agents are resolved again or in doubt."""
+    """Effect ledgers of lost disks and former hosts to disregard, named as in the reason of a step in doubt. List one
+    after reconciling its steps. Until then, the affected agents' steps are resolved again or reported in doubt."""
     ca_file: str | None = None
-    """Authority that has signed the coordinators' ``https://`` certificates: ``tls/ca.pem`` of ``cleancut keys init``. Without it: what
-    this machine trusts."""
+    """CA certificate for the coordinators' ``https://`` addresses: ``tls/ca.pem`` from ``cleancut keys init``.
+    Defaults to the system trust store."""
     secret_file: str | None = None
     """File with the cluster's secret. Either this or `secret`."""
     secret: bytes | None = field(default=None, repr=False)
     """The secret itself."""
     listen: str = ""
-    """``host:port`` where other participants connect, with the transport ``websocket``. Without it: a free port at the address
-    from which this machine reaches the coordinators. That is loopback if they are on loopback. Port 0 takes a free one."""
+    """``host:port`` where other participants connect, with the transport ``websocket``. Defaults to a free port on the
+    interface that reaches the coordinators. That is loopback if they are on loopback. Port 0 picks a free port."""
     advertise: str = ""
-    """``host:port`` under which others reach `listen`, if it is another one. In place of ``0.0.0.0``, others are told the address from
-    which this machine reaches the coordinators."""
+    """``host:port`` at which others reach `listen`, if that differs. ``0.0.0.0`` is replaced by the address from which
+    this machine reaches the coordinators."""
     targets: Sequence[str] | None = None
     """Participants that agents here send to. Without it: all. Fewer channels make epochs of large clusters cheaper."""
     expire_keys: bool = False
-    """Forget the key of a step when its last use is older than the oldest kept epoch. If the key comes again, the step is done again.
-    Without this, keys stay on the disk for good."""
+    """Forget the key of a step when its last use is older than the oldest kept epoch. If the key is used again, the
+    step runs again. By default, keys are kept forever."""
     allow_cloudpickle: bool = False
-    """Let agents keep state that only cloudpickle can save. It is loaded only out of epochs with a valid signature."""
+    """Let agents keep state that only cloudpickle can save. It is loaded only from epochs with a valid signature."""
     max_concurrent_epochs: int = CONCURRENT_EPOCHS_MAX
     """Epochs that may be open here at the same time. The cluster's policy has a limit of its own."""
     recording_bytes_max: int = RECORDING_BYTES_MAX
@@ -122,28 +123,31 @@ class ParticipantConfig:
     input_log_bytes_max: int = INPUT_LOG_BYTES_MAX
     """Bytes of outside input that are kept in `local`. Beyond it more is refused."""
     idle_after: float | None = IDLE_AFTER_SECONDS
-    """Agents on demand leave memory after so long without a turn: seconds, or a duration such as ``10m``. None or ``never``: they stay."""
+    """Idle time after which on-demand agents are evicted from memory: seconds, or a duration such as ``10m``. None or
+    ``never`` disables eviction."""
     own_checkpoints: int = OWN_CHECKPOINT_BYTES
-    """With durability ``turn``: ask for an epoch when the log of turns has grown by so many bytes, such as ``8MiB``. A restart
-    replays only the turns after the newest epoch. False or ``off``: after 256 MiB, which is also the most."""
+    """With durability ``turn``: request an epoch when the turn log has grown by this size, such as ``8MiB``. A restart
+    replays only the turns after the newest epoch. False or ``off`` means 256 MiB, which is also the maximum."""
     allow_lost_input: bool = False
-    """Let a restore from an old epoch go on although acknowledged input of after it is not kept any more. Otherwise such a restore is
-    refused, and says what is missing."""
+    """Allow restoring an old epoch even if input acknowledged after it is no longer retained. Otherwise such a restore
+    is refused with a description of what is missing."""
 
     def __post_init__(self) -> None:
-        for each in fields(self):
-            object.__setattr__(self, each.name, _read(each.name, getattr(self, each.name), each.default))
+        for setting in fields(self):
+            object.__setattr__(self, setting.name, _read(setting.name, getattr(self, setting.name), setting.default))
         cluster_name(self.cluster)
         participant_id(self.id)
         for name in ("coordinators", "targets"):
             text = getattr(self, name)
             if isinstance(text, str):
-                raise ConfigError(name, f"{text!a} is one text where a list is wanted: [{text!a}]")
+                raise ConfigError(name, f"expected a list, got the string {text!a}; use [{text!a}]")
         check_targets(self.id, self.targets)
         for target in self.targets or ():
             participant_id(target)
         if self.transport not in {"websocket", "memory"} and not self.transport.startswith(("mqtt://", "mqtts://")):
-            raise ConfigError("transport", f"{_without_password(self.transport)!a} is none of {', '.join(TRANSPORTS)}")
+            raise ConfigError(
+                "transport", f"{_without_password(self.transport)!a} is not one of {', '.join(TRANSPORTS)}"
+            )
         for name in ("mqtt_ca_file", "mqtt_cert_file", "mqtt_key_file"):
             if getattr(self, name) is not None and not self.transport.startswith("mqtts://"):
                 raise ConfigError(name, "is for a transport of mqtts://host:port only")
@@ -156,17 +160,16 @@ class ParticipantConfig:
         if not self.store and not self.database:
             raise ConfigError("store", "missing: file:/path, the same for all parts of the cluster")
         if isinstance(self.effects, str) and self.effects and not self.effects.startswith(("redis://", "rediss://")):
-            raise ConfigError("effects", f"{_without_password(self.effects)!a} is no redis://host:port")
+            raise ConfigError("effects", f"{_without_password(self.effects)!a} is not a redis://host:port URL")
         if not isinstance(self.settled_ledgers, tuple | list):
-            raise ConfigError("settled_ledgers", f"{self.settled_ledgers!a} is no tuple of names")
+            raise ConfigError("settled_ledgers", f"{self.settled_ledgers!a} is not a tuple of names")
         if self.durability not in ("epoch", "turn"):
-            raise ConfigError("durability", f"{self.durability!a} is none of epoch, turn")
+            raise ConfigError("durability", f"{self.durability!a} is not one of epoch, turn")
         if self.log and not names_postgres(str(self.log)):
-            raise ConfigError("log", "is no postgresql://user:password@host:port/database")  # it may be a password
+            # Do not quote the value, which may contain a password.
+            raise ConfigError("log", "must have the form postgresql://user:password@host:port/database")
         if self.durability == "turn" and self.local is None and not self.log:
-            raise ConfigError(
-                "local", "missing: durability 'turn' keeps the log of turns there, on this machine's own disk"
-            )
+            raise ConfigError("local", "missing: durability 'turn' needs a folder on the local disk for its turn log")
         for name in ("max_concurrent_epochs", "recording_bytes_max", "in_flight_bytes_max", "input_log_bytes_max"):
             if getattr(self, name) < 1:
                 raise ConfigError(name, f"{getattr(self, name)} is not positive")
@@ -192,7 +195,7 @@ class ParticipantConfig:
 
 
 def _read(name: str, value: object, default: object) -> object:
-    """A setting in its one spelling. Programs often hand on what their environment says."""
+    """Normalize a setting. Programs often pass strings straight from environment variables."""
     if name == "idle_after":
         return read_idle_after(value)
     if name == "own_checkpoints":
@@ -202,8 +205,8 @@ def _read(name: str, value: object, default: object) -> object:
     if isinstance(default, int):
         return read_setting(name, value, type(default))
     if name == "coordinators" and isinstance(value, list | tuple):
-        places = [read_api_address(name, each) for each in value]
-        return type(value)(("https://" if tls else "") + address_text(host, port) for host, port, tls in places)
+        addresses = [read_api_address(name, address) for address in value]
+        return type(value)(("https://" if tls else "") + address_text(host, port) for host, port, tls in addresses)
     if not value or not isinstance(value, str | os.PathLike):
         return value
     if name.endswith(("ca_file", "cert_file", "key_file")):

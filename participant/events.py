@@ -24,7 +24,7 @@ class Member(Plain, frozen=True, kw_only=True):
 
 
 class Lost(Plain, frozen=True, kw_only=True):
-    """The connection to the coordinators is lost. Agents go on, and the participant reconnects by itself."""
+    """The connection to the coordinators was lost. Agents keep running, and the participant reconnects."""
 
     reason: str
 
@@ -62,14 +62,14 @@ class Restored(Plain, frozen=True, kw_only=True):
 
 
 class SinkFailing(Plain, frozen=True, kw_only=True):
-    """A sink takes nothing at the moment. Its outputs wait, and are tried again without a limit."""
+    """A sink is not accepting outputs. They are queued and retried indefinitely."""
 
     sink: str
     reason: str
 
 
 class OutputRefused(Plain, frozen=True, kw_only=True):
-    """A sink has refused this output for good. The output was put aside."""
+    """A sink permanently rejected this output. It is not retried."""
 
     output: Output
     reason: str
@@ -82,7 +82,7 @@ class OutputDiverged(Plain, frozen=True, kw_only=True):
 
 
 class StepInDoubt(Plain, frozen=True, kw_only=True):
-    """A step was begun, and nobody here can tell whether it happened. Its turn is parked until the step is settled."""
+    """A step was started, and it is unknown whether it took effect. Its turn is parked until the step is settled."""
 
     agent: str
     step: str
@@ -92,7 +92,7 @@ class StepInDoubt(Plain, frozen=True, kw_only=True):
 
 
 class TurnDiverged(Plain, frozen=True, kw_only=True):
-    """A turn ran again, and a step that was done now has other arguments. The turn is parked until the step is settled."""
+    """A replayed turn called a completed step with different arguments. It is parked until the step is settled."""
 
     agent: str
     step: str
@@ -113,7 +113,7 @@ class QuestionAsked(Plain, frozen=True, kw_only=True):
 
 
 class Resumed(Plain, frozen=True, kw_only=True):
-    """With durability ``turn``: this participant has restarted and continues from its log. The others notice nothing."""
+    """With durability ``turn``: this participant restarted and resumed from its log, without a rollback."""
 
     session: int
     turns: int
@@ -121,7 +121,7 @@ class Resumed(Plain, frozen=True, kw_only=True):
 
 
 class ReleasedBeyond(Plain, frozen=True, kw_only=True):
-    """With durability ``turn``, after a rollback: what left the cluster after this epoch. It is not undone."""
+    """With durability ``turn``, after a rollback: the outputs and steps after this epoch, which are not undone."""
 
     epoch: int
     outputs: tuple[Outside, ...]
@@ -131,14 +131,14 @@ class ReleasedBeyond(Plain, frozen=True, kw_only=True):
 
 
 class DeadLettersRetried(Plain, frozen=True, kw_only=True):
-    """Somebody has given these dead letters to their agent again."""
+    """These dead letters were redelivered to their agent."""
 
     agent: str
     ids: tuple[str, ...]
 
 
 class DeadLettersDropped(Plain, frozen=True, kw_only=True):
-    """Somebody has deleted these dead letters."""
+    """These dead letters were deleted."""
 
     agent: str
     ids: tuple[str, ...]

@@ -1,4 +1,4 @@
-"""Names a user's module that hides one of Cleancut's packages. It imports none of them."""
+"""Detects a user module that shadows one of Cleancut's top-level packages, without importing either."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ def demand_package(name: str, module: str) -> None:
     Raises:
         ImportError: Something else has that name.
     """
-    found = find_spec(name)
-    if found is None or found.origin is None or not os.path.isfile(found.origin):
+    spec = find_spec(name)
+    if spec is None or spec.origin is None or not os.path.isfile(spec.origin):
         return
-    suffix = os.path.splitext(found.origin)[1]
-    if not any(os.path.isfile(os.path.join(each, module + suffix)) for each in found.submodule_search_locations or ()):
+    suffix = os.path.splitext(spec.origin)[1]
+    if not any(os.path.isfile(os.path.join(path, module + suffix)) for path in spec.submodule_search_locations or ()):
         raise ImportError(
-            f"{found.origin} hides Cleancut's package {name!r}: rename it, or move it into a package of yours",
+            f"{spec.origin} hides Cleancut's package {name!r}: rename it, or move it into a package of yours",
             name=name,
-            path=found.origin,
+            path=spec.origin,
         )
 
 

@@ -27,15 +27,15 @@ class TurnInfo(Plain, frozen=True, kw_only=True):
     attempt: int
     """From 1. It is higher when the handler has raised before."""
     headers: Mapping[str, str] = msgspec.field(default_factory=dict)
-    """The message's."""
+    """The message's headers."""
     origin: str = ""
     """See `Context.origin`."""
     incarnation: int = 0
-    """Of the cluster. Each rollback begins the next one, in which messages may be handled again."""
+    """The cluster's generation. Each rollback starts a new one, in which messages may be handled again."""
     again: bool = False
-    """An earlier run of this turn has failed, or has left something in its journal. `WaitInfo.again` may show it later."""
+    """An earlier run of this turn failed or recorded progress. Some reruns show only later, in `WaitInfo.again`."""
     internal: bool = False
-    """No code of the program runs: it is the ``on_start`` of a class that has none, or a schedule sets its next timer."""
+    """No application code runs: this is a default ``on_start``, or a schedule setting its next timer."""
 
 
 class WaitInfo(Plain, frozen=True, kw_only=True):
@@ -47,9 +47,9 @@ class WaitInfo(Plain, frozen=True, kw_only=True):
     name: str
     """The step's name, or the type of the call's message."""
     target: str
-    """The agent that is called; "": it is no call."""
+    """The called agent, or "" for a step or question."""
     again: bool
-    """An earlier run of the turn has come here. So there may be a recorded end, and then nothing is done again."""
+    """An earlier run of the turn reached this point. If it recorded an outcome, the work is not repeated."""
 
 
 class StepInfo(Plain, frozen=True, kw_only=True):
@@ -60,9 +60,9 @@ class StepInfo(Plain, frozen=True, kw_only=True):
     name: str
     """The step's name."""
     token: str
-    """The same for all attempts of this step, in all processes."""
+    """The step id, which is the same for all attempts in all processes."""
     message_id: bytes
-    """Of the message whose turn makes the step."""
+    """The id of the message whose turn runs the step."""
     arguments: tuple[Any, ...]
     """The very objects that the step's function gets, so do not change them."""
     keywords: Mapping[str, Any]
@@ -108,7 +108,7 @@ class Hook(Protocol):
     other turn.
 
     A hook only watches. It sees the error of the code inside, and cannot suppress or replace it. If the hook itself
-    raises, the turn or step goes on without it: the error is logged, and counted as ``hook_errors`` in
+    raises, the turn or step continues without it: the error is logged, and counted as ``hook_errors`` in
     `Participant.statistics`.
     """
 
@@ -124,19 +124,19 @@ class Hook(Protocol):
     def step(self, step: StepInfo, /) -> AbstractContextManager[object]:
         """A context manager around one attempt of a step, or one call of its resolver, including its time limit.
 
-        A step whose recorded result is returned calls nothing, so only `wait` sees it. A step goes on when its turn has
-        failed, so this may end after the turn's own context manager.
+        A replayed step calls nothing, so only `wait` sees it. A step keeps running when its turn fails, so this may
+        end after the turn's own context manager.
         """
         del step
         return nullcontext()
 
     def wait(self, wait: WaitInfo, /) -> AbstractContextManager[object]:
-        """A context manager around a step with all its attempts, a call or a question, also if its end is recorded."""
+        """A context manager around a step with all its attempts, a call or a question, even when it is replayed."""
         del wait
         return nullcontext()
 
     def in_thread(self, thread: ThreadInfo, /) -> AbstractContextManager[object]:
-        """A context manager around blocking code, in the thread that runs it: for what a library keeps for each thread.
+        """A context manager around blocking code, entered in its thread. Use it for thread-local state.
 
         It may block, and several threads may be in it at once. It ends when the code does, also after a time limit.
         """

@@ -1,1 +1,1 @@
-"""`Client` and `BlockingClient`: they talk to agents from any process. A client hosts nothing and is no member."""
+"""`Client` and `BlockingClient` call agents from any process, without hosting agents or joining the cluster."""

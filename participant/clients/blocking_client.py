@@ -1,9 +1,8 @@
-"""`BlockingClient`: a `Client` for threads. Its event loop runs in a thread of its own, one for each process.
+"""`BlockingClient`: a synchronous `Client`, whose event loop runs in one background thread per process.
 
-That is a thread of the operating system, also where gevent has made each `threading.Thread` a greenlet.
-
-An event loop needs one. In a greenlet it counts as running in all other greenlets, too. Django then takes each view for
-async code, and refuses its queries. gevent is never imported here.
+That is always an OS thread, even if gevent has patched `threading.Thread`. An event loop that runs in a greenlet
+appears to be running in all other greenlets too, so Django would treat every view as async code and reject its
+queries. This module never imports gevent.
 """
 
 from __future__ import annotations
@@ -52,7 +51,8 @@ class _LoopThread:
         try:
             # Under gevent, a loop's sockets belong to the thread that has made them.
             self._loop = asyncio.new_event_loop()
-            self._stop, self._ident = self._loop.create_future(), unpatched("get_ident")()
+            self._stop = self._loop.create_future()
+            self._ident = unpatched("get_ident")()
         except Exception as error:  # noqa: BLE001 - it is raised in the caller's thread
             self._failure = error
             return
@@ -121,10 +121,12 @@ class BlockingStream:
         return self._stream.reply
 
     def __iter__(self) -> Generator[Any, None, None]:
-        thread, stream, items = self._thread(), self._stream, self._stream.__aiter__()
+        thread = self._thread()
+        stream = self._stream
+        items = self._stream.__aiter__()
 
         async def fetch(into: list[tuple[Any, str]]) -> Exception | None:
-            """A change of threads costs more than an item, so all that have come are taken at once."""
+            """Fetch all buffered items at once, because a thread switch costs more than an item."""
             try:
                 while not into or stream._at_hand:  # noqa: SLF001 - this is the same stream for threads
                     into.append((await anext(items), stream.last_id))
@@ -132,7 +134,7 @@ class BlockingStream:
                 return error
             return None
 
-        # If the loop is left early, the event loop closes `items` once nobody has it.
+        # If the caller stops early, the event loop closes `items` when it is garbage-collected.
         end = None
         while end is None:
             fetched: list[tuple[Any, str]] = []
@@ -168,16 +170,16 @@ class BlockingClient:
             folder=folder, database=database, coordinators=coordinators, token=token, ca_file=ca_file, direct=direct
         )
         self._threads: dict[int, _LoopThread] = {}
-        """By process."""
+        """Keyed by process id, because threads do not survive a fork."""
         weakref.finalize(self, _close, self._threads)
 
     def _thread(self) -> _LoopThread:
         # No lock here, since a fork could copy it while it is held.
-        if (found := self._threads.get(os.getpid())) is None:
-            made = _LoopThread()
-            if (found := self._threads.setdefault(os.getpid(), made)) is not made:
-                made.close()
-        return found
+        if (thread := self._threads.get(os.getpid())) is None:
+            created = _LoopThread()
+            if (thread := self._threads.setdefault(os.getpid(), created)) is not created:
+                created.close()
+        return thread
 
     def __enter__(self) -> Self:
         """Nothing is opened yet."""
@@ -188,7 +190,7 @@ class BlockingClient:
         self.close()
 
     def close(self) -> None:
-        """Close the connections. Calls that wait raise `Refused`, and their turns go on. A later use opens new ones."""
+        """Close the connections until the next use. Pending calls raise `Refused`, but their turns continue."""
         _close(self._threads)
 
     def ingest(
@@ -374,12 +376,12 @@ def _has_gevent() -> bool:
 
 
 def unpatched(name: str) -> Any:  # noqa: ANN401 - one of several functions
-    """A function of the module ``_thread``, as Python has it."""
+    """Return a function of ``_thread``, bypassing gevent's monkey patches."""
     return sys.modules["gevent.monkey"].get_original("_thread", name) if _has_gevent() else getattr(_thread, name)
 
 
 def start_thread(work: Callable[[], None], name: str) -> Callable[[float], object]:
-    """Run a function in a new daemon thread. Returns a function that waits at most so many seconds for its end."""
+    """Run `work` in a new daemon OS thread. Returns its join function, which takes a timeout in seconds."""
     if not _has_gevent():
         thread = threading.Thread(target=work, name=name, daemon=True)
         thread.start()
@@ -400,14 +402,15 @@ def start_thread(work: Callable[[], None], name: str) -> Callable[[float], objec
 
 
 class Wakeup:
-    """Whoever makes this waits until another thread calls `set`. Under gevent, other greenlets run meanwhile."""
+    """An event that its creator waits for and another thread sets. Under gevent, other greenlets keep running."""
 
     def __init__(self) -> None:
         self._event = threading.Event()
         self._hub = None
         if _has_gevent():
             gevent = sys.modules["gevent"]
-            self._event, self._hub = gevent.event.Event(), gevent.get_hub()
+            self._event = gevent.event.Event()
+            self._hub = gevent.get_hub()
 
     def set(self) -> None:
         """End the wait."""
@@ -418,6 +421,6 @@ class Wakeup:
 
     def wait(self) -> None:
         """Return once `set` was called."""
-        # gevent takes a wait without a timer for a deadlock, if no other greenlet waits for anything.
+        # gevent reports a wait without a timeout as a deadlock if no other greenlet is waiting for anything.
         while not self._event.wait(_LOOK_SECONDS):
             pass

@@ -54,11 +54,11 @@ T = TypeVar("T")
 _SOCKET: Final = "coordinator.runtime.embedded.api_socket"
 """Loaded by name when it is needed, because the two packages do not import each other."""
 _TURN_SECONDS: Final = 5.0
-"""A question is in the effect ledger before its turn waits for it, above all after a restart. The turn gets so long."""
+"""How long to wait for a turn to reach a question that is already in the effect ledger, e.g. after a restart."""
 _FIRST_WAIT_SECONDS: Final = 1.0
-"""The request that brings a call waits so long for its reply. Then the client knows that it is taken, and can ask what holds it up."""
+"""How long a call's first request waits for the reply. It is short, so the client soon knows the call was accepted."""
 _GRACE_SECONDS: Final = 1.0
-"""An attempt that is under way when the time is up gets so long."""
+"""Extra time for an attempt that is in progress when the timeout expires."""
 
 
 class Client(GoingBack):
@@ -69,18 +69,18 @@ class Client(GoingBack):
         async with Client(folder="./chat") as team:
             reply = await team.call("chat/ann", Say("hello"))
 
-    A client has no id, disk or agents, and its end means nothing to anybody. It connects when it is used, so it may be
-    made before the program starts, and before a fork. Any event loop may use it. Within their time limits its methods wait
-    for a program that starts or restarts, for an election, and for room.
+    A client has no id, storage or agents, and closing it does not affect the cluster. It connects on first use, so it
+    can be created before the program starts and before a fork. Any event loop may use it. Up to their timeouts, its
+    methods wait out restarts, leader elections and backpressure.
 
     Args:
         folder: The folder of a program that runs alone, or of ``cleancut keys init``. It has all other settings.
-        database: The workers' URL of PostgreSQL, which has all other settings. Without `coordinators` the default is the
-            variable ``CLEANCUT_DATABASE``, which also replaces a `folder` without data. "" ignores the variable.
+        database: The workers' PostgreSQL URL; all other settings are read from there. Without `coordinators`, it
+            defaults to ``CLEANCUT_DATABASE``, which also overrides a `folder` without data. "" ignores the variable.
         coordinators: ``host:port`` or ``https://host:port`` of each coordinator's API, or the `api` of a program.
         token: From ``cleancut keys token operator``. A participant's token is enough for all but questions.
         ca_file: Authority that has signed the coordinators' ``https://`` certificates.
-        direct: Go straight to each agent's host where that is reached. False: always go through the coordinators.
+        direct: Connect directly to each agent's host if it is reachable. If False, always use the coordinators.
 
     Raises:
         ConfigError: A setting is wrong or missing.
@@ -117,24 +117,26 @@ class Client(GoingBack):
 
     async def _find(self) -> Entrance:
         if self._database is not None:
-            found = await self._database.find()
-            return Entrance(self._urls or found.urls, self._token or found.token, self._tls or found.tls, workers=True)
+            endpoints = await self._database.find()
+            return Entrance(
+                self._urls or endpoints.urls, self._token or endpoints.token, self._tls or endpoints.tls, workers=True
+            )
         folder = self._folder
         if folder is None:
             return Entrance(self._urls, self._token, self._tls)
-        described = folder.read()
-        if not described:
-            raise Refused(NOT_REACHED, f"no program has begun in {folder.path} yet")
-        if "grown_into" in described:
-            raise ConfigError("folder", f"{folder.path} has grown into a cluster: name {described['grown_into']}")
-        secret_file = described.get("secret_file", folder.path / SECRET_NAME)
+        settings = folder.read()
+        if not settings:
+            raise Refused(NOT_REACHED, f"no program has started in {folder.path} yet")
+        if "grown_into" in settings:
+            raise ConfigError("folder", f"{folder.path} has grown into a cluster: name {settings['grown_into']}")
+        secret_file = settings.get("secret_file", folder.path / SECRET_NAME)
         token = self._token or ClusterKeys.from_secret(read_secret(secret_file)).strongest_token()
-        if described.get("embedded") and not self._urls:
+        if settings.get("embedded") and not self._urls:
             connect = partial(import_quickly(_SOCKET).connect, folder.path)
             return Entrance(("http://localhost",), token, connect=connect, name=f"the program of {folder.path}")
-        if self._tls is None and described.get("ca"):
-            self._tls = trust("folder", described["ca"])
-        if not (urls := self._urls or _urls(described.get("coordinators") or ())):
+        if self._tls is None and settings.get("ca"):
+            self._tls = trust("folder", settings["ca"])
+        if not (urls := self._urls or _urls(settings.get("coordinators") or ())):
             raise ConfigError("coordinators", f"missing, and {folder.path} names none")
         return Entrance(urls, token, self._tls)
 
@@ -147,7 +149,7 @@ class Client(GoingBack):
         await self.close()
 
     async def close(self) -> None:
-        """Close the connections of this event loop. The end of ``asyncio.run`` does so, too. A later use opens new ones."""
+        """Close this event loop's connections until the next use. They also close when ``asyncio.run`` returns."""
         await self._link.close()
 
     async def ingest(
@@ -164,19 +166,20 @@ class Client(GoingBack):
     ) -> Taken:
         """Give a message to an agent, as `Participant.ingest` does. It is durable when this returns.
 
-        Without a `token` the client makes one, so that the input is taken once however often it must be sent.
+        `token` is the idempotency key. If it is omitted, the client generates one, so that its own retries are safe.
         With `call`, the agent keeps its reply and its stream: `call` or `stream` with the same token gets them later.
 
         Raises:
-            Refused: As there. When the time is up: ``not-reached``, or ``unknown-outcome`` if it may have been taken.
-            Overloaded: There was no room within the time.
+            Refused: As for `Participant.ingest`. On timeout the code is ``not-reached``, or ``unknown-outcome`` if the
+                input may have been accepted.
+            Overloaded: No capacity became available before the timeout.
         """
         async with self._within(timeout, "ingest"):
             taken = await self._post(
                 agent, message, token, when_busy, input_headers(headers, labels), seconds=timeout, call=call
             )
         if not isinstance(taken, Taken):
-            raise Refused("bad-message", f"{agent} only reads for {type_name(message)}, and keeps no reply: use call")
+            raise Refused("bad-message", f"{agent} handles {type_name(message)} as a read and keeps no reply: use call")
         return taken
 
     async def _post(
@@ -192,7 +195,8 @@ class Client(GoingBack):
         wait: float = 0,
     ) -> Taken | Outcome | Awaited:
         check_when_busy(when_busy)
-        remote, encoded = Remote(self._link, agent_id(agent)), self._registry.encode(message)
+        remote = Remote(self._link, agent_id(agent))
+        encoded = self._registry.encode(message)
         post = partial(
             remote.post,
             encoded,
@@ -206,12 +210,12 @@ class Client(GoingBack):
         if token:
             return await post(token=check_token(token))
         try:
-            found = await post(token=f"client-{secrets.token_hex(16)}")
+            result = await post(token=f"client-{secrets.token_hex(16)}")
         except Refused as error:
             if error.code != "no-input-log":
                 raise
             return await post()
-        return found._replace(duplicate=False) if isinstance(found, Taken) else found
+        return result._replace(duplicate=False) if isinstance(result, Taken) else result
 
     @overload
     async def call(
@@ -264,7 +268,7 @@ class Client(GoingBack):
         when_busy: WhenBusy,
         headers: Headers,
         feed: Feed | None = None,
-        told: Callable[[bytes], None] = lambda _: None,
+        on_accepted: Callable[[bytes], None] = lambda _: None,
     ) -> Any:  # noqa: ANN401 - the handler's own type
         if seconds is not None:
             nanoseconds(seconds, "call")
@@ -276,17 +280,18 @@ class Client(GoingBack):
         try:
             async with asyncio.timeout(seconds) as limit:
                 wait = 0 if feed is not None else min(_FIRST_WAIT_SECONDS, (seconds or math.inf) / 2)
-                found = await self._post(agent, message, token, when_busy, headers, seconds=None, call=True, wait=wait)
-                if isinstance(found, Outcome):
-                    outcome = found
+                result = await self._post(agent, message, token, when_busy, headers, seconds=None, call=True, wait=wait)
+                if isinstance(result, Outcome):
+                    outcome = result
                 else:
-                    told(request := found.id)
+                    request = result.id
+                    on_accepted(request)
                     remote.diagnose_before(limit.when(), request, token)
                 while outcome.state == PENDING:
                     outcome = await (remote.reply(request, token) if feed is None else feed.reply())
         except TimeoutError:
             why = remote.last_error if request else self._link.trouble
-            why = why or outcome.reason or "`cleancut status` says what holds it up"
+            why = why or outcome.reason or "run `cleancut status` to see what is blocking it"
             again = "Call again with the same token" if token else "With token=... you could ask for the reply again"
             raise CallTimeout(f"{agent} has not answered within {seconds:g} s: {why}. {again}") from None
         finally:
@@ -319,25 +324,26 @@ class Client(GoingBack):
     async def cancel(self, agent: str, token: str | None = None, *, timeout: float | None = 30) -> bool:
         """Cancel an agent's current turn, or the input with this token, as `Participant.cancel` does."""
         if token is not None:
-            check_token(token)  # an empty one must not hit whatever runs
+            check_token(token)  # An empty key must not cancel the current turn.
         async with self._within(timeout, "cancel"):
             return await Remote(self._link, agent_id(agent)).cancel(token, timeout)
 
     async def questions(
         self, agent: str = "", *, partial: bool = False, timeout: float | None = 30
     ) -> tuple[Question, ...]:
-        """The open questions of the whole cluster, oldest first. Each has its text as JSON data, and its `input_token`.
+        """List the cluster's open questions, oldest first, each with its text as JSON data and its `input_token`.
 
         Args:
             agent: Only this agent's.
-            partial: Do not wait for participants that are away or start, and leave their questions out.
+            partial: Omit the questions of unavailable or starting participants instead of waiting for them.
             timeout: Seconds; None: no limit.
 
         Raises:
             Refused: ``not-reached``: a participant that may have questions has not answered in time.
         """
         rows: list[dict[str, Any]] = []
-        query, began = {"agent": agent and agent_id(agent), "limit": str(CONSULT_ROWS_MAX)}, time.monotonic()
+        query = {"agent": agent and agent_id(agent), "limit": str(CONSULT_ROWS_MAX)}
+        began = time.monotonic()
         async with self._within(timeout, "questions"):
             while True:
                 left = None if timeout is None else timeout - (time.monotonic() - began)
@@ -359,14 +365,15 @@ class Client(GoingBack):
                 query["before"] = page["before"]
 
     def _turns_may_come(self, rows: list[dict[str, Any]]) -> bool:
-        """Only a turn that waits knows the deadline of its question, and the type of its answer."""
-        now, known = time.monotonic(), self._unclaimed
+        """Whether to wait for turns to reach these questions. Only a waiting turn knows deadline and answer type."""
+        now = time.monotonic()
+        known = self._unclaimed
         if len(known) > 10 * CONSULT_ROWS_MAX:
             known.clear()
-        since = [known.setdefault(each["token"], now) for each in rows if not each["waits"]]
-        for each in rows:
-            if each["waits"]:
-                known.pop(each["token"], None)
+        since = [known.setdefault(row["token"], now) for row in rows if not row["waits"]]
+        for row in rows:
+            if row["waits"]:
+                known.pop(row["token"], None)
         return bool(since) and now < max(since) + _TURN_SECONDS
 
     async def answer(self, token: str, value: object, *, timeout: float | None = 30) -> AnswerResult:
@@ -379,7 +386,7 @@ class Client(GoingBack):
             raise Refused("no-question", f"there is no question {token[:64]!a}")
         try:
             async with self._within(timeout, "answer"):
-                found = await self._link.ask("POST", f"questions/{quote(token)}/answer", body=body, seconds=timeout)
+                response = await self._link.ask("POST", f"questions/{quote(token)}/answer", body=body, seconds=timeout)
         except Refused as error:
             if error.code == "bad-value" and len(token) <= 64:  # of a longer token, the route refuses that
                 problem = str(error).partition("cannot be saved: ")[2] or str(error)
@@ -387,12 +394,12 @@ class Client(GoingBack):
             if error.code not in {"answered-before", "expired"}:
                 raise
             return AnswerResult.LATE if error.code == "expired" else AnswerResult.DUPLICATE
-        return AnswerResult.DUPLICATE if found["duplicate"] else AnswerResult.TAKEN
+        return AnswerResult.DUPLICATE if response["duplicate"] else AnswerResult.TAKEN
 
     async def wait_quiet(self, *, timers: bool = False, timeout: float | None = 60) -> int:
-        """Wait until a cut shows that the team has nothing left to do, in any mailbox, turn or channel. Returns its epoch.
+        """Wait until a snapshot shows no work left in any mailbox, turn or channel, and return its epoch.
 
-        This takes epochs, so it needs an operator's token. A turn that waits for the answer to a question is work.
+        This starts epochs, so it needs an operator's access token. A turn that waits on a question counts as work.
 
         Args:
             timers: Also wait until no timer is set. Otherwise only a timer that is due counts as work.
@@ -407,31 +414,34 @@ class Client(GoingBack):
         ask = partial(self._link.ask, seconds=None)
         try:
             epoch = (await ask("POST", "epochs", body={"reason": QUIET_WANTED, "wait": True}))["epoch"]
-            found = await ask("GET", f"epochs/{epoch}/work", query={"timers": str(int(timers))})
+            response = await ask("GET", f"epochs/{epoch}/work", query={"timers": str(int(timers))})
         except Refused as error:
             if error.code not in {"epoch-open", "too-soon", "no-members", "not-ready", "not-committed", "still-open"}:
                 raise
             return Work(0, [str(error)])
-        return Work(epoch, found["left"], found["inputs"])
+        return Work(epoch, response["left"], response["inputs"])
 
     @asynccontextmanager
-    async def _within(self, seconds: float | None, what: str) -> AsyncIterator[None]:
+    async def _within(self, seconds: float | None, operation: str) -> AsyncIterator[None]:
         if seconds is not None:
-            nanoseconds(seconds, what)
+            nanoseconds(seconds, operation)
         try:
             async with asyncio.timeout(seconds and seconds + _GRACE_SECONDS):
                 yield
         except TimeoutError:
-            why = self._link.trouble or "`cleancut status` says what holds it up"
-            raise Refused(UNKNOWN_OUTCOME, f"{what} has no answer after {seconds:g} s: {why}") from None
+            why = self._link.trouble or "run `cleancut status` to see what is blocking it"
+            raise Refused(UNKNOWN_OUTCOME, f"{operation} has no answer after {seconds:g} s: {why}") from None
 
 
 def _database_of(given: str | None, folder: NamedFolder | None, urls: tuple[str, ...]) -> DatabaseEntrance | None:
     setting = "database" if given is not None else "CLEANCUT_DATABASE"
-    if not (url := bare(str(given) if given is not None else "" if urls else os.environ.get(setting, ""))):
+    if given is None and urls:
+        return None
+    url = bare(os.environ.get(setting, "") if given is None else str(given))
+    if not url:
         return None
     if folder is not None and given:
-        raise ConfigError(setting, "takes the place of folder=: give one of them")
+        raise ConfigError(setting, "cannot be combined with folder=: give one of them")
     if folder is not None and has_data(folder.path):
         return None
     from participant.clients.database_entrance import DatabaseEntrance
@@ -440,9 +450,9 @@ def _database_of(given: str | None, folder: NamedFolder | None, urls: tuple[str,
 
 
 def _urls(coordinators: str | Sequence[str]) -> tuple[str, ...]:
-    places = (read_api_address("coordinators", each) for each in read_list("coordinators", coordinators))
+    addresses = (read_api_address("coordinators", address) for address in read_list("coordinators", coordinators))
     return tuple(
-        f"{'https' if tls else 'http'}://{f'[{host}]' if ':' in host else host}:{port}" for host, port, tls in places
+        f"{'https' if tls else 'http'}://{f'[{host}]' if ':' in host else host}:{port}" for host, port, tls in addresses
     )
 
 

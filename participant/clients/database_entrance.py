@@ -1,6 +1,6 @@
-"""Finds the workers of ``Client(database=)``. The database is asked at the first request and after a failure.
+"""Discovers the workers for ``Client(database=)`` by querying the database on first use and after a failure.
 
-No connection stays open, so a client takes none from the server, and survives a fork.
+No connection stays open, so a client occupies no connection slot and is safe to fork.
 """
 
 from __future__ import annotations
@@ -22,60 +22,62 @@ from protocol.postgres.pool import Pool
 from protocol.system.disk_space import SERVER_AWAY
 
 _FRESH_SECONDS: Final = LEAD_BEAT_NS / 1e9
-"""All callers within so long share one answer. After a worker's end there may be thousands."""
+"""How long a result is cached. Thousands of callers may ask at once when a worker exits."""
 _ANSWER_SECONDS: Final = 2.0
-"""A caller then looks at its own time limit. The question goes on."""
+"""How long a caller waits before it checks its own timeout. The query keeps running."""
 
 
 class DatabaseEntrance:
-    """Any event loop of any process may use it. Raises `ConfigError` if the URL is wrong."""
+    """Looks up the workers from any event loop or process. Raises `ConfigError` if the URL is invalid."""
 
     def __init__(self, url: str, setting: str) -> None:
-        self._setting, self._connect = setting, partial(Pool, url, setting=setting, tables=TABLES)
+        self._setting = setting
+        self._connect = partial(Pool, url, setting=setting, tables=TABLES)
         self._where = self._connect().where
         self._asked: dict[int, Future[Entrance | Exception]] = {}
-        """By process."""
+        """The latest lookup, by process id."""
         self._fresh_until = 0.0
         self._last: Entrance | None = None
 
     async def find(self) -> Entrance:
-        """Raises `Refused` with `NOT_REACHED` if it is worth waiting, and else `ConfigError`."""
-        asked = self._asked.get(os.getpid())
-        if asked is None or (asked.done() and time.monotonic() > self._fresh_until):
-            asked = self._asked[os.getpid()] = Future()
-            asked.set_running_or_notify_cancel()
-            threading.Thread(target=self._ask, args=(asked,), name="cleancut-find", daemon=True).start()
+        """Return the endpoints. Raises `Refused` (`NOT_REACHED`) for transient failures, otherwise `ConfigError`."""
+        lookup = self._asked.get(os.getpid())
+        if lookup is None or (lookup.done() and time.monotonic() > self._fresh_until):
+            lookup = self._asked[os.getpid()] = Future()
+            lookup.set_running_or_notify_cancel()
+            threading.Thread(target=self._ask, args=(lookup,), name="cleancut-find", daemon=True).start()
         try:
             async with asyncio.timeout(_ANSWER_SECONDS):
-                found = await asyncio.wrap_future(asked)
+                result = await asyncio.wrap_future(lookup)
         except TimeoutError:
-            found = StoreError("open", self._where, "it does not answer", errno_name=SERVER_AWAY)
-        if isinstance(found, Entrance):
-            return found
-        if not isinstance(found, StoreError):
-            raise found.with_traceback(None)
-        if found.errno_name != SERVER_AWAY:
-            raise ConfigError(self._setting, str(found))
+            result = StoreError("open", self._where, "it does not answer", errno_name=SERVER_AWAY)
+        if isinstance(result, Entrance):
+            return result
+        if not isinstance(result, StoreError):
+            raise result.with_traceback(None)
+        if result.errno_name != SERVER_AWAY:
+            raise ConfigError(self._setting, str(result))
         if self._last is None:
-            raise Refused(NOT_REACHED, str(found))
+            raise Refused(NOT_REACHED, str(result))
         return self._last  # the workers may still reach the database
 
-    def _ask(self, asked: Future[Entrance | Exception]) -> None:
-        found: Entrance | Exception
+    def _ask(self, lookup: Future[Entrance | Exception]) -> None:
+        result: Entrance | Exception
         try:
-            found = self._last = self._read()
+            result = self._last = self._read()
         except Exception as error:  # noqa: BLE001 - the callers raise it
-            found = error
+            result = error
         self._fresh_until = time.monotonic() + _FRESH_SECONDS
-        asked.set_result(found)
+        lookup.set_result(result)
 
     def _read(self) -> Entrance:
         with closing(self._connect()) as pool:
             cluster = read_cluster(pool)
         if cluster is None:
-            raise Refused(NOT_REACHED, f"no worker has begun in {self._where} yet")
+            raise Refused(NOT_REACHED, f"no worker has started in {self._where} yet")
         if not cluster.urls:
-            raise Refused(NOT_REACHED, f"no worker of {self._where} runs")
-        token, last = cluster.keys.token("operator"), self._last
+            raise Refused(NOT_REACHED, f"no worker of {self._where} is running")
+        token = cluster.keys.token("operator")
+        last = self._last
         # Open connections are used again only with the same TLS settings.
         return Entrance(cluster.urls, token, last.tls if last is not None and last.token == token else cluster.trust())

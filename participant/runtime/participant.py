@@ -1,4 +1,4 @@
-"""`Participant`: a process's agents as a member of a cluster. `participant.runtime.lifecycle.driver` does its work."""
+"""`Participant`, the public API for hosting agents. It delegates to `participant.runtime.lifecycle.driver`."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ class Participant(Life, GoingBack):
             async for event in participant.events():
                 ...
 
-    `ParticipantConfig` says more of each setting.
+    `ParticipantConfig` describes each setting in more detail.
 
     Args:
         agents: Hosted here; their ids are unique in the cluster.
@@ -98,22 +98,22 @@ class Participant(Life, GoingBack):
             the coordinator in its own process. A folder of ``cleancut keys init`` has the settings of that cluster.
             The default `id` is ``main``. The default `durability` is ``turn`` for a program that runs alone.
             Tests may give a `LocalFolder`, which replaces only the folder that `local` names.
-        database: ``postgresql://user:password@host:port/database``, in place of `folder`: all processes with this URL are one
-            cluster, and need nothing else. Without it: the variable ``CLEANCUT_DATABASE``, which also replaces a `folder`
-            without data. "" ignores the variable.
-        http: ``host:port`` where a program that runs alone, or one with a `database`, offers the HTTP API, such as ``127.0.0.1:7400``. Clients on
-            the same machine do not need it.
-        http_hosts: Names under which requests may address that API, besides ``localhost`` and plain addresses.
-        allow_plain_http: Let `http` be beyond loopback. It has no TLS, so tokens and state can be read on the way.
-        messages: Not needed. A message of a type that is named here is not refused if nobody hosts its target's kind: it waits.
-        takes: Agents that may come here from a participant that stays away. Either their classes, which are called with
-            the agent's name, or kind -> a function that makes such an agent from its name.
-        hosts: Classes of agents that begin on demand: the first message to ``kind/name`` begins that agent. Or class -> a
-            function that makes one from its name. Participants that host the same kind share its agents.
+        database: ``postgresql://user:password@host:port/database``, in place of `folder`: all processes with this URL
+            are one cluster, and need nothing else. Without it: the variable ``CLEANCUT_DATABASE``, which also replaces
+            a `folder` without data. "" ignores the variable.
+        http: ``host:port`` where a program that runs alone, or one with a `database`, serves the HTTP API, such as
+            ``127.0.0.1:7400``. Clients on the same machine do not need it.
+        http_hosts: Host names that the API accepts, besides ``localhost`` and IP addresses.
+        allow_plain_http: Allow `http` beyond loopback. It has no TLS, so access tokens and state travel unencrypted.
+        messages: Optional. Messages of these types wait, instead of being refused, if nobody hosts their target's kind.
+        takes: Kinds of agents that this participant can take over from an unavailable one: classes, which are called
+            with the agent's name, or a mapping from kind to such a factory.
+        hosts: Classes of on-demand agents, which the first message to ``kind/name`` creates; or a mapping from class
+            to a factory that takes the name. Participants that host the same kind share its agents.
         sinks: Where agents here emit to (`Context.emit`). Each participant whose agents emit to a sink needs it, under
             the same name.
-        hooks: Objects with context managers that go around each turn and step here, for traces and metrics: see `Hook`.
-        rules: What must hold over all agents of the cluster: see `rule`. They are asked here about each committed epoch.
+        hooks: Context managers that wrap each turn and step, for traces and metrics: see `Hook`.
+        rules: Invariants over all agents of the cluster, evaluated here on each committed epoch: see `rule`.
         id: Name of this participant.
         cluster: Name of the cluster.
         coordinators: ``host:port`` or ``https://host:port`` of each coordinator's API.
@@ -122,25 +122,25 @@ class Participant(Life, GoingBack):
         mqtt_ca_file: Authority that has signed the certificate of an ``mqtts://`` broker.
         mqtt_cert_file: Certificate of this participant, for an ``mqtts://`` broker that asks for one.
         mqtt_key_file: Its private key.
-        store: Where epochs are kept: ``file:/path``, ``/path``, a URL such as ``s3://bucket/prefix``, ``memory:name``, or an object.
-        local: Folder on this machine's own disk for what a participant must remember over restarts: its logs of input,
-            steps and turns.
+        store: Where epochs are kept: ``file:/path``, ``/path``, a URL such as ``s3://bucket/prefix``, ``memory:name``,
+            or an object.
+        local: Folder on the local disk for the logs of input, steps and turns, which must survive restarts.
         log: ``postgresql://user:password@host:port/database``: keep the log of input, steps and turns there, and not in
-            `local`. A process with the same id then goes on from it on any host.
-        durability: What a crash costs. ``epoch``: everybody goes back to the newest epoch. ``turn``: this participant
-            continues from the log of its turns, for which it needs `local` or `log`, and the others notice nothing.
-            Without it: the cluster's, which the participant asks the coordinators for when it starts.
-        effects: Where steps and questions are recorded: ``redis://[user:password@]host:port`` (``rediss://``), or
-            without it a log in `local`.
-        settled_ledgers: Effect ledgers of lost disks and former hosts that need not be asked for any more, by the names
-            that steps in doubt give as their reason.
-        ca_file: Authority that has signed the coordinators' ``https://`` certificates: ``tls/ca.pem`` of ``cleancut keys
-            init``.
+            `local`. A process with the same id can then resume on any host.
+        durability: How a crash is recovered. ``epoch``: the whole cluster rolls back to the newest epoch. ``turn``:
+            only this participant recovers, from its turn log, which requires `local` or `log`. Defaults to the
+            cluster's mode, which is fetched from the coordinators at startup.
+        effects: Where steps and questions are recorded: ``redis://[user:password@]host:port`` (``rediss://``), or by
+            default a log in `local`.
+        settled_ledgers: Effect ledgers of lost disks and former hosts to disregard, named as in the reason of a step
+            in doubt.
+        ca_file: CA certificate for the coordinators' ``https://`` addresses: ``tls/ca.pem`` from
+            ``cleancut keys init``.
         secret_file: File with the cluster's secret.
         secret: The secret itself.
-        listen: ``host:port`` where other participants connect, with the transport ``websocket``. Without it: a free port at the address
-            from which this machine reaches the coordinators.
-        advertise: ``host:port`` under which others reach `listen`, if it is another one.
+        listen: ``host:port`` where other participants connect, with the transport ``websocket``. Defaults to a free
+            port on the interface that reaches the coordinators.
+        advertise: ``host:port`` at which others reach `listen`, if that differs.
         targets: Participants that agents here send to.
         expire_keys: Forget the key of a step when its last use is older than the oldest kept epoch.
         allow_cloudpickle: Let agents keep state that only cloudpickle can save.
@@ -148,12 +148,11 @@ class Participant(Life, GoingBack):
         recording_bytes_max: Bytes in flight that one epoch may record here.
         in_flight_bytes_max: Bytes in mailboxes and outgoing channels.
         input_log_bytes_max: Bytes of outside input that are kept in `local`.
-        idle_after: Agents on demand leave memory after so long without a turn: seconds, or a duration such as ``10m``.
-            None or ``never``: they stay.
-        own_checkpoints: With durability ``turn``: ask for an epoch when the log of turns has grown by so many bytes, such
-            as ``8MiB``.
-        allow_lost_input: Let a restore from an old epoch go on although acknowledged input of after it is not kept any
-            more.
+        idle_after: Idle time after which on-demand agents are evicted from memory: seconds, or a duration such as
+            ``10m``. None or ``never`` disables eviction.
+        own_checkpoints: With durability ``turn``: request an epoch when the turn log has grown by this size, such as
+            ``8MiB``.
+        allow_lost_input: Allow restoring an old epoch even if input acknowledged after it is no longer retained.
         control: In place of a connection to `coordinators`; for tests.
         wire: In place of the transport that `transport` names; for tests.
         clock: In place of the loop's time; for tests.
@@ -258,7 +257,8 @@ class Participant(Life, GoingBack):
             settings, moved = complete(settings, database, folder if isinstance(folder, str | os.PathLike) else None)
             folder = None
         elif isinstance(folder, str | os.PathLike):
-            named, folder = NamedFolder(folder), None
+            named = NamedFolder(folder)
+            folder = None
             settings = named.complete(settings)
             own_folder = OpenFolder(named, named=bool(id), port=port)
         elif not id and not cluster:
@@ -301,7 +301,7 @@ class Participant(Life, GoingBack):
         )
 
     async def __aenter__(self) -> Self:
-        """Open the ports and the store. Connecting goes on in the background; agents run once this is a member.
+        """Open the ports and the store, and connect in the background. Agents run once this is a member.
 
         For a program that runs alone in its `folder`, this returns when the agents have their state. So it does for a
         worker with `database` that declares agents, although another worker may have them.
@@ -314,8 +314,9 @@ class Participant(Life, GoingBack):
             RecoveryError: A program that runs alone cannot load what its folder holds.
         """
         if self._entered:
-            raise ConfigError("participant", "one object is one life of a participant; make another")
-        self._entered, self._own_loop = True, OwnLoop()
+            raise ConfigError("participant", "a Participant can be started only once; create a new one")
+        self._entered = True
+        self._own_loop = OwnLoop()
         # Not earlier: a web server may fork one worker after the other from a process that has made this object.
         self._boot_id = self._boot_id or secrets.token_hex(16) + NOTED
         redefinition.starts(self, self._program.classes)
@@ -375,18 +376,18 @@ class Participant(Life, GoingBack):
                 await self._lifetime.wait_or_end(stop)
                 await self._leave_if_there(timeout)
 
-    # --- what happens -------------------------------------------------------------------------------------------------
+    # --- events and membership ----------------------------------------------------------------------------------------
 
     async def events(self) -> AsyncIterator[ParticipantEvent]:
         """Events from now on, until the participant ends. Any event loop of the process may listen.
 
         Raises:
-            SnapshotError: The participant has ended with this error: it is fenced, its id is taken, the secret is wrong.
+            SnapshotError: The participant failed, for example because it was fenced, or its id or secret was rejected.
         """
         if self._own_loop is not None:
             self._own_loop.demand_process()
-        async with aclosing(self._events.listen()) as news:
-            async for event in news:
+        async with aclosing(self._events.listen()) as events:
+            async for event in events:
                 yield event
         self._lifetime.check()
 
@@ -415,7 +416,7 @@ class Participant(Life, GoingBack):
 
     @on_own_loop
     async def leave(self, *, timeout: float = LEAVE_SECONDS, drain: bool = True, keep_agents: bool = True) -> None:
-        """Leave the cluster in order, as for a deploy. Nobody is rolled back, and nothing is lost.
+        """Leave the cluster gracefully, as for a deploy. Nothing is rolled back or lost.
 
         The participant takes no more input. Running steps finish, and each turn is suspended before its next step. A
         last epoch saves the agents with their turns, messages and timers. They continue at the next participant that
@@ -453,7 +454,7 @@ class Participant(Life, GoingBack):
         call: bool = False,
         timeout: float | None = None,
     ) -> Taken:
-        """Give a message from outside to an agent anywhere in the cluster.
+        """Send external input to an agent anywhere in the cluster.
 
         With a folder for local files (`local`), the input is durable when this returns. It survives crashes and
         rollbacks: if a rollback undoes its work, the agent handles it again. Without a folder, the input is lost when
@@ -462,15 +463,15 @@ class Participant(Life, GoingBack):
         Args:
             agent: ``kind/name``.
             message: Of a type that this participant knows.
-            token: A name that the caller gives to this input alone. If you do not know whether an input was taken, give
-                it again with the same token: it is taken once. This needs a folder for local files. The participant
-                that took an input knows its token, and so does one that takes over its agents from an epoch with this
-                input. So give the input again to the same participant, or always use the coordinators' API.
+            token: An idempotency key, unique to this input. If you are unsure whether an input was accepted, send it
+                again with the same key: it is handled once. This requires local storage. The key is known to the
+                participant that accepted it, and to one that takes over its agents from an epoch with this input. So
+                retry at the same participant, or always use the coordinators' API.
             when_busy: What happens if the agent has other work. ``wait``: this input waits behind it. ``cancel``: the
                 current turn and all inputs that wait are cancelled first. ``refuse``: this input is refused.
-            headers: Texts that this turn and all that come of it read as `Context.headers`: at most 32, of 4 KiB together.
-                The current span of OpenTelemetry is added as ``traceparent``. A repeated input keeps its first headers.
-            labels: Texts by which ``cleancut task list --label customer=ann`` finds the task: at most 16, of 200 bytes each.
+            headers: Strings that this turn and all turns caused by it see as `Context.headers`: at most 32, 4 KiB in
+                total. The current OpenTelemetry span is added as ``traceparent``. A duplicate's headers are ignored.
+            labels: Search terms for ``cleancut task list --label customer=ann``: at most 16, of 200 bytes each.
             call: The agent keeps its reply and its stream: `call` or `stream` with the same token gets them later.
             timeout: Seconds; None: no limit.
 
@@ -482,16 +483,17 @@ class Participant(Life, GoingBack):
                 ``unknown-outcome``: the time is up, and the input may have been taken.
             LimitExceeded: The message is too long, or the token, the headers or the labels are not legal.
             Unsavable: The message's type is not known here, or a part of it cannot be saved.
-            IllegalName: `agent` is no agent id.
+            IllegalName: `agent` is not a valid agent id.
             StoreError: The local disk does not work. The participant ends. While the disk is only full, this waits.
         """
-        caller, carried = self._running().caller, input_headers(headers, labels)
+        caller = self._running().caller
+        all_headers = input_headers(headers, labels)
         if call:
             caller.demand_no_read(agent, message)
         if timeout is None:
-            return await caller.take(agent, message, token, when_busy, call=call, headers=carried)
+            return await caller.take(agent, message, token, when_busy, call=call, headers=all_headers)
         async with _within(timeout, "ingest"):
-            return await caller.take(agent, message, token, when_busy, call=call, headers=carried)
+            return await caller.take(agent, message, token, when_busy, call=call, headers=all_headers)
 
     @overload
     async def call(
@@ -535,7 +537,7 @@ class Participant(Life, GoingBack):
     ) -> Any:
         """As `ingest`, and return what the agent's handler returns, once no crash can undo its turn.
 
-        A read-only handler answers at once, and the message is no input.
+        A read-only handler answers immediately, and the message is not logged as input.
 
         Args:
             agent: ``kind/name``.
@@ -598,15 +600,20 @@ class Participant(Life, GoingBack):
         if self._rejoin is not None:
             from participant.runtime.lifecycle.database_mode.rejoin import RejoiningStream
 
-            how = {"seconds": timeout, "wanted": answer, "when_busy": when_busy}
-            way = RejoiningStream(self._rejoin, agent, message, token, headers=input_headers(headers, labels), **how)
-            return Stream(agent, message, call=way.call, read=way.read, close=way.close, item=item, after=after)
+            options = {"seconds": timeout, "wanted": answer, "when_busy": when_busy}
+            source = RejoiningStream(
+                self._rejoin, agent, message, token, headers=input_headers(headers, labels), **options
+            )
+            return Stream(
+                agent, message, call=source.call, read=source.read, close=source.close, item=item, after=after
+            )
         call = partial(caller.call, agent, message, token=token, seconds=timeout, wanted=answer, when_busy=when_busy)
-        feed, carried = caller.feed(agent, token), input_headers(headers, labels)
+        feed = caller.feed(agent, token)
+        all_headers = input_headers(headers, labels)
         return Stream(
             agent,
             message,
-            call=lambda told: call(headers=carried, told=told, feed=feed),
+            call=lambda on_accepted: call(headers=all_headers, told=on_accepted, feed=feed),
             read=partial(caller.read_stream, agent, feed),
             close=feed.close,
             item=item,
@@ -620,7 +627,7 @@ class Participant(Life, GoingBack):
 
         The handler's wait raises ``asyncio.CancelledError``, with `Context.cancelled` set. The turn is undone, and its
         caller gets `CallCancelled`, unless the handler catches that and returns. A message that still waits is dropped.
-        The order is as durable as an input when this returns; the turn may take a moment longer to end.
+        The cancellation is as durable as an input when this returns; the turn may take a moment longer to end.
 
         Args:
             agent: ``kind/name``.
@@ -631,7 +638,7 @@ class Participant(Life, GoingBack):
             Whether a message was running or waiting, and is cancelled now.
 
         Raises:
-            Refused: Nobody hosts the agent, or its host cannot be reached. ``unknown-outcome``: the order may have arrived.
+            Refused: The agent has no reachable host. With ``unknown-outcome``, the cancellation may have arrived.
             SnapshotError: As for `ingest`.
         """
         async with _within(timeout, "cancel"):
@@ -645,21 +652,23 @@ class Participant(Life, GoingBack):
         headers: Mapping[str, str] | None = None,
         labels: Mapping[str, str] | None = None,
     ) -> None:
-        """As `ingest`, but without a wait for the disk. The input is not saved, and is lost when its work is rolled back.
+        """Like `ingest`, but without waiting for the disk. The input is lost if its work is rolled back.
 
-        Outside of the participant's loop it only hands the message to that loop. If it is refused there, the log says so.
+        From another thread, this only queues the message on the participant's loop, and a refusal there is logged.
         """
-        own, gate, carried = self._own_loop, self._running().input, input_headers(headers, labels)
+        own = self._own_loop
+        gate = self._running().input
+        all_headers = input_headers(headers, labels)
         if own is not None and not own.runs_this_code():
             if own.takes_work:
                 own.loop.call_soon_threadsafe(
-                    gate.take_volatile_or_log, agent, *self._program.registry.encode(message), carried
+                    gate.take_volatile_or_log, agent, *self._program.registry.encode(message), all_headers
                 )
                 return
             own.demand("ingest_nowait")
         if self._rejoin is not None and self._rejoin.is_away:
             raise Overloaded(f"{self.id} was replaced, and is joining again: try again, or use ingest, which waits")
-        gate.take_volatile(agent, message, carried)
+        gate.take_volatile(agent, message, all_headers)
 
     # --- steps and questions ------------------------------------------------------------------------------------------
 
@@ -677,7 +686,7 @@ class Participant(Life, GoingBack):
         self._own_loop.demand_process()
         now = self._driver.clock.now()
         sleeping = self._driver.sleeping
-        turns = ((each.agent, each.turn) for each in sleeping.find(agent=only)) if only else sleeping.all()
+        turns = ((sleeper.agent, sleeper.turn) for sleeper in sleeping.find(agent=only)) if only else sleeping.all()
         interrupted = tuple(interrupted_questions(self._driver.steps, only))
         awake = tuple(
             Question.of(host.id, question, now, input_token_of(host, question))
@@ -686,13 +695,13 @@ class Participant(Life, GoingBack):
             for question in tuple(host.questions.values())
             if not question.unsure
         )
-        asleep = (each for name, turn in turns for each in questions_of(name, turn, now))
-        return tuple({each.token: each for each in (*interrupted, *asleep, *awake)}.values())
+        asleep = (question for name, turn in turns for question in questions_of(name, turn, now))
+        return tuple({question.token: question for question in (*interrupted, *asleep, *awake)}.values())
 
     @on_own_loop
     @again_after_a_second_start
     async def answer(self, token: str, value: object, *, timeout: float | None = None) -> AnswerResult:
-        """Answer a question. The answer is durable when this returns. The first one counts; the result says which it was.
+        """Answer a question durably. The first answer wins, and the result says whether this was the first.
 
         Raises:
             Refused: There is no such question, or no effect ledger. ``unknown-outcome``: `timeout` seconds have passed,
@@ -705,14 +714,14 @@ class Participant(Life, GoingBack):
     @on_own_loop
     @again_after_a_second_start
     async def effects(self, *states: State) -> tuple[Entry, ...]:
-        """Entries of the effect ledger in these states. Without states: open questions, and steps in doubt or under way."""
+        """List effect ledger entries in these states; by default, open questions and running or in-doubt steps."""
         ledger = self._effect_ledger()
         return tuple(await (ledger.entries(states) if states else ledger.open_entries()))
 
     @on_own_loop
     @again_after_a_second_start
     async def settle(self, token: str, settlement: Settlement) -> Entry:
-        """Say what became of a step that is in doubt or has diverged. Its turn then goes on.
+        """Decide the outcome of a step that is in doubt or has diverged. Its turn then resumes.
 
         Args:
             token: The step's token, from the event `StepInDoubt` or `TurnDiverged`, or from `effects`.
@@ -759,8 +768,8 @@ class Participant(Life, GoingBack):
     @property
     def dead_letters(self) -> tuple[DeadLettered, ...]:
         """Dead letters of the agents here, oldest first."""
-        found = [(host, letter) for host in self._program.roster.hosts for letter in host.letters.all()]
-        return tuple(dead_lettered(*each) for each in sorted(found, key=lambda each: each[1].at))
+        letters = [(host, letter) for host in self._program.roster.hosts for letter in host.letters.all()]
+        return tuple(dead_lettered(*pair) for pair in sorted(letters, key=lambda pair: pair[1].at))
 
     @property
     def stopped(self) -> dict[str, str]:
@@ -771,7 +780,7 @@ class Participant(Life, GoingBack):
     async def retry_dead_letters(
         self, ids: Iterable[str] | None = None, *, agent: str = "", timeout: float = DECISION_SECONDS
     ) -> Decided:
-        """Give dead letters to their agents here again, oldest first. Steps that they have finished are not done twice.
+        """Redeliver the dead letters of local agents, oldest first. Their completed steps are not repeated.
 
         Args:
             ids: Only those with these ids (`DeadLettered.id`); None: all.
@@ -779,7 +788,7 @@ class Participant(Life, GoingBack):
             timeout: Seconds to wait until no crash undoes the retry. It takes effect at once in any case.
 
         Raises:
-            Refused: The agents do not run: the participant starts, leaves, or goes back to an epoch.
+            Refused: The agents are not running, because the participant is starting, leaving or rolling back.
         """
         failures = self._running().failures
         return await failures.decide(failures.find(ids, agent), retry=True, seconds=timeout)
@@ -794,7 +803,7 @@ class Participant(Life, GoingBack):
 
     @on_own_loop
     async def forget_agent(self, agent: str, *, timeout: float = DECISION_SECONDS) -> Decided:
-        """Delete an agent on demand with its state, timers, mailbox and dead letters. The next message begins a new one.
+        """Delete an on-demand agent with its state, timers, mailbox and dead letters. A later message recreates it.
 
         `timeout` is as for `resume_agent`.
 
@@ -812,11 +821,11 @@ class Participant(Life, GoingBack):
         """
         return await self._running().failures.resume(agent, seconds=timeout)
 
-    # --- how it stands ------------------------------------------------------------------------------------------------
+    # --- status -------------------------------------------------------------------------------------------------------
 
     @property
     def dry_run(self) -> bool:
-        """Whether the cluster is a fork whose participants do no steps and write to no sink. Known once this has started."""
+        """Whether the cluster is a fork that runs no steps and writes to no sinks. Valid after startup."""
         return self._driver is not None and self._driver.dry_run
 
     @property
@@ -827,7 +836,7 @@ class Participant(Life, GoingBack):
     @property
     def retrying(self) -> tuple[Retrying, ...]:
         """Messages to agents here that have failed and wait for their next attempt."""
-        return tuple(each for host in self._program.roster.hosts for each in host.retrying())
+        return tuple(retry for host in self._program.roster.hosts for retry in host.retrying())
 
     @property
     def incarnation(self) -> int:
@@ -861,7 +870,7 @@ class Participant(Life, GoingBack):
 
     @property
     def http_address(self) -> str:
-        """``host:port`` of the HTTP API that `http` has asked for, with the real port in place of 0; "": there is none."""
+        """The bound ``host:port`` of the HTTP API requested with `http`, or "" if there is none."""
         own = self._open_folder if self._open_database is None else self._open_database.coordinator
         return "" if own is None else own.http_address
 
@@ -871,9 +880,9 @@ class Participant(Life, GoingBack):
 
 
 @asynccontextmanager
-async def _within(seconds: float | None, what: str) -> AsyncIterator[None]:
+async def _within(seconds: float | None, operation: str) -> AsyncIterator[None]:
     if seconds is not None:
-        nanoseconds(seconds, what)
+        nanoseconds(seconds, operation)
     limit = asyncio.timeout(seconds)
     try:
         async with limit:
@@ -881,7 +890,7 @@ async def _within(seconds: float | None, what: str) -> AsyncIterator[None]:
     except TimeoutError:
         if not limit.expired():
             raise
-        text = f"{what} has no answer after {seconds:g} s: `cleancut status` says what holds it up"
+        text = f"{operation} has no answer after {seconds:g} s: run `cleancut status` to see what is blocking it"
         raise Refused(UNKNOWN_OUTCOME, text) from None
 
 
@@ -894,4 +903,4 @@ def _no_setting(name: str) -> ConfigError:
         name, [*known, "messages", "takes", "hosts", "sinks", "hooks", "folder", "http"], n=1, cutoff=0.7
     )
     close = ["folder"] if name in {"dir", "directory", "path"} else close
-    return ConfigError(name, f"is no setting of a participant{f'; {close[0]} is one' if close else ''}")
+    return ConfigError(name, f"is not a setting of a participant{f'; did you mean {close[0]}?' if close else ''}")

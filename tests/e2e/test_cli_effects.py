@@ -184,7 +184,7 @@ async def test_what_an_agent_did_is_read_over_the_api_and_from_the_disk_of_one_t
         await world.join("p1", Buyer("a"))
         ended = await cleancut(world, "agent", "history", "buyer/a")
         assert ended.code == 6
-        assert "keeps no log of turns" in ended.err
+        assert "keeps no turn log" in ended.err
         await world.log_turns("p1", "buyer/a", 4)
         live = await cleancut(world, "agent", "history", "buyer/a", "--json")
         assert [turn["outcome"] for turn in live.document["turns"]] == ["committed"] * 4 + ["dead-letter"]

@@ -28,5 +28,5 @@ def test_lost_packs_are_written_anew_without_a_restart(start, cleancut):  # noqa
     cleancut("epoch trigger")
     block_until(lambda: run(["epoch", "verify", "latest", "--dir", "shop"]) == 0)
     program.crash()
-    assert "the next epoch writes its content anew" in program.stderr.read()
+    assert "the next epoch will rewrite its content" in program.stderr.read()
     assert start(program=PROGRAM).order("1") == [2, 2001, "user!!"]

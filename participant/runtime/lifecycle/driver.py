@@ -1,10 +1,10 @@
-"""Drives a participant's machine (`participant.machine.machine`): feeds it one event at a time, and carries out its effects.
+"""Runs a participant's state machine (`participant.machine.machine`): feeds it events and executes its effects.
 
 The driver owns the event loop, the clock, and the parts that do the work. It carries out effects at once, from left to
 right. One of them, `RecordLocal`, freezes the agents before the next effect.
 
-In each turn of the event loop, callbacks first feed what has arrived: frames, control messages, ends of turns. Then
-`_tick` runs agents' turns for a slice of time, and flushes: everything that was sent leaves in one frame for each peer.
+In each event loop iteration, callbacks first feed what has arrived: frames, control messages and finished turns. Then
+`_tick` runs agents' turns for one time slice, and flushes everything that they sent in one frame per peer.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class Driver(Wiring):
         self._idle_news = asyncio.Event()
         self._idle_news.set()
         self.has_successor: Callable[[SnapshotError | None], bool] = lambda _: False
-        """Learns of the end, and says whether the program is spared it (`participant.runtime.lifecycle.database_mode.rejoin`)."""
+        """Called when the driver ends. Returns True if the end is hidden from the program, as when a worker rejoins."""
         self.record_ns_max = 0
         """The longest time for which a cut has blocked the event loop, in nanoseconds."""
         self._room_timer: asyncio.TimerHandle | None = None
@@ -139,7 +139,7 @@ class Driver(Wiring):
             table = {kind: observed(self.observer, carry_out) for kind, carry_out in table.items()}
         return table
 
-    # --- life ---------------------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     async def start(self, given_up: Callable[[], bool] = lambda: False) -> None:
         """Continue from the log of the last process, if there is one, then connect. Agents run once this is a member.
@@ -156,7 +156,8 @@ class Driver(Wiring):
             await start_with_room(asyncio.sleep, lambda: asyncio.to_thread(begin), given_up)
         if self._original is not None:
             await asyncio.to_thread(self._original.begin)
-        self.space.may_wait, self.space.given_up = not self.lifetime.ended.is_set(), given_up
+        self.space.may_wait = not self.lifetime.ended.is_set()
+        self.space.given_up = given_up
         if self.input.log is not None:
             await self.input.log.open()
         if self.observer is not None:
@@ -164,7 +165,7 @@ class Driver(Wiring):
         await self.membership.recover()
         await self.arrival.recover()
         if check is not None:
-            self.machine.found = check.read()  # now that an older process can add nothing to a log that was replayed
+            self.machine.found = check.read()  # Only after replay, which fences any older process.
         await self.wire.start(self.peers)
         if self.observer is None:  # a simulated world has neither threads nor real time
             self._loop_watch.start()
@@ -213,19 +214,20 @@ class Driver(Wiring):
         if self.log is not None:
             await self.log.close()
         if self._folder is not None:
-            # The folder is closed last, since the parts ask until their end who owns it.
+            # The folder is closed last, because the parts check its ownership until they are closed.
             await asyncio.to_thread(self._folder.close)
 
     async def give_way(self, error: SnapshotError) -> None:
-        """Close before the first session, for another driver of the same participant. Whoever still uses this one gets the error."""
+        """Close before the first session, so that another driver can take over. Remaining users get `error`."""
         self.lifetime = Lifetime(self.id)
         object.__setattr__(self.core, "lifetime", self.lifetime)  # nothing else may change what all parts share
-        self.lifetime.failure, self.events = error, EventStream()
+        self.lifetime.failure = error
+        self.events = EventStream()
         self.output_delivery.closes_sinks = False
         await self.close()
 
     def _crashed(self, error: BaseException) -> None:
-        """End the participant because of a bug of ours, or a BaseException of a handler. Neither may go unnoticed."""
+        """End the participant after an internal error or a handler's BaseException, so neither goes unnoticed."""
         if self.observer is not None:
             self.observer.crashed(error)
         log.critical("a task of participant %s failed", self.id, exc_info=error)
@@ -239,16 +241,15 @@ class Driver(Wiring):
             return
         try:
             self.step(event)
-        except Exception as error:  # noqa: BLE001 - a bug of ours: going on would be guessing
-            # The caller cannot handle this: if a timer's callback raises, there is only a line in the log, and no next
-            # timer.
+        except Exception as error:  # noqa: BLE001 - continuing after an internal error is unsafe
+            # Do not propagate: asyncio would only log an error in a timer callback, and the next timer is never set.
             self._crashed(error)
             return
         if not self._tick_due:
             self.wake()
 
     def _deliver_here(self, delivery: Delivery) -> None:
-        """As ``feed(MessageIngested(delivery))`` for input without a token to an agent here, in a third of the time."""
+        """A faster ``feed(MessageIngested(delivery))`` for input to a local agent without an idempotency key."""
         self.machine.ingested_here()
         try:
             if self.activity.on:
@@ -263,7 +264,7 @@ class Driver(Wiring):
         def call() -> None:
             try:
                 self._context.copy().run(callback)
-            except Exception as error:  # noqa: BLE001 - a bug of ours: going on would be guessing
+            except Exception as error:  # noqa: BLE001 - continuing after an internal error is unsafe
                 self._crashed(error)
 
         return call
@@ -293,7 +294,7 @@ class Driver(Wiring):
             self._loop.call_soon(self._tick, context=self._context)
 
     def _waits_for_room(self) -> bool:
-        """No turn begins while the log of turns has no room. Their records would fill the memory."""
+        """Whether turns must wait because the turn log cannot be written. Their records would fill the memory."""
         if self.turn_log is None or not self.space.lacking:
             return False
         if self._room_timer is not None:
@@ -313,7 +314,7 @@ class Driver(Wiring):
                 self.turn_log.tick(machine, self.output_delivery)
             if machine.flush_wanted:
                 self._carry_out(machine.flush(self.clock.now()))
-        except Exception as error:  # noqa: BLE001 - a bug of ours: going on would be guessing
+        except Exception as error:  # noqa: BLE001 - continuing after an internal error is unsafe
             self._crashed(error)
             return
         except BaseException as error:
@@ -365,20 +366,20 @@ class Driver(Wiring):
             await self._outputs_news.wait()
 
     def statistics(self) -> dict[str, int]:
-        found = {
+        counts = {
             **self.peers.statistics(),
             "events_lost": self.events.lost,
             **self.machine.statistics(),
             "record_ns_max": self.record_ns_max,
-            "own_checkpoints": 0,  # there are none, and programs may read this number
+            "own_checkpoints": 0,  # Always zero; kept because programs may read it.
         }
-        for each in self._parts:
-            found |= each.statistics()
+        for component in self._parts:
+            counts |= component.statistics()
         for prefix, part in (("transport", self.wire), ("control", self.control)):
             statistics = getattr(part, "statistics", None)
             if statistics is not None:
-                found.update({f"{prefix}_{name}": value for name, value in statistics().items()})
-        return found
+                counts.update({f"{prefix}_{name}": value for name, value in statistics().items()})
+        return counts
 
     # --- effects ------------------------------------------------------------------------------------------------------
 
@@ -447,6 +448,6 @@ class Driver(Wiring):
             self.end(FencedError(effect.reason))
         else:
             self.departure.over = True
-            # This step has put the end onto each channel. The next flush sends them.
+            # End-of-stream items are queued on each channel, so end only after the next flush.
             self.scheduler.stop()
             self._loop.call_soon(self.end, None)

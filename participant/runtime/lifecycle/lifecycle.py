@@ -1,7 +1,7 @@
-"""Starts and ends a participant: opens what its settings name, makes its driver, and leaves in order.
+"""Starts and stops a participant: opens its resources, creates its driver, and shuts down gracefully.
 
-One life may have several drivers, one after the other: for the log of an earlier program, for the cluster's durability
-if that turns out to be another, and for a worker that joins again.
+A participant may use several drivers in sequence: to recover the log of an earlier program version, to switch to the
+cluster's durability mode, and to rejoin after being fenced.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ log = logging.getLogger("cleancut.participant")
 
 
 class Life:
-    """The base of `participant.runtime.participant.Participant`, which has all that users call."""
+    """Startup and shutdown for `participant.runtime.participant.Participant`, which adds the public API."""
 
     def __init__(
         self,
@@ -82,18 +82,18 @@ class Life:
         self._entered = False
         self._closed = False
         self._signalled = False
-        """It has begun to leave, and its process ends. If that took too long, its end does not try again."""
+        """Whether a graceful shutdown was already attempted, so that closing does not try again."""
         self._given_up: Callable[[], bool] = lambda: False
         """Whether a signal has come, for a start that waits on a full disk."""
         self._paused = False
-        """Its agents are loaded, and run no turn (``cleancut check``)."""
+        """If set, agents are loaded but run no turns (``cleancut check``)."""
         self._serves = False
-        """`run` starts this participant, so nobody waits to see its agents."""
+        """Set when `run` starts this participant, so startup need not wait for its agents."""
         self._driver: Driver | None = None
         self._second_start: SecondStart | None = None
         self._rejoin: Rejoin | None = None
         self._earlier: Driver | None = None
-        """See `participant.runtime.lifecycle.previous_program`. It comes and goes before `_driver`."""
+        """The temporary driver that recovers an earlier program's log before `_driver` starts."""
 
     @property
     def _is_real(self) -> bool:
@@ -117,7 +117,8 @@ class Life:
         return await start_with_room(asyncio.sleep, opening, self._given_up)
 
     async def _start(self) -> None:
-        folder, database = self._open_folder, self._open_database
+        folder = self._open_folder
+        database = self._open_database
         if database is not None:
             from participant.runtime.lifecycle.database_mode import rejoin
 
@@ -126,14 +127,15 @@ class Life:
             self._rejoin = self._rejoin or rejoin.Rejoin(self._lifetime, self._events, self._start_again)
         if folder is not None:
             await folder.open(self.config, self._program, self._given_up)
-        resources, alone = await self._open(), folder is not None and folder.alone
+        resources = await self._open()
+        alone = folder is not None and folder.alone
         self._program.alone = alone
         if database is not None:
             await database.describe(self._program, resources.folder)
         if not self._names_durability and self._is_real and database is None:
-            told = await clusters_durability(self.config, resources, self._given_up)
-            self.config = self.config if told == self.config.durability else replace(self.config, durability=told)
-            self._program.check_durability(told)
+            mode = await clusters_durability(self.config, resources, self._given_up)
+            self.config = self.config if mode == self.config.durability else replace(self.config, durability=mode)
+            self._program.check_durability(mode)
             # What the program has given as an object cannot be opened twice.
             opens_again = self._wire is None and self._folder is None and isinstance(self.config.effects, str)
             if opens_again and not alone and resources.folder is not None and not await has_log_of_turns(resources):
@@ -182,7 +184,7 @@ class Life:
         return driver
 
     async def _start_again(self) -> None:
-        """See `Rejoin`."""
+        """Reopen everything under a new id, after this worker was fenced."""
         assert self._open_database is not None, "only a worker joins again"
         await self._open_database.close()
         self._boot_id = secrets.token_hex(16) + NOTED
@@ -192,19 +194,19 @@ class Life:
         return nullcontext() if self._rejoin is None else self._rejoin.leaving()
 
     async def _start_anew(self) -> None:
-        """See `SecondStart`."""
-        first, other = self._running(), "epoch" if self.config.durability == "turn" else "turn"
-        log.info("%s takes the cluster's durability, %s", self.id, other)
+        """Replace the driver with one that uses the cluster's durability mode."""
+        first = self._running()
+        other = "epoch" if self.config.durability == "turn" else "turn"
+        log.info("%s adopts the cluster's durability, %s", self.id, other)
         try:
-            await first.give_way(
-                Refused("not-started", f"{self.id} has started anew with durability {other}: try again")
-            )
+            await first.give_way(Refused("not-started", f"{self.id} has restarted with durability {other}: try again"))
             self._program.check_durability(other)
             self.config = replace(self.config, durability=other)
             await self._start_driver(await self._open())
         except SnapshotError as error:
             self._running().end(error)
-            self._lifetime.failure, self._lifetime.closed = error, True
+            self._lifetime.failure = error
+            self._lifetime.closed = True
             self._lifetime.ended.set()
             self._events.end()
 

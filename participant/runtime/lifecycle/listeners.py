@@ -1,4 +1,4 @@
-"""Listeners of the driver's parts. They turn reports into events for the machine or for users, or end the participant."""
+"""Callbacks for the driver's parts. They turn outcomes into state machine events or user events, or stop the driver."""
 
 from __future__ import annotations
 
@@ -48,11 +48,13 @@ class _Listener:
         self._core = core
 
     def epoch_wanted(self, reason: str) -> None:
-        """An agent asks for an epoch, or a part that holds much and could then free it."""
+        """Request an epoch, for an agent or for a part that could then free resources."""
         self._core.feed(EpochWanted(reason=reason))
 
 
 class TurnOutcomes(_Listener):
+    """Receives the outcomes of turns from the scheduler."""
+
     def __init__(
         self,
         core: Core,
@@ -113,6 +115,8 @@ class TurnOutcomes(_Listener):
 
 
 class CallSurroundings(_Listener, Surroundings):
+    """Gives the call runner access to routing, the turn log, replies and reads."""
+
     def __init__(self, core: Core, *, replies: Replies, reads: Reads, turn_log: TurnLog | None) -> None:
         super().__init__(core)
         self._replies = replies
@@ -126,7 +130,8 @@ class CallSurroundings(_Listener, Surroundings):
         return self._core.machine.router.reaches(agent)
 
     def no_way(self, agent: AgentId) -> str:
-        me, topology = self._core.id, self._core.machine.topology
+        me = self._core.id
+        topology = self._core.machine.topology
         host = None if topology is None else topology.host_of(agent)
         if topology is None or host in {None, me} or self._core.machine.router.is_away(agent):
             return ""
@@ -219,7 +224,7 @@ class EpochOutcomes(_Listener):
         self._turn_log = turn_log
 
     def local_persisted(self, event: LocalPersisted) -> None:
-        """See `EpochWriterListener`. The part is reported once the logs, too, durably hold everything up to its cut."""
+        """Report the local snapshot, once the logs are also durable up to its cut."""
         if self._turn_log is not None:
             self._turn_log.persisted(event.epoch, event.snapshot, event.repeated)
         if self._turn_log is None and self._input_log is None:

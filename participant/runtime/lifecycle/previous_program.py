@@ -1,7 +1,7 @@
-"""Keeps the logged turns of a program that was killed, and is started with other agents, kinds or targets.
+"""Preserves the logged turns of a program that was killed and then restarted with different agents, kinds or targets.
 
-A log of turns goes on only in the member that wrote it. So that member first comes back as it was, made of the code that is
-here, runs no turn, and leaves in order. Then the whole program starts as after a deploy.
+A turn log can be resumed only with the declarations that wrote it. So a temporary driver restarts with those and the
+current code, runs no turn, and shuts down gracefully. The real program then starts as after a normal deploy.
 """
 
 from __future__ import annotations
@@ -35,18 +35,18 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant")
 
 _LEAVE_SECONDS: Final = 30.0
-"""After so long the whole program starts anyway. The coordinators then refuse it, and say what the log waits for."""
+"""After this timeout the real program starts anyway. The coordinators then refuse it, and report what the log needs."""
 
 
 async def earlier_driver(
     config: ParticipantConfig, program: Program, resources: Resources, declared_before: tuple[str, ...] | None
 ) -> Driver | None:
-    """A driver of the program that has left the log of turns, with these resources; None: it is this one, or cannot be made.
+    """Create a driver for the program that wrote the turn log. Returns None if that is unnecessary or impossible.
 
     Args:
         config: The settings.
-        program: The whole program.
-        resources: They are the driver's, if there is one.
+        program: The current program.
+        resources: The returned driver takes ownership of these.
         declared_before: The agents that the last process had declared, for a log that does not say so; None: unknown.
     """
     # An effect ledger that the program has given as an object cannot be opened twice.
@@ -55,17 +55,17 @@ async def earlier_driver(
     try:
         base = await asyncio.to_thread(read_base, resources.folder)
     except CorruptLog:
-        return None  # the start that follows names the damage
-    now = program.outline(config.targets)
+        return None  # The regular start reports the corruption.
+    current = program.outline(config.targets)
     if base is None or base.left or (base.outline is None and declared_before is None):
         return None
-    before = base.outline or now._replace(declared=tuple(sorted(declared_before or ())))
-    if before._replace(hosts=()) == now._replace(hosts=()) and {*before.hosts} <= {*now.hosts}:
+    before = base.outline or current._replace(declared=tuple(sorted(declared_before or ())))
+    if before._replace(hosts=()) == current._replace(hosts=()) and {*before.hosts} <= {*current.hosts}:
         return None
     try:
         earlier = _as_it_was(program, before, carries=resources.shared_log is not None)
     except RecoveryError as error:
-        log.warning("%s cannot come back with the agents that it had: %s", config.id, error)
+        log.warning("%s cannot restart with its previous agents: %s", config.id, error)
         return None
     return Driver(
         replace(config, targets=before.targets),
@@ -79,7 +79,7 @@ async def earlier_driver(
 
 
 async def hand_over_logged_agents(driver: Driver) -> None:
-    """Let an `earlier_driver` leave in order, and close it. Afterwards the program's agents are as it has made them."""
+    """Run an `earlier_driver` until it has handed over, then close it and reset the program's agents."""
     driver.scheduler.paused = True
     try:
         await driver.start()
@@ -93,26 +93,27 @@ async def hand_over_logged_agents(driver: Driver) -> None:
 
 
 def _as_it_was(program: Program, before: Outline, *, carries: bool) -> Program:
-    """Raises `RecoveryError` if an agent that it declared cannot be made. With `carries`, it needs no class."""
+    """Rebuild the earlier program. A missing class raises `RecoveryError`, unless `carries` allows a placeholder."""
     hosts = {str(host.id): host for host in program.roster.declared}
     factories = {kind: cls for cls in program.classes for kind in cls.__cleancut_kinds__} | program.factories
     for agent in sorted({*before.declared} - hosts.keys()):
         kind = agent.partition("/")[0]
         if kind in factories:
-            made = make_agent(factories[kind], agent)
+            instance = make_agent(factories[kind], agent)
         elif carries:
-            made = MissingKind(agent)
+            instance = MissingKind(agent)
         else:
             raise RecoveryError(f"this code has no class for {agent}")
-        hosts[agent] = AgentHost(made, program.registry, program.cut_clock)
+        hosts[agent] = AgentHost(instance, program.registry, program.cut_clock)
     earlier = copy.copy(program)
     earlier.roster = Roster(hosts[agent] for agent in before.declared)
-    earlier.agents, earlier.hosted = tuple(host.agent for host in earlier.roster.declared), before.hosts
+    earlier.agents = tuple(host.agent for host in earlier.roster.declared)
+    earlier.hosted = before.hosts
     return earlier
 
 
 class _KeptOpen:
-    """A sink that the program still needs."""
+    """A sink proxy that ignores `close`, because the real program still needs the sink."""
 
     def __init__(self, sink: Sink) -> None:
         self._sink = sink
@@ -121,4 +122,4 @@ class _KeptOpen:
         return getattr(self._sink, name)
 
     async def close(self) -> None:
-        """The whole program closes it."""
+        """Leave the sink open."""

@@ -1,14 +1,14 @@
-"""Stands in for lost participants whose log is in a database (`coordinator.leader.stand_ins`).
+"""Recovers lost participants whose log is in a database, on the leader's `StandIn` command.
 
-A stand-in is a second driver in this process, with the lost participant's id and log. It starts as that participant's next
-process would, and leaves in order as soon as it is a member. It runs no turn and writes to no sink: messages, open steps and
-outputs go with their agents to the next host.
+A recovery worker is a second driver in this process, with the lost participant's id and log. It starts as that
+participant's next process would, and shuts down gracefully as soon as it is a member. It runs no turn and writes to no
+sink: messages, open steps and outputs move with their agents to the next host.
 
 It needs no application code: agents that its host's classes cannot read are carried as bytes
-(`participant.agents.persistence.carried`). The classes are tried first, because they can also replay turns whose initial state
-was too large to log.
+(`participant.agents.persistence.carried`). The classes are tried first, because they can also replay turns whose
+initial state was too large to log.
 
-If it dies with its host, it is a lost participant like any other, and gets a stand-in of its own.
+If it dies with its host, it is recovered like any other lost participant (`coordinator.leader.stand_ins`).
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ log = logging.getLogger("cleancut.participant")
 
 
 class StandIns:
-    """Those of one host. They end with its driver."""
+    """The recovery workers of one host. They stop with its driver."""
 
     def __init__(self, host: Driver, resources: Resources) -> None:
         self._host = host
@@ -59,49 +59,52 @@ class StandIns:
         self._running: set[tuple[str, int]] = set()
 
     async def begin(self) -> None:
-        """Get ready to stand in for others, and to be stood in for. Call this before the host starts."""
-        host, folder = self._host, self._resources.shared_log
+        """Accept recovery commands, and save the initial state needed to recover this host. Call before it starts."""
+        host = self._host
+        folder = self._resources.shared_log
         assert folder is not None, "the log is shared"
         host.coordinators.stand_in = self._ordered
         await asyncio.to_thread(folder.replace, BEGINNING_NAME, host.restorer.beginning.encode())
 
-    def _ordered(self, order: StandIn) -> None:
-        if (order.participant, order.lost) not in self._running:
-            self._running.add((order.participant, order.lost))
-            name = f"stand in for {order.participant}"
-            self._host.tasks.spawn(self._obey(order), name=name, context=contextvars.Context())
+    def _ordered(self, command: StandIn) -> None:
+        if (command.participant, command.lost) not in self._running:
+            self._running.add((command.participant, command.lost))
+            name = f"stand in for {command.participant}"
+            self._host.tasks.spawn(self._obey(command), name=name, context=contextvars.Context())
 
-    async def _obey(self, order: StandIn) -> None:
+    async def _obey(self, command: StandIn) -> None:
         host = self._host
-        log.warning("%s goes on from the log of %s, which is gone", host.id, order.participant)
+        log.warning("%s is recovering the agents of lost participant %s from its log", host.id, command.participant)
         try:
-            await self._recover(order)
+            await self._recover(command)
         except SnapshotError as error:
-            log.error("%s cannot stand in for %s: %s", host.id, order.participant, error)  # noqa: TRY400 - it says it all
+            log.error("%s cannot recover %s: %s", host.id, command.participant, error)  # noqa: TRY400 - it says it all
             host.control.send(
                 StandInFailed(
-                    session=order.session,
-                    participant=order.participant,
-                    lost=order.lost,
+                    session=command.session,
+                    participant=command.participant,
+                    lost=command.lost,
                     cause=str(error)[:REASON_CHARS_MAX],
                     final=isinstance(error, ConfigError | RecoveryError),
                     unfit=isinstance(error, RecoveryError),
                 )
             )
         else:
-            log.warning("%s has handed over what %s had", host.id, order.participant)
+            log.warning("%s has handed over the agents of %s", host.id, command.participant)
         finally:
-            self._running.discard((order.participant, order.lost))
+            self._running.discard((command.participant, command.lost))
 
-    async def _recover(self, order: StandIn) -> None:
+    async def _recover(self, command: StandIn) -> None:
         try:
-            await self.run(order)
+            await self.run(command)
         except RecoveryError as error:
-            log.warning("%s moves the agents of %s without decoding them: %s", self._host.id, order.participant, error)
-            await self.run(order, use_classes=False)
+            log.warning(
+                "%s moves the agents of %s without decoding them: %s", self._host.id, command.participant, error
+            )
+            await self.run(command, use_classes=False)
 
     async def run(self, order: StandIn, *, use_classes: bool = True) -> None:
-        """Open what the lost participant had, and stand in. The simulator does this with its own resources."""
+        """Open the lost participant's resources and recover it. The simulator substitutes its own resources."""
         host = self._host
         if host.config.allow_cloudpickle and not self._resources.keys.covers(order.participant):
             raise ConfigError("allow_cloudpickle", "its log may have pickles, and it has another key")
@@ -109,7 +112,7 @@ class StandIns:
         borrowed: Any = effects if isinstance(effects, str) else _BorrowedLedger(effects)
         config = replace(host.config, id=order.participant, targets=order.targets, effects=borrowed)
         program = host.program.standing_in(host.id, order.agents, order.hosts, use_classes=use_classes)
-        # A log that was moved here from a disk has no beginning. As at a restart, the program's own counts then.
+        # A log migrated from a disk has no saved initial state. As in a restart, the program's own is the default.
         _begin_with(host.restorer.beginning, config, program, self._resources)
         await stand_in(
             order,
@@ -121,7 +124,7 @@ class StandIns:
 
 
 async def stand_in(
-    order: StandIn,
+    command: StandIn,
     config: ParticipantConfig,
     program: Program,
     resources: Resources,
@@ -129,7 +132,7 @@ async def stand_in(
     boot_id: str,
     observer: Observer | None = None,
 ) -> None:
-    """Be the lost participant until it has left in order. The resources are closed afterwards.
+    """Act as the lost participant until its agents are handed over, then close the resources.
 
     Raises:
         ConfigError: Its log is not in this database.
@@ -138,7 +141,7 @@ async def stand_in(
     assert resources.folder is not None, "the log is shared"
     close: Callable[[], Awaitable[None]] = partial(asyncio.to_thread, resources.folder.close)
     try:
-        await _begin_as_it_did(order, config, program, resources)
+        await _begin_as_it_did(command, config, program, resources)
         held = replace(resources, sinks=tuple(_HeldSink(sink.name) for sink in program.sinks))
         lifetime = Lifetime(config.id)
         driver = Driver(
@@ -146,8 +149,8 @@ async def stand_in(
         )
         close = driver.close
         driver.scheduler.paused = True
-        if isinstance(order.new, NewMember):
-            driver.membership.before_replay = partial(_begin_its_log, driver, resources.folder, order.new)
+        if isinstance(command.new, NewMember):
+            driver.membership.before_replay = partial(_begin_its_log, driver, resources.folder, command.new)
         await driver.start(given_up=lambda: True)  # another host may reach the database
         await driver.departure.pass_on()
         lifetime.check()
@@ -155,13 +158,13 @@ async def stand_in(
         await close()
 
 
-async def _begin_as_it_did(order: StandIn, config: ParticipantConfig, program: Program, resources: Resources) -> None:
+async def _begin_as_it_did(command: StandIn, config: ParticipantConfig, program: Program, resources: Resources) -> None:
     """Check that the log is the lost session's, and give the declared agents the state that they began with there."""
     folder = cast("DatabaseFolder", resources.folder)
-    folder.session_max = max(order.lost + bool(order.new), order.newest)
+    folder.session_max = max(command.lost + bool(command.new), command.newest)
     data = await asyncio.to_thread(folder.get, BEGINNING_NAME)
     if data is None:
-        raise ConfigError("log", f"this database, or its schema, has no log of {order.participant}")
+        raise ConfigError("log", f"this database, or its schema, has no log of {command.participant}")
     await asyncio.to_thread(folder.highest)
     _begin_with(Beginning.decode(data), config, program, resources)
 
@@ -175,7 +178,8 @@ def _begin_with(beginning: Beginning, config: ParticipantConfig, program: Progra
 
 async def _begin_its_log(driver: Driver, folder: LocalFolder, new: NewMember) -> None:
     assert driver.log is not None, "it is in the folder"
-    turns, inputs = driver.log.turns, driver.input.log
+    turns = driver.log.turns
+    inputs = driver.input.log
     if inputs is not None and await asyncio.to_thread(unbegun.lacks_base, folder, turns, new):
         await inputs.taken_over(unbegun.life_after(new))
         position = inputs.enters_after(None, None, new.ancestry)
@@ -183,7 +187,7 @@ async def _begin_its_log(driver: Driver, folder: LocalFolder, new: NewMember) ->
 
 
 class _HeldSink:
-    """Takes nothing, so the outputs stay with their agents."""
+    """A sink that never accepts outputs, so they stay with their agents."""
 
     def __init__(self, name: str) -> None:
         self.name = name

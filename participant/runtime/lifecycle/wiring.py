@@ -1,10 +1,10 @@
-"""Makes the machine and the parts of a participant's driver, and connects them.
+"""Constructs and connects the state machine and the parts (components) of a participant's driver.
 
-No part has the driver. A part gets the `Core`, and names in its constructor the other parts that it needs. So each can be
-read alone. To add a part, subclass `Part`, make it here, and put it into the list of parts.
+No part references the driver. Each receives the shared `Core` and its other dependencies through its constructor, so it
+can be read alone. To add a part, subclass `Part`, construct it here, and add it to the list of parts.
 """
 
-# ruff: noqa: PLW0108 - a lambda puts off the look for a part that is made later
+# ruff: noqa: PLW0108 - lambdas defer the lookup of parts that are constructed later
 
 from __future__ import annotations
 
@@ -113,7 +113,8 @@ class Wiring(ABC):
         self.config = config
         self.program = program
         self.roster = program.roster
-        self.sinks, self.store = resources.sinks, resources.store
+        self.sinks = resources.sinks
+        self.store = resources.store
         self.dry_run = resources.dry_run
         self.clock = resources.clock
         self.lifetime = lifetime
@@ -165,7 +166,7 @@ class Wiring(ABC):
         )
         if not program.alone:
             program.allow_carrying(named=resources.shared_log is not None)
-        # A part gets the parts that were made before it. Of a later one it gets a single function, in a lambda.
+        # A part receives earlier parts directly, and single functions of later parts through lambdas.
         self._make_effects(resources)
         self._make_turns(resources, boot_id)
         self.folder_check = None
@@ -238,10 +239,17 @@ class Wiring(ABC):
         from participant.runtime.workspaces.service import WorkspaceService
 
         service = WorkspaceService(
-            self.core, self.config, self.program, resources, epoch_writer=self.epoch_writer, sleepers=self.sleepers,
-            retention=self.retention, simulated=self.observer is not None,
-        )  # fmt: skip
-        self.epoch_writer.write_files, self.forgetting.files_forgotten = service.write, service.forgotten
+            self.core,
+            self.config,
+            self.program,
+            resources,
+            epoch_writer=self.epoch_writer,
+            sleepers=self.sleepers,
+            retention=self.retention,
+            simulated=self.observer is not None,
+        )
+        self.epoch_writer.write_files = service.write
+        self.forgetting.files_forgotten = service.forgotten
         self.roster.on_files = None
         self.roster.add_workspaces = service.added
         self.roster.save_outside_edits = self.operator_answers.save_outside_edits = service.save_outside_edits
@@ -249,7 +257,7 @@ class Wiring(ABC):
         self._parts.append(service)
 
     def _make_effects(self, resources: Resources) -> None:
-        """The parts through which turns reach the world outside: steps and outputs."""
+        """Create the parts for external effects: steps and outputs."""
         core = self.core
         self.lease = LeaseKeeper(core, control=self.control, store=resources.store, shared_log=resources.shared_log)
         self.steps: StepRunner | None = None
@@ -289,13 +297,14 @@ class Wiring(ABC):
         )
 
     async def _check_folder(self) -> None:
-        """An operator who lists steps opens the ledger before this is a member. Afterwards nothing would give a copy away."""
+        """Check for a stale folder before an operator's request opens the effect ledger and erases the evidence."""
         if self.folder_check is not None and self.machine.folder_lacks:
             await self.folder_check.check(late=self.machine.returning)
 
     def _make_turns(self, resources: Resources, boot_id: str) -> None:
-        """The parts that run turns, bring their input, and save what they did."""
-        core, config = self.core, self.config
+        """Create the parts that accept input, run turns and persist their results."""
+        core = self.core
+        config = self.config
         self.turn_log: TurnLog | None = None
         """Set with durability ``turn``."""
         if config.durability == "turn":
@@ -374,10 +383,18 @@ class Wiring(ABC):
         )
 
     def _make_hosting(self, resources: Resources) -> None:
-        """The parts with which agents come and go."""
-        core, config, program, store = self.core, self.config, self.program, resources.store
-        scheduler, steps, turn_log, observer = self.scheduler, self.steps, self.turn_log, self.observer
-        gate, epoch_writer, output_delivery = self.input, self.epoch_writer, self.output_delivery
+        """Create the parts that start, move, restore and delete agents."""
+        core = self.core
+        config = self.config
+        program = self.program
+        store = resources.store
+        scheduler = self.scheduler
+        steps = self.steps
+        turn_log = self.turn_log
+        observer = self.observer
+        gate = self.input
+        epoch_writer = self.epoch_writer
+        output_delivery = self.output_delivery
         self.waker = Waker(
             core,
             program=program,
@@ -404,7 +421,8 @@ class Wiring(ABC):
             ),
         )
         self.sleeping = SleepingTurns(core, scheduler, sleepers, self.waker, steps)
-        gate.asleep, self.history.asleep = sleepers.messages_of, self.sleeping.copies
+        gate.asleep = sleepers.messages_of
+        self.history.asleep = self.sleeping.copies
         if steps is not None:
             steps.questions.sleeping = self.sleeping
         self.replies: Replies = Replies(
@@ -512,9 +530,15 @@ class Wiring(ABC):
         scheduler.calls.around = CallSurroundings(core, replies=self.replies, reads=self.reads, turn_log=turn_log)
 
     def _make_control(self, resources: Resources, boot_id: str) -> None:
-        """The parts that obey the coordinators, and answer them."""
-        core, config, program, control = self.core, self.config, self.program, self.control
-        scheduler, steps, turn_log, gate = self.scheduler, self.steps, self.turn_log, self.input
+        """Create the parts that serve the coordinators and clients."""
+        core = self.core
+        config = self.config
+        program = self.program
+        control = self.control
+        scheduler = self.scheduler
+        steps = self.steps
+        turn_log = self.turn_log
+        gate = self.input
         inspection = Inspection(program, resources, steps, allow_cloudpickle=config.allow_cloudpickle)
         self.retention = Retention(
             core,
@@ -613,11 +637,11 @@ class Wiring(ABC):
             self.turn_log.delivered(outputs)
 
     def _ledger(self) -> str:
-        """Name of the effect ledger at hand."""
+        """Return the name of this participant's effect ledger."""
         return NONE if self.steps is None else self.steps.extras.ledger_name
 
     def _covers(self, ledger: str) -> bool:
-        """Whether the effect ledger at hand knows all steps of this one, or this one need not be asked any more."""
+        """Whether our effect ledger contains all steps of the named one, or that is listed in `settled_ledgers`."""
         covers = covered_by_none if self.steps is None else self.steps.extras.covers
         return ledger in self.config.settled_ledgers or covers(ledger)
 

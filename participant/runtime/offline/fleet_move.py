@@ -1,4 +1,4 @@
-"""What ``cleancut move`` does with logs that are in a database: it fences them, copies them, and leaves them to stand-ins."""
+"""The database side of ``cleancut move``: fences a cluster's logs, copies them, and prepares them for recovery."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def name_of_move(url: str, cluster: str) -> str:
 
 
 def begin_move(url: str, cluster: str) -> str:
-    """Give the database a log's row, which keeps workers from founding a cluster there. Returns a name that no other database has."""
+    """Insert a log row that stops workers from creating a cluster here, and return a unique name for the move."""
     with closing(Database(url, f"{cluster}/")) as database:
         name = secrets.token_hex(8).encode()
         database.run("INSERT INTO cleancut_files VALUES (%(log)s, 'move', %(name)b) ON CONFLICT DO NOTHING", name=name)
@@ -52,36 +52,36 @@ def begin_move(url: str, cluster: str) -> str:
 
 
 def at_hand(paths: Collection[Path], cluster: str, identity: str, *urls: str) -> set[str]:
-    """As `held_in`, for participants' folders and databases together. Also raises `Refused` if a log is in two places."""
-    found = {name for url in urls if url for name in held_in(url, cluster, identity)}
+    """Combine `held_in` over folders and databases. Also raises `Refused` if a log exists in two locations."""
+    names = {name for url in urls if url for name in held_in(url, cluster, identity)}
     for path in paths:
-        if (note := elsewhere_of(path)) is None:
+        if (redirect := elsewhere_of(path)) is None:
             with closing(LocalFolder(path.parent, path.name)) as folder:
                 owners = owners_of(folder)
             if owners and identity not in owners:
                 raise Refused("exists", f"{path} belongs to another cluster: move it away")
-            if path.name in found:
-                raise Refused("exists", f"{path} is a second log of {path.name}: move away the one that does not count")
-        if note is None or not note.whole:
-            found.add(path.name)
-    return found
+            if path.name in names:
+                raise Refused("exists", f"{path} is a second log of {path.name}: move the obsolete one away")
+        if redirect is None or not redirect.whole:
+            names.add(path.name)
+    return names
 
 
 def held_in_redis(url: str, cluster: str, identity: str) -> set[str]:
-    """As `held_in`."""
+    """Return the name of the Redis effect ledger. Raises `ConfigError` if Redis has none for this cluster."""
     from participant.runtime.persistence.ledgers.redis_ledger import RedisEffects
 
-    async def look() -> set[str]:
+    async def check() -> set[str]:
         async with aclosing(RedisEffects(url, cluster=cluster, identity=lambda: ClusterIdentity(cluster))) as ledger:
             if identity not in await ledger.identities():
                 raise ConfigError("--redis", f"{ledger.shown} has no effect ledger of this cluster")
         return {SHARED}
 
-    return asyncio.run(look())
+    return asyncio.run(check())
 
 
 def held_in(url: str, cluster: str, identity: str) -> set[str]:
-    """The participants whose whole logs a database has, and the effect ledgers that its own stands for. Writes nothing.
+    """Return the names of the complete logs in a database, and of the effect ledgers merged into it. Read-only.
 
     Raises:
         Refused: They are those of another cluster with this name.
@@ -96,12 +96,14 @@ def held_in(url: str, cluster: str, identity: str) -> set[str]:
 
 
 def option_for(ledger: str) -> str:
-    """The option of the command that brings this effect ledger along; "": it comes with a participant's log."""
-    return "--redis" if ledger == SHARED else "--log" if ledger.startswith(IN_DATABASE) else ""
+    """Return the CLI option that moves this effect ledger, or "" if it moves with a participant's log."""
+    if ledger == SHARED:
+        return "--redis"
+    return "--log" if ledger.startswith(IN_DATABASE) else ""
 
 
 def move_rows(source: str, url: str, cluster: str, identities: Collection[str]) -> None:
-    """Fence a cluster's logs in another database, and copy them with the steps of these identities. Nothing is deleted."""
+    """Fence a cluster's logs in another database, and copy them with the steps of these identities. Deletes nothing."""
     name = f"{cluster}/"
     with closing(Database(source, name, reads_only=True)) as old, closing(Database(url, name)) as new:
         old.run(_FENCE)
@@ -109,13 +111,13 @@ def move_rows(source: str, url: str, cluster: str, identities: Collection[str]) 
         _copy(old, new, "cleancut_files", "log, name", f"{OF_CLUSTER} AND name <> 'move'")
         for identity in identities:
             _copy(old, new, "cleancut_steps", "ledger, token", "ledger = %(identity)s", identity=identity)
-        # These two come last, since they are what `held_in` takes for the whole.
+        # Ledger and log rows are copied last, because `held_in` takes them as proof that the copy is complete.
         _copy(old, new, "cleancut_ledgers", "cluster", _CLUSTER, size="0")
         for names, gap in old.run(f"SELECT names, gap FROM cleancut_ledgers WHERE {_CLUSTER}"):
             # Logs from disks may have come first, and made a ledger.
             new.run(f"UPDATE cleancut_ledgers SET gap = %(gap)s WHERE {_CLUSTER} AND gap = ''", gap=gap)
-            for each in names:
-                new.stand_for(each)
+            for ledger_name in names:
+                new.stand_for(ledger_name)
         new.run(f"DELETE FROM cleancut_logs WHERE {OF_CLUSTER} AND writer = '' AND log <> %(log)s")
         _copy(old, new, "cleancut_logs", "log", OF_CLUSTER, size="0")
 
@@ -123,11 +125,12 @@ def move_rows(source: str, url: str, cluster: str, identities: Collection[str]) 
 def _copy(
     old: Database, new: Database, table: str, key: str, ours: str, size: str = "length(data)", **values: str
 ) -> None:
-    """Page by page. The rows no longer change, so those that an earlier attempt has copied are right."""
+    """Copy a table page by page. The source is fenced, so rows from an earlier attempt are still correct."""
     after = ""
     while rows := old.run(
         f"""SELECT to_json(page)::text FROM (
-          SELECT *, coalesce(sum({size}) OVER (ORDER BY {key} ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING), 0) AS before
+          SELECT *, coalesce(sum({size}) OVER (ORDER BY {key} \
+ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING), 0) AS before
           FROM (SELECT * FROM {table} WHERE {ours} {after} ORDER BY {key} LIMIT 1000) AS next
         ) AS page WHERE before < {_PAGE_BYTES} ORDER BY {key}""",
         **values,
@@ -136,13 +139,14 @@ def _copy(
             f"INSERT INTO {table} SELECT * FROM json_populate_recordset(NULL::{table}, %(rows)s) ON CONFLICT DO NOTHING"
         )
         new.run(insert, rows=f"[{','.join(row for (row,) in rows)}]")
-        last, columns = json.loads(rows[-1][0]), key.split(", ")
-        values |= {f"last_{each}": last[each] for each in columns}
-        after = f"AND ({key}) > ({', '.join(f'%(last_{each})s' for each in columns)})"
+        last = json.loads(rows[-1][0])
+        columns = key.split(", ")
+        values |= {f"last_{column}": last[column] for column in columns}
+        after = f"AND ({key}) > ({', '.join(f'%(last_{column})s' for column in columns)})"
 
 
 def leave_to_stand_ins(url: str, cluster: str) -> None:
-    """Fence all logs of a cluster. One from a disk gets a beginning without agents, so that theirs is that of the program."""
+    """Fence all logs for recovery workers. Those from a disk get an empty initial state, so the program's is used."""
     with closing(Database(url, f"{cluster}/")) as database:
         database.run(_FENCE)
         database.run(

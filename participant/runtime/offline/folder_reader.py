@@ -1,8 +1,8 @@
-"""Reads the effect ledger and the turns in a participant's local folder, for people. It writes nothing.
+"""Read-only access to the effect ledger, turn log and input log in a participant's local folder, for the CLI.
 
-The participant may be running. If its log grows while it is read, the reading ends with the last whole batch. If
-records are dropped meanwhile, the log is read again. The folder may still have the three logs of an earlier version.
-In place of a folder, the functions take the rows of a database (`StoredRows`).
+The participant may be running. If its log grows during a read, the read ends at the last complete batch. If records
+are deleted meanwhile, the read restarts. The folder may still have the three separate logs of an earlier release.
+The functions also accept database rows (`StoredRows`) in place of a folder.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from protocol.restore.plan import LaterInputs
 
 TRIES: Final = 20
-"""After so many readings that were disturbed, reading the log is given up."""
+"""The maximum number of attempts to read a log that keeps changing."""
 EFFECTS: Final = PartName.EFFECTS
 TURNS: Final = PartName.TURNS
 
@@ -63,20 +63,21 @@ class _Records:
 
     def __init__(self, participant: Path, part: PartName) -> None:
         folder = _folder_of(participant, part)
-        self.where, self._part = str(folder), part
+        self.where = str(folder)
+        self._part = part
         self._old = FolderFiles(folder) if folder.name != LOG_NAME and folder.is_dir() else None
         self.log = LogFiles(FolderFiles(folder), None)
         if folder.name == LOG_NAME:
             self.log.open()
 
     def batches(self) -> Iterable[Batch]:
-        """All that are still there."""
+        """Return all retained batches."""
         if self._old is not None:
             return old_batches(self._old, self._part, None)
         return self.log.read(self._part, self.log.extent(self._part).first - 1)
 
     def newest_first(self, before: int) -> Iterator[Iterable[Batch]]:
-        """The batches of each segment. So ten turns can be found without reading the whole log."""
+        """Yield each segment's batches, newest segment first, so recent turns are found without a full scan."""
         if self._old is not None:
             yield self.batches()
         end = self.log.extent(self._part).next
@@ -87,7 +88,7 @@ class _Records:
 
 
 def participants_in(folder: L) -> list[L]:
-    """The folders of participants in a folder for local files. If the folder itself belongs to a participant, only this one.
+    """List the participant folders under `folder`, or `folder` itself if it belongs to a participant.
 
     Raises:
         StoreError: There is no such folder.
@@ -96,7 +97,7 @@ def participants_in(folder: L) -> list[L]:
 
 
 def is_here(participant: Logs) -> bool:
-    """Whether this has a participant's log, and not only a note of where that is."""
+    """Whether this contains a participant's log, rather than a pointer to its new location."""
     return participant.is_dir() and (isinstance(participant, StoredRows) or elsewhere_of(participant) is None)
 
 
@@ -104,7 +105,7 @@ def _folders_in(folder: Path) -> list[Path]:
     try:
         if _is_participant(folder):
             return [folder]
-        return sorted(each for each in folder.iterdir() if each.is_dir() and _is_participant(each))
+        return sorted(path for path in folder.iterdir() if path.is_dir() and _is_participant(path))
     except OSError as error:
         raise store_error("open", str(folder), error) from error
 
@@ -112,7 +113,7 @@ def _folders_in(folder: Path) -> list[Path]:
 def effects_page(
     folder: Logs, *, in_doubt: bool = False, agent: str = "", before: str = "", limit: int = 100
 ) -> dict[str, Any]:
-    """Steps in the effect ledgers under a folder, newest first. If the participant runs, steps under way are shown as in doubt.
+    """List the steps under a folder, newest first. A live participant's running steps are shown as in doubt.
 
     Raises:
         ObjectCorrupt: A log is damaged.
@@ -121,26 +122,26 @@ def effects_page(
     rows: list[tuple[Any, dict[str, Any]]] = []
     oldest = cursor_of(before)
     participants = _with_log(folder, EFFECTS)
-    for each in participants:
-        with whole_effects(each) as view:
+    for participant in participants:
+        with whole_effects(participant) as view:
             entries = list(view.recent.values()) if in_doubt else view.newest_steps(oldest, agent, limit)
             errors = errors_of_doubts(view.recent.values())
             resumable = resumable_tools(entry.name for entry in view.recent.values())
         for entry in entries:
             if entry.kind is not Kind.STEP or (agent and entry.agent != agent):
                 continue
-            stands = "" if rests(entry) else standing(entry, entry.participant, (), {})
+            status = "" if rests(entry) else standing(entry, entry.participant, (), {})
             if retries_by_itself(entry, resumable):
-                stands = RETRYING
-            if (in_doubt and stands != IN_DOUBT) or (oldest is not None and cursor(entry) >= oldest):
+                status = RETRYING
+            if (in_doubt and status != IN_DOUBT) or (oldest is not None and cursor(entry) >= oldest):
                 continue
-            row = shown_effect(entry, stands)
-            if stands and (error := errors.get(entry.claim_id)):
+            row = shown_effect(entry, status)
+            if status and (error := errors.get(entry.claim_id)):
                 row["why"] = f"`{plain_name(entry.name)}` raised {error}, so it may or may not have happened."
             rows.append((cursor(entry), row))
     rows.sort(key=lambda row: row[0], reverse=True)
     page = page_of((row for _, row in rows), limit)
-    return {"effects": page.rows, "more": page.more, "participants": [each.name for each in participants]}
+    return {"effects": page.rows, "more": page.more, "participants": [logs.name for logs in participants]}
 
 
 def questions_page(folder: Logs, *, agent: str = "", before: str = "", limit: int = 100) -> dict[str, Any]:
@@ -154,19 +155,19 @@ def questions_page(folder: Logs, *, agent: str = "", before: str = "", limit: in
     participants = _with_log(folder, EFFECTS)
     entries = [
         entry
-        for each in participants
-        for entry in read_effects(each).entries.values()
+        for logs in participants
+        for entry in read_effects(logs).entries.values()
         if entry.kind is Kind.QUESTION and entry.state is State.CLAIMED and entry.closed_after < 0
         if (not agent or entry.agent == agent) and (oldest is None or cursor(entry) < oldest)
     ]
     entries.sort(key=cursor, reverse=True)
     page = page_of((shown_question(entry, waits=False, expires_in=None) for entry in entries), limit)
-    return {"questions": page.rows, "more": page.more, "participants": [each.name for each in participants]}
+    return {"questions": page.rows, "more": page.more, "participants": [logs.name for logs in participants]}
 
 
 @contextmanager
 def whole_effects(participant: Logs, ledger: EffectLedger | None = None) -> Iterator[LedgerView]:
-    """`read_effects`, or its earlier result, with the archive."""
+    """Open a view of the effect ledger, including its archive. `ledger` may be an earlier `read_effects` result."""
     from participant.runtime.persistence.ledgers.archive import Archive
 
     ledger = ledger or read_effects(participant)
@@ -200,7 +201,7 @@ def read_effects(participant: Logs) -> EffectLedger:
 
 
 def history_page(participant: Logs, agent: str, *, before: int = 0, limit: int = 50) -> Page:
-    """The newest turns of an agent in a participant's log of turns. The oldest of them comes first.
+    """Return an agent's newest turns from a participant's turn log, oldest first.
 
     Args:
         participant: The participant's folder.
@@ -222,35 +223,39 @@ def history_page(participant: Logs, agent: str, *, before: int = 0, limit: int =
 
 
 def history_document(folder: Logs, agent: str, *, before: int = 0, limit: int = 50) -> dict[str, Any] | None:
-    """As `history_page`, for all participants in a folder, in the form of the API. None: no log has a turn of the agent.
+    """Search all participants with `history_page`. Returns an API document, or None if the agent has no turns.
 
     Raises:
         ObjectCorrupt: A log is damaged.
         StoreError: It cannot be read, or there is none.
     """
-    for each in _with_log(folder, TURNS):
-        page = history_page(each, agent, before=before, limit=limit)
+    for participant in _with_log(folder, TURNS):
+        page = history_page(participant, agent, before=before, limit=limit)
         if page.rows:
-            return {"agent": agent, "participant": each.name, "turns": page.rows, "more": page.more}
+            return {"agent": agent, "participant": participant.name, "turns": page.rows, "more": page.more}
     return None
 
 
 def history_records(folder: Logs, name: str) -> list[Turn]:
-    """Records of the history in the logs under a folder, which the store may lack: tombstones, and those with this text.
+    """Return logged history records, which the store may still lack: tombstones, and those that contain `name`.
 
     Raises:
         ObjectCorrupt: A log is damaged.
         StoreError: It cannot be read.
     """
-    words: tuple[bytes, ...] = name.encode(errors="replace"), FORGOTTEN.encode()
+    needles: tuple[bytes, ...] = name.encode(errors="replace"), FORGOTTEN.encode()
     with suppress(ValueError):  # an input without a token has only its id
-        words += (bytes.fromhex(name),)
+        needles += (bytes.fromhex(name),)
 
     def read(files: _Records | RowRecords) -> list[Turn]:
-        return [decode_turn(each) for each in history_in(files.batches()) if any(word in each for word in words)]
+        return [
+            decode_turn(record) for record in history_in(files.batches()) if any(needle in record for needle in needles)
+        ]
 
-    logs = [each for each in participants_in(folder) if _has(each, TURNS)] if folder.is_dir() else []
-    return [turn for each in logs for turn in _read(each, TURNS, read)]
+    logs = (
+        [participant for participant in participants_in(folder) if _has(participant, TURNS)] if folder.is_dir() else []
+    )
+    return [turn for participant in logs for turn in _read(participant, TURNS, read)]
 
 
 def logged_agents(folder: Path) -> list[dict[str, Any]]:
@@ -260,15 +265,17 @@ def logged_agents(folder: Path) -> list[dict[str, Any]]:
         ObjectCorrupt: A log is damaged.
         StoreError: It cannot be read, or there is none.
     """
-    found = []
-    for each in _with_log(folder, TURNS):
-        for agent, (turns, at) in sorted(_read(each, TURNS, _agents).items()):
-            found.append({"agent": agent, "participant": each.name, "turns": turns, "last_turn_at_ms": at // 1_000_000})
-    return found
+    rows = []
+    for participant in _with_log(folder, TURNS):
+        for agent, (turns, at) in sorted(_read(participant, TURNS, _agents).items()):
+            rows.append(
+                {"agent": agent, "participant": participant.name, "turns": turns, "last_turn_at_ms": at // 1_000_000}
+            )
+    return rows
 
 
 def records_after(participant: Logs, position: int, *, turns: bool = False) -> list[Record]:
-    """Records of a participant's log of turns after this number; the turns themselves only with `turns`. Raises as `history_page`."""
+    """Return the turn log records after `position`, including turns only if `turns`. Raises like `history_page`."""
     left_out = HistoryRecord if turns else (TurnRecord, HistoryRecord)
 
     def read(files: _Records | RowRecords) -> list[Record]:
@@ -283,14 +290,14 @@ def records_after(participant: Logs, position: int, *, turns: bool = False) -> l
 
 
 def later_input(folder: Logs, epoch: int, rules: Sequence[LeftOut]) -> dict[str, LaterInputs | str]:
-    """For the preview of a restore: what the participants under a folder have taken after an epoch. Raises as `history_page`."""
+    """Return each participant's input after an epoch, for a restore preview. Raises like `history_page`."""
 
     def read(files: _Records | RowRecords) -> LaterInputs:
         return later_inputs(lambda: inputs.numbered(files.batches(), files.where), epoch, rules)
 
     return {
-        each.name: _read(each, PartName.INPUTS, read) if is_here(each) else "its log is not in this folder"
-        for each in (participants_in(folder) if folder.is_dir() else ())
+        logs.name: _read(logs, PartName.INPUTS, read) if is_here(logs) else "its log is not in this folder"
+        for logs in (participants_in(folder) if folder.is_dir() else ())
     }
 
 
@@ -327,7 +334,7 @@ def has_turn_log(participant: Path) -> bool:
 
 
 def _agents(files: _Records | RowRecords) -> dict[str, tuple[int, int]]:
-    found: dict[str, tuple[int, int]] = {}
+    totals: dict[str, tuple[int, int]] = {}
     for batch in files.batches():
         try:
             records = decode_records(batch.body)
@@ -335,9 +342,9 @@ def _agents(files: _Records | RowRecords) -> dict[str, tuple[int, int]]:
             raise ObjectCorrupt("get", files.where, f"records from {batch.first} on: {error}") from None
         for record in records:
             if isinstance(record, TurnRecord | EndedRecord):
-                turns, at = found.get(record.agent, (0, 0))
-                found[record.agent] = (turns + isinstance(record, TurnRecord), max(at, record.at))
-    return found
+                turns, at = totals.get(record.agent, (0, 0))
+                totals[record.agent] = (turns + isinstance(record, TurnRecord), max(at, record.at))
+    return totals
 
 
 def _newest_first(files: _Records | RowRecords, agent: str, before: int) -> Iterator[dict[str, Any]]:
@@ -347,10 +354,11 @@ def _newest_first(files: _Records | RowRecords, agent: str, before: int) -> Iter
 
 
 def _read(participant: Logs, part: PartName, read: Callable[[_Records | RowRecords], T]) -> T:
-    """Read a log that may be in use, again if it was disturbed."""
+    """Read a log that may be in use, retrying if its files change during the read."""
     if isinstance(participant, StoredRows):
         return read(RowRecords(participant, part))
-    attempt, folder = 1, participant / LOG_NAME
+    attempt = 1
+    folder = participant / LOG_NAME
     while True:
         files = _files_in(folder)
         try:
@@ -393,10 +401,10 @@ def _has(participant: Logs, part: PartName) -> bool:
 def _with_log(folder: Logs, part: PartName) -> list[Logs]:
     if isinstance(folder, StoredRows) and part is EFFECTS:
         return [*folder.participants()[:1]]  # all have the same ledger
-    found = [each for each in participants_in(folder) if _has(each, part)]
-    if not found:
+    participants = [logs for logs in participants_in(folder) if _has(logs, part)]
+    if not participants:
         raise StoreError("open", str(folder), f"no participant's {part} log is here", errno_name="ENOENT")
-    return found
+    return participants
 
 
 def _is_participant(folder: Path) -> bool:

@@ -1,8 +1,8 @@
 """Moves participants' logs from their folders, and an effect ledger from Redis, into PostgreSQL.
 
-First the old home is closed: whoever still writes there acknowledges nothing more, and nobody starts from it. Then it is copied, and
-last both homes are told that the copy is whole. Until then no participant starts from the database either. So a move may be killed at
-any point, and is simply made again. Nothing is deleted in the old home.
+The source is fenced first, so a remaining writer acknowledges nothing more and no process starts from it. It is then
+copied, and finally both sides are marked complete. Until then no participant starts from the database either, so a move
+can be killed at any point and simply run again. Nothing is deleted from the source.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ log = logging.getLogger("cleancut.participant.log")
 
 
 def move_folder(path: Path, url: str, cluster: str) -> dict[str, Any]:
-    """Move the log in one participant's folder. Returns how many records and steps that were; none if it was moved before.
+    """Move one participant's log. The result includes record and step counts, unless it was already moved.
 
     Raises:
         Refused: The database has another log of this participant, or this one went to another database.
@@ -61,62 +61,62 @@ def move_folder(path: Path, url: str, cluster: str) -> dict[str, Any]:
         belonging = _one_of(earlier_owners(old) if elsewhere_of(path) else owners_of(old), cluster)
         new = DatabaseFolder(url, None, cluster=cluster, participant=path.name, belonging=belonging, moving=True)
         stack.callback(new.close)
-        note, where = elsewhere_of(path), new.home.where
+        redirect = elsewhere_of(path)
+        where = new.home.where
         counts: dict[str, int] = {}
-        if note is None or new.get(MOVED_NAME) != note.move.encode() or new.has(MOVING_NAME):
-            if note is not None and note.whole:
-                if not note.move and new.highest() is not None:
+        if redirect is None or new.get(MOVED_NAME) != redirect.move.encode() or new.has(MOVING_NAME):
+            if redirect is not None and redirect.whole:
+                if not redirect.move and new.highest() is not None:
                     return {"from": str(path), "to": where}  # it has always been there
-                raise Refused("moved", f"the log of {path} is in {note.log}, and {where} does not have it")
+                raise Refused("moved", f"the log of {path} is in {redirect.log}, and {where} does not have it")
             if new.highest() is not None and not new.has(MOVING_NAME):
-                raise Refused("exists", f"{where} has a log already; move {path} away if that is the one that counts")
-            if note is None:
+                raise Refused("exists", f"{where} has a log already; move {path} away to use that one")
+            if redirect is None:
                 if any(map(old.has, OLD_LOG_NAMES)):
                     take_over_old_logs(old, identity, input_bytes_max=INPUT_LOG_BYTES_MAX, turn_base=BASE_NAME)
                 LogFiles(FolderFiles(path / LOG_NAME), identity).open()  # refuses the log of another cluster
-            life = (old.highest() or Life(0, 0)) if note is None else note.life
-            note = Elsewhere.of(where, move=secrets.token_hex(8), life=life, whole=False)
+            life = (old.highest() or Life(0, 0)) if redirect is None else redirect.life
+            redirect = Elsewhere.of(where, move=secrets.token_hex(8), life=life, whole=False)
+            # Block starts from the destination, then fence the source, before anything is copied.
             new.replace(MOVING_NAME, b"")
-            old.replace(OWNER_NAME, msgspec.json.encode(note))
+            old.replace(OWNER_NAME, msgspec.json.encode(redirect))
             new.take_over(life)
             counts = _copy(old, new, identity)
-            if elsewhere_of(path) != note:
+            if elsewhere_of(path) != redirect:
                 raise Refused("in-use", f"a participant has started in {path} meanwhile: end it, and move again")
-            new.replace(MOVED_NAME, note.move.encode())
+            new.replace(MOVED_NAME, redirect.move.encode())
             new.remove([MOVING_NAME])
-        old.replace(OWNER_NAME, msgspec.json.encode(Elsewhere.of(where, move=note.move, life=note.life)))
+        old.replace(OWNER_NAME, msgspec.json.encode(Elsewhere.of(where, move=redirect.move, life=redirect.life)))
         return {"from": str(path), "to": where, **counts}
 
 
 def _one_of(owners: Collection[str], cluster: str) -> Belonging | None:
-    """The move speaks for the cluster that the old home names."""
+    """Adopt the cluster identity that the source records, if it has one."""
     return next((Belonging(cluster, owner, told=partial(str, owner)) for owner in owners), None)
 
 
 def _copy(old: LocalFolder, new: DatabaseFolder, identity: LogIdentity) -> dict[str, int]:
     counts: dict[str, int] = {}
-    beside = [BASE_NAME, SUMMARY_NAME, processes.FILE, f"{WORKSPACES_NAME}/[!.]*"]
+    side_files = [BASE_NAME, SUMMARY_NAME, processes.FILE, f"{WORKSPACES_NAME}/[!.]*"]
     with closing(LogFiles(FolderFiles(old.path / LOG_NAME), identity)) as files:
         files.open()
         counts["inputs"] = _copy_part(files, new, PartName.INPUTS)
         try:
             counts["turns"] = _copy_part(files, new, PartName.TURNS)
         except CorruptLog as error:
-            log.error("everybody goes back to an epoch, since the log of turns is of no use: %s", error)  # noqa: TRY400 - its sentence says it all
-            beside.remove(BASE_NAME)
+            log.error("the turn log is unusable, so the cluster will roll back to an epoch: %s", error)  # noqa: TRY400 - no traceback needed
+            side_files.remove(BASE_NAME)
         new.database.commit(steps=files.extent(PartName.EFFECTS).next - 1)  # the coordinators know this number
     new.remove([name for name in new.names("") if name != MOVING_NAME])
-    if BASE_NAME not in beside:
-        new.replace(BASE_NAME, b"damaged")  # without a base, a stand-in would take it for a log that has never begun
+    if BASE_NAME not in side_files:
+        new.replace(BASE_NAME, b"damaged")  # Without a base, a recovery worker would treat the log as new.
     try:
-        for file in (each for pattern in beside for each in old.path.glob(pattern)):
+        for file in (path for pattern in side_files for path in old.path.glob(pattern)):
             new.replace(file.relative_to(old.path).as_posix(), file.read_bytes())
     except OSError as error:
         raise store_error("get", str(old.path), error) from error
-    ledger, rows = (
-        read_effects(old.path),
-        StepRows(new.database, (old.get(CLUSTER_FILE) or b"").decode() or identity.cluster),
-    )
+    ledger = read_effects(old.path)
+    rows = StepRows(new.database, (old.get(CLUSTER_FILE) or b"").decode() or identity.cluster)
     with whole_effects(old.path, ledger) as view:
 
         def is_spared(token: str) -> bool:
@@ -134,7 +134,7 @@ def _copy(old: LocalFolder, new: DatabaseFolder, identity: LogIdentity) -> dict[
 
 def _copy_part(files: LogFiles, new: DatabaseFolder, part: PartName) -> int:
     extent = files.extent(part)
-    # Epochs and the base of the turns name records by number, so the numbers go on even if no record is left.
+    # Epochs and the turn log's base refer to record numbers, so numbering must continue even if the log is empty.
     new.home.write({part: Stretch(extent.next, 0, b"", anew=True)}, sync=True)
     for run in joined(files.read(part, extent.first - 1), MIB):
         new.home.write({part: run}, sync=True)
@@ -157,17 +157,18 @@ async def _move_redis(redis_url: str, database: Database, cluster: str) -> dict[
             stack.push_async_callback(ledger.aclose)
             return ledger
 
-        source, where = ledger_of(cluster), database.where.removesuffix("/")
+        source = ledger_of(cluster)
+        where = database.where.removesuffix("/")
         moved: dict[str, Any] = {"from": source.shown, "to": where}
-        if not (found := await source.identities()):
+        if not (identities := await source.identities()):
             raise ConfigError("--redis", f"{source.shown} has no effect ledger of cluster {cluster}")
-        if (owners := database.owners()[0]) and found.keys().isdisjoint(owners):
+        if (owners := database.owners()[0]) and identities.keys().isdisjoint(owners):
             raise Refused(
                 "exists", f"{where} belongs to another cluster named {cluster}: name a schema or database of this one"
             )
-        if (before := max(found.values())) and SHARED not in database.ledger_names():
+        if (before := max(identities.values())) and SHARED not in database.ledger_names():
             raise Refused("moved", f"the ledger of {source.shown} is in {before}, and {where} does not have it")
-        ledgers = {identity: ledger_of(identity) for identity, whole_in in found.items() if not whole_in}
+        ledgers = {identity: ledger_of(identity) for identity, moved_to in identities.items() if not moved_to}
         for identity, ledger in ledgers.items():
             entries, spared, has_gap = await ledger.hand_over(where)
             moved["steps"] = moved.get("steps", 0) + StepRows(database, identity).add(entries, spared.__contains__)

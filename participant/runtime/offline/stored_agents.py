@@ -1,4 +1,4 @@
-"""Lists the agents on demand of a program that does not run: those of an epoch, and what its log of turns says since."""
+"""Lists the on-demand agents of a stopped program, from its last epoch and the later records of its turn log."""
 
 from __future__ import annotations
 
@@ -22,26 +22,30 @@ if TYPE_CHECKING:
 def stored_agents(
     local: Logs, store: ObjectStore, what: ListAgents, *, epoch: int, incarnation: int, declared: bool = False
 ) -> Page:
-    """One page in the form of the API; the arguments are those of `stored_letters`. All these agents count as asleep.
+    """Return one API page of agents, all shown as asleep. Only logs of this `incarnation` are applied to `epoch`.
 
     With `declared`, the epoch's declared agents are listed, too.
     """
-    found: dict[str, dict[str, Any]] = {}
+    agents: dict[str, dict[str, Any]] = {}
     logged = list(logged_since_base(local, incarnation))
     if epoch:
         stored = StoredEpoch(store, read_outline(store, epoch))
         enough = what.limit + 1 + sum(isinstance(record, ForgottenRecord) for _, record in logged)
         for name, member in stored.rows.items():
-            filed = (each for each in stored.filed(name, what.after) if what.wants(each.agent, asleep=True))
-            for each in (*stored.unfiled(name), *(entry.record() for entry in islice(filed, enough))):
-                if (declared or each.id in (member.shards or ())) and not is_forgotten(each):
-                    waits = {"stopped": each.dead, "dead_letters": each.letters_count, **put_away_row(each.waits)}
-                    found[each.id] = quiet_row(each.id, each.state_version) | waits | {"participant": name}
+            filed = (entry for entry in stored.filed(name, what.after) if what.wants(entry.agent, asleep=True))
+            for snapshot in (*stored.unfiled(name), *(entry.record() for entry in islice(filed, enough))):
+                if (declared or snapshot.id in (member.shards or ())) and not is_forgotten(snapshot):
+                    waits = {
+                        "stopped": snapshot.dead,
+                        "dead_letters": snapshot.letters_count,
+                        **put_away_row(snapshot.waits),
+                    }
+                    agents[snapshot.id] = quiet_row(snapshot.id, snapshot.state_version) | waits | {"participant": name}
     for name, record in logged:
         if isinstance(record, BegunRecord):
-            found.setdefault(record.agent, quiet_row(record.agent, record.version) | {"participant": name})
+            agents.setdefault(record.agent, quiet_row(record.agent, record.version) | {"participant": name})
         elif isinstance(record, ForgottenRecord):
-            found.pop(record.agent, None)
-    wanted = nsmallest(what.limit + 1, (agent for agent in found if what.wants(agent, asleep=True)))
-    rows = [found[agent] | {"participant_state": "left"} for agent in wanted]
+            agents.pop(record.agent, None)
+    wanted = nsmallest(what.limit + 1, (agent for agent in agents if what.wants(agent, asleep=True)))
+    rows = [agents[agent] | {"participant_state": "left"} for agent in wanted]
     return Page(rows[: what.limit], more=len(rows) > what.limit)

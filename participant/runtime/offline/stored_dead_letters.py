@@ -1,4 +1,4 @@
-"""Reads the dead letters of a program that does not run: those of an epoch, and what its log of turns says since."""
+"""Lists the dead letters of a stopped program, from its last epoch and the later records of its turn log."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 def base_of(own: Logs, incarnation: int) -> TurnBase | None:
-    """Where the next process in this incarnation would begin to replay a participant's log; None: it would replay none."""
+    """Return the point from which a restart in this incarnation would replay the log, or None if it would not."""
     if isinstance(own, Path):
         data = read_large(own / BASE_NAME) if (own / BASE_NAME).exists() else None
     else:
@@ -34,7 +34,7 @@ def base_of(own: Logs, incarnation: int) -> TurnBase | None:
 
 
 def logged_since_base(local: Logs, incarnation: int) -> Iterator[tuple[str, Record]]:
-    """The records, but for turns, that the next processes in this incarnation would replay; each behind its participant."""
+    """Yield (participant, record) for each record that a restart would replay, except the turns themselves."""
     for own in participants_in(local) if local.is_dir() else ():
         if (base := base_of(own, incarnation)) is not None:
             yield from ((own.name, record) for record in records_after(own, base.position))
@@ -52,28 +52,33 @@ def stored_letters(
         incarnation: Logs of other incarnations do not count.
         agent: Only this agent's; "": all.
         before: Only those before this cursor.
-        limit: At most so many.
+        limit: The page size.
     """
-    found: dict[tuple[str, bytes], Letter] = {}
+    letters: dict[tuple[str, bytes], Letter] = {}
     hosts: dict[str, str] = {}
     if epoch:
-        stored, chunks = StoredEpoch(store, read_outline(store, epoch)), ChunkReader(store)
-        keepers = [(name, each) for name in stored.rows for each in stored.unfiled(name) if each.letters_count]
-        hosts = {each.id: name for name, each in keepers}
-        found = {
-            (each.id, letter.message.id): letter
-            for _, each in keepers
-            for letter in decode_letters(chunks.join(each.letters, size_max=CONTENT_BYTES_MAX), each.id)
+        stored = StoredEpoch(store, read_outline(store, epoch))
+        chunks = ChunkReader(store)
+        owners = [
+            (name, snapshot) for name in stored.rows for snapshot in stored.unfiled(name) if snapshot.letters_count
+        ]
+        hosts = {snapshot.id: name for name, snapshot in owners}
+        letters = {
+            (snapshot.id, letter.message.id): letter
+            for _, snapshot in owners
+            for letter in decode_letters(chunks.join(snapshot.letters, size_max=CONTENT_BYTES_MAX), snapshot.id)
         }
     # The log may begin before the epoch. That does no harm: the last record of each letter decides.
     for name, record in logged_since_base(local, incarnation):
         if isinstance(record, DecidedRecord):
-            found.pop((record.agent, record.message), None)
+            letters.pop((record.agent, record.message), None)
         elif isinstance(record, ForgottenRecord):
-            found = {key: letter for key, letter in found.items() if key[0] != record.agent}
+            letters = {key: letter for key, letter in letters.items() if key[0] != record.agent}
         elif isinstance(record, EndedRecord | UndeliveredRecord) and record.letter is not None:
-            found[record.agent, record.letter.message.id] = record.letter
+            letters[record.agent, record.letter.message.id] = record.letter
             hosts[record.agent] = name
-    page = letters_page(((owner, each) for (owner, _), each in found.items() if agent in {"", owner}), before, limit)
+    page = letters_page(
+        ((owner, letter) for (owner, _), letter in letters.items() if agent in {"", owner}), before, limit
+    )
     rows = [{"host": hosts[row["agent"]], **row} for row in page["dead_letters"]]
     return {**page, "dead_letters": rows, "before": rows[-1]["cursor"] if page["more"] else None, "unanswered": []}

@@ -1,4 +1,8 @@
-"""The open questions of a program that does not run: those in its effect ledgers, and those of the turns that sleep."""
+"""Lists the open questions (`ctx.ask`) of a stopped program.
+
+They come from its effect ledgers and from its last epoch. An agent can be evicted from memory ("sleep") while its turn
+waits for an answer, and the epoch then holds the question.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,17 @@ def stored_questions(
     before: str = "",
     limit: int = 100,
 ) -> dict[str, Any]:
-    """One page in the form of the API; the arguments are those of `stored_letters`."""
+    """Return one API page of questions, newest first.
+
+    Args:
+        local: The folder or database with the participants' logs.
+        store: The cluster's epoch store.
+        epoch: The newest epoch, or 0 if there is none.
+        incarnation: Unused; all offline listings take it.
+        agent: If given, list only this agent's questions.
+        before: The pagination cursor.
+        limit: The page size.
+    """
     del incarnation
     document = questions_page(local, agent=agent, before=before, limit=limit)
     if not epoch:
@@ -41,17 +55,20 @@ def stored_questions(
     stored = StoredEpoch(store, read_outline(store, epoch), sleepers=False)
 
     def rows(name: str, ledgers: list[LedgerView]) -> Iterator[dict[str, Any]]:
-        row, part = stored.rows[name], stored.without_sleepers(name)
+        row = stored.rows[name]
+        part = stored.without_sleepers(name)
+        # Deadlines use the participant's own clock, so advance its value at the cut by the wall time since. For a
+        # participant that has left (`row.left`), the cut is that of its last epoch.
         now = (part.clock or 0) + read_clocks().wall - (row.left or stored.outline).started_at
-        found = stored.sleeping(name, before=cursor_of(before))
+        turns = stored.sleeping(name, before=cursor_of(before))
         if agent:
             record = record_in(part, agent, ChunkReader(store)) if not row.left or row.holds(agent) else None
             turn = None if record is None else turn_of(record)
-            found = find_turns([(agent, turn)] if turn else (), (), bool, before=cursor_of(before))
-        for each in takewhile(lambda each: each.token, found):
-            answered = any(entry.ended for view in ledgers if (entry := view.get(each.token)))
-            if not answered and (question := each.turn.question(each.token)) is not None:
-                yield shown_asleep(each.agent, each.turn, question, name, now)
+            turns = find_turns([(agent, turn)] if turn else (), (), bool, before=cursor_of(before))
+        for sleeper in takewhile(lambda sleeper: sleeper.token, turns):
+            answered = any(entry.ended for view in ledgers if (entry := view.get(sleeper.token)))
+            if not answered and (question := sleeper.turn.question(sleeper.token)) is not None:
+                yield shown_asleep(sleeper.agent, sleeper.turn, question, name, now)
 
     with ExitStack() as stack:
         ledgers = [stack.enter_context(whole_effects(local / name)) for name in document["participants"]]

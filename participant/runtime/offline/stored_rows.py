@@ -1,4 +1,4 @@
-"""The logs of a cluster in PostgreSQL, for the readers of local folders. It writes nothing, and takes no log over."""
+"""Presents a cluster's logs in PostgreSQL like local folders, for offline commands. It neither writes nor fences."""
 
 from __future__ import annotations
 
@@ -28,22 +28,27 @@ ORDER BY session"""
 
 
 class StoredRows:
-    """Stands in for the folder with all participants' files, and ``rows / id`` for that of one. All methods block.
+    """Acts like the `Path` of the folder with all logs; ``rows / id`` selects one participant. All methods block.
 
     Unlike folders, all participants have one effect ledger.
     """
 
     def __init__(self, database: Database, cluster: str, identity: str, name: str = "") -> None:
-        self._database, self._cluster, self._identity, self.name = database, cluster, identity, name
-        self.where, self.lock, self.close = database.where + name, database.lock, database.close
+        self._database = database
+        self._cluster = cluster
+        self._identity = identity
+        self.name = name
+        self.where = database.where + name
+        self.lock = database.lock
+        self.close = database.close
         self.steps = StepRows(database, identity)
 
     @classmethod
     def open(cls, url: str, cluster: str) -> StoredRows:
-        """Those of a whole cluster. Its first worker may have ended before it made their tables."""
+        """Open a cluster's logs. The tables may be missing if its first worker exited early."""
         database = Database(url, f"{cluster}/", reads_only=True)
-        made = database.run("SELECT to_regclass('cleancut_steps') IS NOT NULL")[0][0]
-        return cls(database, cluster, next(iter((made and database.owners()[0]) or ()), ""))
+        has_tables = database.run("SELECT to_regclass('cleancut_steps') IS NOT NULL")[0][0]
+        return cls(database, cluster, next(iter((has_tables and database.owners()[0]) or ()), ""))
 
     def __truediv__(self, name: str) -> StoredRows:
         return StoredRows(self._database, self._cluster, self._identity, name)
@@ -60,7 +65,7 @@ class StoredRows:
         return self._database.run(statement, log=f"{self._cluster}/{self.name}", **values)
 
     def participants(self) -> list[StoredRows]:
-        """All that have a log."""
+        """List the participants that have a log."""
         return [self / name for (name,) in sorted(self.run(_NAMES)) if name] if self.is_dir() else []
 
     def get(self, name: str) -> bytes | None:
@@ -69,23 +74,23 @@ class StoredRows:
         return rows[0][0] if rows else None
 
     def last_program(self) -> LastProgram | None:
-        """The code of all workers together. For each kind and agent, the newest that has it counts."""
+        """Merge all workers' program descriptions. For each kind and agent, the newest wins."""
         rows = self.run(_PROGRAMS, name=PROGRAM_NAME) if self.is_dir() else []
         programs = [msgspec.json.decode(data, type=LastProgram) for (data,) in rows]
         if not programs:
             return None
-        newest = {code.kind: (code, each.history) for each in programs for code in each.codes}
+        newest = {code.kind: (code, program.history) for program in programs for code in program.codes}
         return LastProgram(
             codes=tuple(code for code, _ in newest.values()),
-            here={agent: host for each in programs for agent, host in each.here.items()},
-            hosts=tuple(sorted({kind for each in programs for kind in each.hosts})),
+            here={agent: host for program in programs for agent, host in program.here.items()},
+            hosts=tuple(sorted({kind for program in programs for kind in program.hosts})),
             history={kind: history[kind] for kind, (_, history) in newest.items() if kind in history},
         )
 
     def open_effects(self) -> EffectLedger:
         """The entries of turns that have not ended. The others stay in `steps`, as in an archive."""
         ledger = EffectLedger()
-        ledger.entries.update((each.token, each) for each in chain(self.steps.closed(-1, -1), self.steps.claimed()))
+        ledger.entries.update((entry.token, entry) for entry in chain(self.steps.closed(-1, -1), self.steps.claimed()))
         return ledger
 
 
@@ -93,12 +98,13 @@ class RowRecords:
     """One part of a participant's log."""
 
     def __init__(self, own: StoredRows, part: PartName) -> None:
-        self.where, self._part = own.where, part
+        self.where = own.where
+        self._part = part
         self.log = LogRows(cast("Database", own), take_over=lambda _: None)
         self.log.open()
 
     def batches(self) -> Iterable[Batch]:
-        """All that are still there."""
+        """Return all retained batches."""
         return self.log.read(self._part, self.log.extent(self._part).first - 1)
 
     def newest_first(self, before: int) -> Iterator[Iterable[Batch]]:

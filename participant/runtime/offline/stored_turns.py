@@ -1,8 +1,8 @@
-"""The open turns of a program that does not run: the messages that its next start would handle, and how far each has come.
+"""Reconstructs the open turns of a stopped program: the messages that it would handle next, and their progress.
 
-An epoch has the messages that waited at its cut. The log has those that came or were handled since, and the effect ledger has
-their steps and questions. No class of the user's is needed, so none can redact: values are shown only where the folder says
-that the class has no secrets.
+The epoch has the messages that were waiting at its cut, the log has those received or handled since, and the effect
+ledger has their steps and questions. No application class is loaded, so redaction cannot run: values are shown only
+for classes that are recorded as having no secrets.
 """
 
 from __future__ import annotations
@@ -66,23 +66,23 @@ def add_open_turns(
     origin: str = "",
     left_out: Sequence[LeftOut] = (),
 ) -> None:
-    """Give a lookup the open turns, and tell it what could not be read. Blocks.
+    """Add the open turns to a history lookup, along with notes on what could not be read. Blocks.
 
     Args:
-        lookup: Gets them.
-        folder: Of the program or the cluster, or the rows of its database; None: there is only the store.
-        store: The cluster's.
-        cluster: Its name.
-        epoch: The newest epoch of this incarnation, or the one that it began from; 0: none.
-        incarnation: Logs of other incarnations do not count.
-        origin: Only those of this task; "": of all tasks.
-        left_out: What restores have left out.
+        lookup: Receives the results.
+        folder: The program's or cluster's folder, its database rows, or None if there is only the store.
+        store: The cluster's store.
+        cluster: The cluster's name.
+        epoch: The newest epoch of this incarnation, or the one that it started from; 0 if there is none.
+        incarnation: Logs of other incarnations are ignored.
+        origin: If given, include only the turns of this task.
+        left_out: The rules by which restores have excluded input.
     """
     local = local_root(folder / LOCAL_NAME, cluster) if isinstance(folder, Path) else folder
     work = _Work(store, origin)
     try:
         here = folder_reader.participants_in(local) if local and local.is_dir() else []
-        work.read({each.name: each for each in here if folder_reader.is_here(each)}, epoch, incarnation, left_out)
+        work.read({logs.name: logs for logs in here if folder_reader.is_here(logs)}, epoch, incarnation, left_out)
         lookup.unanswered += unseen(local, store, epoch=epoch, steps=True)
     except StoreError as error:
         lookup.unanswered.append(Unanswered("open work", f"it cannot be read: {error}"))
@@ -92,23 +92,24 @@ def add_open_turns(
 
 
 def unseen(local: Logs | None, store: ObjectStore, *, epoch: int, steps: bool) -> list[Unanswered]:
-    """The participants of an epoch whose later turns, or with `steps` also whose steps, the local files cannot tell."""
-    found = []
+    """List the epoch's participants whose later turns (or, with `steps`, whose steps) are not in the local files."""
+    missing = []
     for row in with_members(store, read_outline(store, epoch)).members if epoch else ():
         own = local and local / row.participant
         if not row.left and not (own and folder_reader.is_here(own)):
             why = f"its log is not in this folder, so what it did after epoch {epoch} may be missing"
-            found.append(Unanswered(row.participant, why))
+            missing.append(Unanswered(row.participant, why))
         elif steps and not isinstance(local, StoredRows) and _ledger_is_elsewhere(store, row.snapshot):
             why = "its steps and questions are kept outside of this folder, and are read only while it runs"
-            found.append(Unanswered(row.participant, why))
-    return found
+            missing.append(Unanswered(row.participant, why))
+    return missing
 
 
 def _ledger_is_elsewhere(store: ObjectStore, snapshot: str) -> bool:
-    """An effect ledger of the user's own has no name. Nor had any in early snapshots, which are in one piece."""
+    """Whether the effect ledger is shared or custom. An unnamed one is custom, except in old, unlayered snapshots."""
     first = next(read_objects(store, snapshot))
-    return is_shared(name) if (name := first.head.snapshot.ledger) else first.data.startswith(layers.MAGIC)
+    name = first.head.snapshot.ledger
+    return is_shared(name) if name else first.data.startswith(layers.MAGIC)
 
 
 class _Work:
@@ -121,7 +122,7 @@ class _Work:
         self._messages: dict[bytes, tuple[Envelope, int]] = {}
         """Each with the time at which it was first seen. Timers and dead letters are among them."""
         self._open: dict[bytes, bool] = {}
-        """Whether a message waits. Nothing is said of a timer, since the log does not say when one fires."""
+        """Whether each message is pending. Timers have no entry, because the log does not record when they fire."""
         self._failed: dict[bytes, tuple[int, str]] = {}
         self._answers: dict[bytes, bytes] = {}
         self._journals: defaultdict[bytes, dict[Position, FinishedStep]] = defaultdict(dict)
@@ -137,7 +138,8 @@ class _Work:
         inputs = {} if epoch else dict.fromkeys(folders, 0)
         for name in rows:
             assert newest is not None
-            stored, base = newest, bases.get(name)
+            stored = newest
+            base = bases.get(name)
             if base is not None and base.snapshot and base.epoch != epoch:
                 # The process has ended before it heard of the newest epoch, so its log begins earlier.
                 stored = StoredEpoch(self._store, read_outline(self._store, base.epoch))
@@ -161,20 +163,21 @@ class _Work:
                     self._entries[entry.had_by[-1].message_id].append(entry)
 
     def _add(self, messages: Iterable[Envelope], *, waiting: bool = True) -> None:
-        for each in messages:
-            if each.type == ANSWER_TYPE:
-                self._answers[decode_answer(each.body).request] = each.body
-            elif each.version and each.origin and self._origin in {"", each.origin}:
-                self._messages.setdefault(each.id, (each, self._time))
+        for message in messages:
+            if message.type == ANSWER_TYPE:
+                self._answers[decode_answer(message.body).request] = message.body
+            elif message.version and message.origin and self._origin in {"", message.origin}:
+                self._messages.setdefault(message.id, (message, self._time))
                 if waiting:  # the receiver's log may have been read before the sender's
-                    self._open.setdefault(each.id, True)
+                    self._open.setdefault(message.id, True)
 
     def _cut(self, stored: StoredEpoch, name: str) -> None:
-        reader, part = EpochReader(self._store, stored.outline, samples=True), stored.without_sleepers(name)
+        reader = EpochReader(self._store, stored.outline, samples=True)
+        part = stored.without_sleepers(name)
         self._time = stored.outline.started_at
-        asleep = {each.agent for each in stored.sleeping(name, self._origin)} if self._origin else set()
-        filed = (record_in(part, each, ChunkReader(self._store)) for each in sorted(asleep))
-        for agent in {each.id: each for each in (*stored.unfiled(name), *filter(None, filed))}.values():
+        asleep = {sleeper.agent for sleeper in stored.sleeping(name, self._origin)} if self._origin else set()
+        filed = (record_in(part, agent_id, ChunkReader(self._store)) for agent_id in sorted(asleep))
+        for agent in {snapshot.id: snapshot for snapshot in (*stored.unfiled(name), *filter(None, filed))}.values():
             self._agent(reader, agent)
         if part.unrouted:
             self._add(reader.unrouted(name))
@@ -186,12 +189,12 @@ class _Work:
         if agent.mailbox:
             self._add(contents.decode_mailbox(reader.read(agent.mailbox), agent.id))
         if agent.timers:
-            timers = [each for _, each in contents.decode_timers(reader.read(agent.timers), agent.id)]
+            timers = [message for _, message in contents.decode_timers(reader.read(agent.timers), agent.id)]
             self._add(timers, waiting=False)
         if agent.letters:
-            letters = [each.message for each in contents.decode_letters(reader.read(agent.letters), agent.id)]
+            letters = [letter.message for letter in contents.decode_letters(reader.read(agent.letters), agent.id)]
             self._add(letters, waiting=False)
-            self._open.update((each.id, False) for each in letters)
+            self._open.update((message.id, False) for message in letters)
         if len(self._messages) > known:
             for step in contents.decode_journal(reader.read(agent.journal), agent.id):
                 self._journals[step.message_id][step.position] = step
@@ -201,56 +204,58 @@ class _Work:
     def _logged(self, record: logged.Record) -> None:
         self._time = getattr(record, "at", self._time)
         if isinstance(record, logged.TurnRecord | logged.CallRecord):
-            self._add(_decode(each[2]) for each in record.sends)
+            self._add(_decode(send[2]) for send in record.sends)
         match record:
             case logged.TakenRecord() | logged.ReceivedRecord():
                 self._add([_decode(record.envelope)])
             case logged.TurnRecord():
-                self._add((_decode(each) for _, each in record.timers), waiting=False)
+                self._add((_decode(data) for _, data in record.timers), waiting=False)
                 self._failed.pop(record.message, None)
-                self._open[record.message] = goes_on = isinstance(record, logged.CommitRecord)
-                if goes_on and record.message in self._messages:
+                self._open[record.message] = continues = isinstance(record, logged.CommitRecord)
+                if continues and record.message in self._messages:
                     message, _ = self._messages[record.message]
                     self._messages[message.id] = replace(message, commits=message.commits + 1), record.at
             case logged.CallRecord() if record.entry is not None:
                 self._journals[record.entry.message_id][record.entry.position] = record.entry
             case logged.FailedRecord():
-                self._open[record.message], self._failed[record.message] = True, (record.attempts, record.reason)
+                self._open[record.message] = True
+                self._failed[record.message] = (record.attempts, record.reason)
             case logged.EndedRecord():
                 self._add([record.letter.message] if record.letter else ())
-                self._open[record.message], self._failed[record.message] = record.stopped, (0, record.reason)
+                self._open[record.message] = record.stopped
+                self._failed[record.message] = (0, record.reason)
             case logged.UndeliveredRecord():
                 self._open[record.letter.message.id] = False
             case logged.DecidedRecord():
                 self._add([record.rejected.message] if record.rejected else ())
                 self._open[record.message] = record.retried
             case logged.ForgottenRecord() if record.with_mailbox:
-                gone = (each for each, _ in self._messages.values() if each.target == record.agent)
-                self._open.update((each.id, False) for each in gone)
+                gone = (envelope for envelope, _ in self._messages.values() if envelope.target == record.agent)
+                self._open.update((envelope.id, False) for envelope in gone)
             case _:
                 pass
 
     def turns(self, history: Mapping[str, bool], epoch: int, incarnation: int) -> Iterator[Turn]:
-        """A record for each message that waits. See `LastProgram.history`."""
+        """Yield a record per pending message. `history` maps kinds to shown (True), hidden (False) or no values."""
         for number, (message, since) in enumerate(self._messages.values(), self._now // 1000):
-            begun = message.attempts or any(each.closed_after < 0 for each in self._entries.get(message.turn_id, ()))
-            whole = history.get(message.target.partition("/")[0])
-            if whole is False or not self._open.get(message.id, begun or message.turn_id in self._journals):
+            begun = message.attempts or any(entry.closed_after < 0 for entry in self._entries.get(message.turn_id, ()))
+            show_values = history.get(message.target.partition("/")[0])
+            if show_values is False or not self._open.get(message.id, begun or message.turn_id in self._journals):
                 continue
             failed, reason = self._failed.get(message.id, (message.attempts, ""))
             steps = self._steps(message.turn_id)
-            since = min((each.began for each in steps if each.began), default=since)  # noqa: PLW2901 - known better
+            since = min((step.began for step in steps if step.began), default=since)  # noqa: PLW2901 - known better
             took = max(0, number * 1000 - since)
             turn = Turn(number, took, incarnation, epoch, message, "open", reason, failed + 1, steps=steps)
             if why := why_left_out(message):
                 turn = Turn(number, 0, incarnation, epoch, message, CANCELLED, why, 1)
-            turn = turn if whole else without_values(turn)
+            turn = turn if show_values else without_values(turn)
             yield turn if len(encode_turn(turn)) <= RECORD_BYTES_MAX else shortened(turn)[0]
 
     def _steps(self, turn: bytes) -> list[Step]:
         entries = self._entries.get(turn, [])
         resumable = resumable_tools(entry.name for entry in entries)
-        steps = {(each.kind.value, each.name, each.ordinal, each.key): _step(each, resumable) for each in entries}
+        steps = {(entry.kind.value, entry.name, entry.ordinal, entry.key): _step(entry, resumable) for entry in entries}
         for position, entry in self._journals.get(turn, {}).items():
             if entry.kind == CALL and entry.state == "open" and entry.key in self._answers:
                 steps[position] = step_of(noted(entry, answer=decode_answer(self._answers[entry.key])), {})
@@ -260,10 +265,13 @@ class _Work:
         for position, seen in mishaps_in(pages).items():
             step = steps.get(position)
             if step and step.in_doubt and step.course and seen.course and seen.course.claim == step.course.claim:
-                steps[position] = replace(seen, state="open")  # the trail has its error and its count
-        known = {each.token for each in entries}
-        asked = (each for each in self._questions.get(turn, ()) if each.token not in known)
-        return [*steps.values(), *(Step("question", "", x.ordinal, "open", 0, 0, "", x.question, "") for x in asked)]
+                steps[position] = replace(seen, state="open")  # The replay history has its error and attempt count.
+        known = {entry.token for entry in entries}
+        asked = (question for question in self._questions.get(turn, ()) if question.token not in known)
+        return [
+            *steps.values(),
+            *(Step("question", "", question.ordinal, "open", 0, 0, "", question.question, "") for question in asked),
+        ]
 
 
 def _step(entry: Entry, resumable: set[str]) -> Step:

@@ -391,4 +391,4 @@ async def test_a_script_is_warned_of_the_turns_that_it_leaves_unfinished(tmp_pat
         await until(lambda: team._driver.departure.waits)
         BANK.finish(1)
         await leaving
-    assert f"unfinished turns, which continue in the next process (1, such as that of {ANN})" in caplog.text
+    assert f"unfinished turns, which will continue in the next process (1, such as that of {ANN})" in caplog.text

@@ -147,7 +147,7 @@ async def test_new_code_migrates_the_state_and_nothing_is_logged_as_wrong(world,
 async def test_code_that_does_not_fit_costs_nothing(world, caplog):
     await world.leave("a")
     await world.start("a", WithoutMigration("a"), wait=False)
-    await until(lambda: "cannot load the agents that a has left" in caplog.text)
+    await until(lambda: "cannot load the agents handed over by a" in caplog.text)
     await world.coordinator.epoch()
     await world.leave("a")
     await world.start("a", Book("a"))
@@ -364,5 +364,5 @@ async def test_a_fork_has_the_suspended_agents(world):
 
 async def test_without_an_epoch_the_wait_ends_and_says_what_follows(world):
     await world.kill("b")
-    with pytest.raises(TimeoutError, match=r"a has not left within 0\.2 s: no epoch has taken its agents"):
+    with pytest.raises(TimeoutError, match=r"a has not left within 0\.2 s: no epoch has saved its agents"):
         await world.a.leave(timeout=0.2)

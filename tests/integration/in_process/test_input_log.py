@@ -250,7 +250,7 @@ async def test_a_newer_restore_supersedes_an_older_one(tmp_path):
     older = asyncio.ensure_future(desk.restore(Life(2, 1), epoch=0, position=1))
     await asyncio.sleep(0)
     newer = asyncio.ensure_future(desk.restore(Life(3, 1), epoch=0, position=1))
-    with pytest.raises(RecoveryError, match="another incarnation has begun meanwhile"):
+    with pytest.raises(RecoveryError, match="a newer incarnation has superseded this restore"):
         await older
     await newer
     assert desk.entered == [1, 1]
@@ -474,8 +474,8 @@ async def test_a_savepoint_can_be_gone_back_to_after_any_number_of_epochs_and_in
         await _until_deleted(again)
     with pytest.raises(InputsMissing):
         await again.input_log.check(epoch=3, position=cut[3], ancestry=None)
-    assert "input that was acknowledged behind epoch 3 is not in the log any more" in await again.input_log.missing(3)
-    assert "refuse to go back there" in await again.input_log.missing(3)
+    assert "input that was acknowledged after epoch 3 is not in the log any more" in await again.input_log.missing(3)
+    assert "refuse to restore it" in await again.input_log.missing(3)
     assert await again.input_log.missing(149) == ""
     assert again.input_log.statistics()["inputs_log_bytes"] < 700 * KIB
     await closed(again)

@@ -83,7 +83,7 @@ async def test_code_is_told_once_per_class_also_of_kinds_that_can_be_taken_from_
             ("shopper",),
             (("spent", "value", "msgpack"),),
         )
-        assert answer.notes == ("agents of kind made are made by a function; their class is not known before",)
+        assert answer.notes == ("agents of kind made are made by a function; their class is not known in advance",)
 
 
 class Mute(MemorySink):
@@ -100,6 +100,6 @@ async def test_a_sink_that_cannot_tell_is_noted_and_holds_up_nothing() -> None:
         answer = await asked(cluster, 0, sinks=[Mute("mute"), Broken("broken")], steps=None)
         assert (answer.outputs_count, answer.effects_count) == (None, None)
         assert answer.notes == (
-            "sink mute cannot tell what it took after an epoch",
-            "sink broken does not tell what it took: the disk is gone",
+            "sink mute cannot list the outputs that it accepted after an epoch",
+            "sink broken failed to list its outputs: the disk is gone",
         )

@@ -90,4 +90,4 @@ async def test_a_renamed_kind_keeps_its_agents_over_a_crash_and_a_twin_is_warned
     async with Participant(hosts=[Wallet], folder=tmp_path / "bank") as bank:
         assert await bank.call("account/ann", Deposit(0)) == 7
         assert await bank.call("wallet/ann", Deposit(0)) == 0
-    assert "wallet/ann begins empty, although account/ann has state" in caplog.text
+    assert "wallet/ann starts with empty state, although account/ann has state" in caplog.text

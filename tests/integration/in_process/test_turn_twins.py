@@ -291,7 +291,7 @@ async def test_process_that_found_no_log_does_not_register_once_a_twin_has_begun
             world.coordinator.lose("a")
 
         late = world.make("a", control=Waiting(world.coordinator, meanwhile), wire=MemoryTransport("a", MemoryHub()))
-        with pytest.raises(RecoveryError, match="another process has begun a log of turns here meanwhile; start again"):
+        with pytest.raises(RecoveryError, match="another process has started a turn log here meanwhile; start again"):
             await late.__aenter__()
         world.forget(late)
         # It is started again, as it says, and goes on from that log.

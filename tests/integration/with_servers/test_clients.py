@@ -51,7 +51,7 @@ async def everything(team, gate):
     assert [each.duplicate for each in taken] == [False, True, False]
     await team.ingest("talker/bob", Say("later"), token="t4", call=True)
     assert await team.call("talker/bob", Say("later"), token="t4") == Line(1, "later")
-    with pytest.raises(Refused, match="only reads"):
+    with pytest.raises(Refused, match="as a read and keeps no reply"):
         await team.ingest("talker/bob", History(), call=True)
     with pytest.raises(TooLong, match="too long") as rejected:
         await team.call("talker/ann", Say("x" * 41))
@@ -117,7 +117,7 @@ async def everything(team, gate):
 async def test_a_client_does_everything_with_a_program_that_starts_after_it(tmp_path):
     folder = tmp_path / ("long" * 30)  # too long for the address of a socket
     async with Client(folder=folder) as team:
-        with pytest.raises(CallTimeout, match="no program has begun in"):
+        with pytest.raises(CallTimeout, match="no program has started in"):
             await team.call("talker/ann", Say("hi"), timeout=0.1)
         early = asyncio.create_task(team.call("talker/early", Say("hi")))
         async with Participant(hosts=[Talker], folder=folder):
@@ -277,7 +277,7 @@ async def test_the_arguments_of_a_client_work_at_a_participant(tmp_path):
     async with Participant(hosts=[Talker], folder=tmp_path) as host:
         await host.ingest("talker/ann", Say("hi"), token="t", call=True, timeout=30)
         assert await host.call("talker/ann", Say("hi"), token="t") == Line(1, "hi")
-        with pytest.raises(Refused, match="only reads"):
+        with pytest.raises(Refused, match="as a read and keeps no reply"):
             await host.ingest("talker/ann", History(), call=True)
         for agent in ("talker/ann", "talker/bob"):
             await host.ingest(agent, Refund())

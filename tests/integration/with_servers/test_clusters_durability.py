@@ -31,7 +31,7 @@ async def test_it_goes_on_from_its_log_also_if_it_starts_again_before_the_coordi
         await world.crash("one")
         await world.made.c1.end(signal.SIGKILL)
         joining = asyncio.ensure_future(world.join("one", Pricer("main")))
-        await until(lambda: "one has a log of turns, and waits" in caplog.text, "it says what it waits for")
+        await until(lambda: "one has a turn log, and waits" in caplog.text, "it says what it waits for")
         await world.made.c1.start()
         one = await joining
         assert await one.call("pricer/main", Price("b")) == Quote("b", 2)

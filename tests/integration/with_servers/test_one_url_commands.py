@@ -162,7 +162,7 @@ async def test_many_callers_wait_for_the_first_worker_with_one_question_at_a_tim
     monkeypatch.setenv("CLEANCUT_DATABASE", workers.url)
     async with Client(folder=tmp_path / "none") as team:
         errors = []
-        while not errors or not all("no worker has begun" in str(each) for each in errors):
+        while not errors or not all("no worker has started" in str(each) for each in errors):
             calls = (team.ingest("desk/a", Order("tea"), timeout=0.1) for _ in range(100))
             errors = await asyncio.gather(*calls, return_exceptions=True)
     assert asked == [1]

@@ -29,14 +29,14 @@ def cluster_in(url):
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({"folder": "shop"}, "takes the place of folder="),
-        ({"log": UNUSED}, "log.*does not go with database="),
+        ({"folder": "shop"}, "cannot be combined with folder="),
+        ({"log": UNUSED}, "log.*cannot be combined with database="),
         ({"coordinators": ["127.0.0.1:1"]}, "coordinators.*elect a leader"),
         ({"secret_file": "secret"}, "has the cluster's secret"),
         ({"store": "memory:one"}, "all workers can open"),
         ({"transport": "memory"}, "other processes"),
-        ({"database": "mysql://team:hunter2@127.0.0.1/team"}, "is no postgresql://"),
-        ({"database": 5}, "is no postgresql://"),
+        ({"database": "mysql://team:hunter2@127.0.0.1/team"}, "must have the form postgresql://"),
+        ({"database": 5}, "must have the form postgresql://"),
     ],
 )
 def test_settings_that_contradict_a_database_are_refused_by_name(settings, words):

@@ -527,7 +527,7 @@ async def test_a_missing_secret_file_and_missing_coordinators_are_told_at_the_st
 
 async def test_one_object_is_one_life(memory: Fleet) -> None:
     participant = await memory.join("a", Holder("a"))
-    with pytest.raises(ConfigError, match="one life"):
+    with pytest.raises(ConfigError, match="started only once"):
         await participant.__aenter__()
 
 

@@ -48,7 +48,7 @@ async def test_a_participant_is_alive_all_along_and_ready_only_while_its_agents_
 
     try:
         async with participant:
-            assert await says(503, "it is no member of the cluster yet")
+            assert await says(503, "it is not a member of the cluster yet")
             await asyncio.to_thread(cluster.start, "c1")
             await participant.wait_member()
             await until(lambda: says(200))

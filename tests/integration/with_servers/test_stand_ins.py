@@ -236,7 +236,7 @@ async def test_a_host_that_vanishes_as_it_joins_has_no_input_and_undoes_nothing(
             b._driver.end(FencedError("killed"))
             ended.set()
         await vanish(b)
-        await until(lambda: "a has handed over what b had" in caplog.text)
+        await until(lambda: "a has handed over the agents of b" in caplog.text)
         await until(lambda: a._driver.machine.router.shards == shards, "a has its shards back")
         assert await order(a, "desk/main", "first") == reply
         assert (await shop.made.get("/v1/status"))["incarnation"] == 1
@@ -282,7 +282,7 @@ async def test_no_key_stands_in_unasked_and_a_log_that_nobody_finds_costs_a_roll
         assert [await refusal(stands_in=host) for host in ("", "a", "b")] == ["wrong-token", "wrong-token", "fenced"]
         assert (await made.call("PUT", "/v1/policy", {"takeover_after_ms": 1}))[0] == 200
         await until(lambda: b.incarnation == 2)
-        assert "b cannot stand in for a: log: this database, or its schema, has no log of a" in caplog.text
+        assert "b cannot recover a: log: this database, or its schema, has no log of a" in caplog.text
 
 
 async def test_a_late_stand_in_leaves_the_log_to_a_participant_that_is_back(tmp_path, log_url, monkeypatch, caplog):
@@ -303,8 +303,8 @@ async def test_a_late_stand_in_leaves_the_log_to_a_participant_that_is_back(tmp_
         a = await shop.start("a", "main")
         assert await order(a, "desk/main", "first") == reply
         is_back.set()
-        await until(lambda: "b cannot stand in for a" in caplog.text or "b has handed over" in caplog.text)
-        assert "b cannot stand in for a: a is back" in caplog.text
+        await until(lambda: "b cannot recover a" in caplog.text or "b has handed over" in caplog.text)
+        assert "b cannot recover a: a is back" in caplog.text
         assert (await a.call("desk/main", Order("second")))[0] == 98
 
 
@@ -313,7 +313,7 @@ async def test_a_host_that_loads_pickles_stands_in_for_no_other_key(tmp_path, lo
         a = await shop.start("a", "main")
         await shop.start("b", allow_cloudpickle=True)
         await vanish(a)
-        await until(lambda: "b cannot stand in for a" in caplog.text or "b has handed over" in caplog.text)
+        await until(lambda: "b cannot recover a" in caplog.text or "b has handed over" in caplog.text)
         assert "its log may have pickles, and it has another key" in caplog.text
 
 

@@ -187,7 +187,7 @@ async def test_a_client_that_does_not_reach_a_host_goes_through_the_coordinators
             for each in (team, indirect):
                 for _ in range(5):
                     await each.call("talker/ann", Say("hi"))
-        await until(lambda: "p1 is not reached" in caplog.text)
+        await until(lambda: "p1 is unreachable" in caplog.text)
         assert host.statistics()["direct_inputs"] == 0
         firewall.heal()
         await until_direct(team, host, "talker/ann", Say("hi"))

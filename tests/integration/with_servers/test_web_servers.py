@@ -111,7 +111,7 @@ async def test_a_participant_works_on_another_loop_or_names_the_client(tmp_path,
         host.ingest_nowait("talker/d", Say("first"))
         host.ingest_nowait("no agent's id", Say("lost"))
         assert asyncio.run(host.call("talker/d", Say("second"))) == Line(2, "second")
-        assert "has given to ingest_nowait" in caplog.text
+        assert "dropped an ingest_nowait message" in caplog.text
 
     def in_a_child():
         nowait = lambda: host.ingest_nowait("talker/a", Say("hi"))  # noqa: E731

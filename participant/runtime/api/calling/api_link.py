@@ -1,6 +1,7 @@
-"""The way to the HTTP API: straight to an agent's host if that is reached, and else to a coordinator, if possible the leader.
+"""HTTP client for all requests that clients and participants make about remote agents.
 
-Whatever a client or a participant asks about an agent elsewhere goes through `ApiLink.open`. It asks again where that is safe.
+A request goes directly to the agent's host if that is reachable, and otherwise to a coordinator, preferably the
+leader. `ApiLink.open` makes one attempt, and `ApiLink.ask` retries where that is safe.
 """
 
 from __future__ import annotations
@@ -33,29 +34,29 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.client")
 
 WAIT_SECONDS: Final = 10
-"""One wait. Soon after it a coordinator that has gone silent is given up, and the next one is asked."""
+"""Duration of one long poll. If a coordinator stays silent much longer, the next one is tried."""
 NOT_REACHED: Final = "not-reached"
 UNKNOWN_OUTCOME: Final = "unknown-outcome"
 _PAUSE_SECONDS: Final = 0.2
 _QUIET_SECONDS: Final = 10.0
-"""A client's trouble goes into the log when it has lasted so long. An election and most restarts take less."""
+"""A client logs a warning after failing for this long. Elections and most restarts take less."""
 _HOSTS_COME_SECONDS: Final = 10.0
-"""A client that has seen a cluster start waits so long after the first participant for the one that it needs."""
+"""After an outage or cluster start, how long a client retries ``no-agent`` while more participants register."""
 _HOST_SECONDS: Final = 4.0
-"""A host gets so long to answer an input that can be sent again. It may be frozen, and its agents elsewhere by now."""
+"""Response timeout for idempotent input. The host may be frozen, and its agents may have moved."""
 _LIST_SECONDS: Final = 3.0
 _PROBE_SECONDS: Final = 10.0
 """A host loads its routes with the first request."""
 _SHUN_SECONDS: Final = 30.0
-"""A worker that has not answered is passed over for so long, if there are others. The database lists it for a while."""
+"""How long an unresponsive worker is skipped, if there are others. The database keeps listing it for a while."""
 _SMALL_BYTES: Final = 64 << 10
 """A larger body is written in pieces, so that it does not hold the event loop."""
 _OPEN: Final[set[aiohttp.ClientSession]] = set()
-"""Sessions stay here until they are closed. So a link that nobody has any more is closed in order, by its loop."""
+"""Keeps open sessions alive, so that the event loop can close those of an unreferenced link gracefully."""
 
 
 class Entrance(NamedTuple):
-    """Where the API is, and how to be let in."""
+    """The addresses of the API and the credentials for it."""
 
     urls: tuple[str, ...]
     """``http://host:port`` of each coordinator."""
@@ -64,19 +65,19 @@ class Entrance(NamedTuple):
     connect: Callable[[], socket.socket] | None = None
     """Connects to the socket in a program's folder, in place of TCP."""
     name: str = ""
-    """What people call the other end of that socket."""
+    """How error messages refer to the server behind that socket."""
     workers: bool = False
     """These are the workers of one database."""
 
 
 class ApiLink:
-    """Any event loop of any process may use it. Each has connections of its own.
+    """A connection pool for the API. Any event loop of any process may use it, and gets its own connections.
 
     Args:
         find: Called before the first request, and again after a failure. It may raise `Refused` with `NOT_REACHED`.
-        patient: Also wait while the cluster is overloaded, or its participants are still to come.
-        direct: Go straight to the agents' hosts.
-        hosts: Says who they are, in place of the coordinators. See `hosts_of` for its argument.
+        patient: Also retry while the cluster is overloaded or its participants are still starting.
+        direct: Connect directly to the agents' hosts.
+        hosts: Lists the hosts, instead of asking a coordinator. Its argument is true for plain HTTP on loopback.
     """
 
     def __init__(
@@ -89,7 +90,7 @@ class ApiLink:
     ) -> None:
         self._given = find
         self._told: tuple[str, ...] = ()
-        """The coordinators, as one of them has named them. The group may have changed since the settings were made."""
+        """Coordinator URLs from the latest response. They may be newer than the configured ones."""
         self._hosts = hosts
         advice = "" if not patient else ". With direct=False a client does not try"
         self._finder = HostFinder(self._list_hosts, self._probe, advice) if direct else None
@@ -100,18 +101,20 @@ class ApiLink:
         self._sessions: dict[tuple[int, asyncio.AbstractEventLoop], tuple[aiohttp.ClientSession, Any]] = {}
         """By process and loop."""
         self._workers = False
-        """An answer has said what `Entrance.workers` says."""
+        """Whether a response showed that the servers are database-mode workers."""
         self._silent: dict[aiohttp.ClientSession, SilentServers] = {}
         self._shunned: dict[str, float] = {}
         self.trouble = ""
-        """Why the last request has failed; "": it has not."""
+        """Why the last request failed, or "" if it succeeded."""
         self._warn_at: float | None = None
 
     async def _find(self) -> Entrance:
-        entrance = found if isinstance(found := self._given(), Entrance) else await found
+        result = self._given()
+        entrance = result if isinstance(result, Entrance) else await result
+        # An advertised URL must not downgrade a TLS configuration to plain HTTP.
         plain = all(url.startswith("http://") for url in entrance.urls)
-        told = (url for url in self._told if url.startswith("https://") or (plain and url.startswith("http://")))
-        return entrance._replace(urls=tuple(dict.fromkeys((*entrance.urls, *told))))
+        advertised = (url for url in self._told if url.startswith("https://") or (plain and url.startswith("http://")))
+        return entrance._replace(urls=tuple(dict.fromkeys((*entrance.urls, *advertised))))
 
     async def ask(
         self,
@@ -126,18 +129,19 @@ class ApiLink:
         brief: bool = False,
         seconds: float | None = 0,
     ) -> dict[str, Any]:
-        """The answer to a request, which is tried for so many seconds. None: without a limit.
+        """Send a request and return its JSON response, retrying for up to `seconds` (None: forever).
 
         Unless it is `repeatable`, it is sent again only if it cannot have arrived. A `first_query` is for the first
         attempt only. For `agent` and `brief`, see `open`.
 
         Raises:
             Refused: With the API's code, `NOT_REACHED` or `UNKNOWN_OUTCOME`.
-            Overloaded: Nothing has happened.
+            Overloaded: The request had no effect.
         """
-        loop, unsure = asyncio.get_running_loop(), False
-        end = None if seconds is None else loop.time() + seconds
-        hosts_come_until = 0.0
+        loop = asyncio.get_running_loop()
+        may_have_arrived = False
+        deadline = None if seconds is None else loop.time() + seconds
+        startup_deadline = 0.0
         backoff = None
         while True:
             try:
@@ -149,16 +153,16 @@ class ApiLink:
             except (Overloaded, Refused) as error:
                 first_query = None
                 code = getattr(error, "code", NOT_REACHED if self._patient else "")
-                unsure |= code == UNKNOWN_OUTCOME
+                may_have_arrived |= code == UNKNOWN_OUTCOME
                 if code in {NOT_REACHED, UNKNOWN_OUTCOME}:
-                    hosts_come_until = loop.time() + _HOSTS_COME_SECONDS * self._patient
-                elif code != "no-agent" or loop.time() >= hosts_come_until:
+                    startup_deadline = loop.time() + _HOSTS_COME_SECONDS * self._patient
+                elif code != "no-agent" or loop.time() >= startup_deadline:
                     raise
-                if (unsure and not repeatable) or (end is not None and loop.time() >= end):
-                    raise (Refused(UNKNOWN_OUTCOME, str(error)) if unsure else error) from None
+                if (may_have_arrived and not repeatable) or (deadline is not None and loop.time() >= deadline):
+                    raise (Refused(UNKNOWN_OUTCOME, str(error)) if may_have_arrived else error) from None
             backoff = backoff or new_backoff()
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(end):
+                async with asyncio.timeout_at(deadline):
                     await self.pause(backoff.next())
 
     async def pause(self, seconds: float = _PAUSE_SECONDS) -> None:
@@ -188,9 +192,9 @@ class ApiLink:
         body: Mapping[str, object] | None = None,
         brief: bool = False,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """One attempt: at the host of `agent`, or if nothing happens there, at one coordinator.
+        """Make one attempt at the host of `agent`, falling back to a coordinator if that certainly had no effect.
 
-        It raises as `ask` does, also while the answer is read. If the request is `brief`, a silent host is soon given up.
+        Raises the errors of `ask`, including while the response is read. `brief` shortens the timeout for the host.
         """
         import aiohttp
 
@@ -200,14 +204,17 @@ class ApiLink:
             entrance = self._entrance = self._entrance or await self._find()
         except Refused as error:
             raise self._failed(self._turn, error) from None
-        data, finder = None if body is None else msgspec.json.encode(body), self._finder
+        data = None if body is None else msgspec.json.encode(body)
+        finder = self._finder
         may_give_up = (brief or method == "GET") and len(data or b"") <= _SMALL_BYTES
         if agent and finder is not None and entrance.connect is None and (url := await finder.url(agent)):
             try:
-                silence = _HOST_SECONDS + seconds_for(len(data or b"")) if brief else 0
+                read_timeout = _HOST_SECONDS + seconds_for(len(data or b"")) if brief else 0
                 async with (
                     await self._watching(entrance, url, finder) if may_give_up else nullcontext(),
-                    await self._send(entrance, method, f"{url}/v1/{path}", query, data, finder, silence) as response,
+                    await self._send(
+                        entrance, method, f"{url}/v1/{path}", query, data, finder, read_timeout
+                    ) as response,
                 ):
                     if response.status < 300 and HOST_HEADER in response.headers:
                         self.trouble = ""
@@ -219,7 +226,8 @@ class ApiLink:
                 if not connectors.was_not_sent(error):
                     self.trouble = f"the host of {agent} at {url}: {describe(error)}"
                     raise Refused(UNKNOWN_OUTCOME, self.trouble) from None
-        turn, url = self._turn, self._in_turn(entrance)[0]
+        rotation = self._turn
+        url = self._in_turn(entrance)[0]
         name = entrance.name or f"coordinator {url.partition('//')[2]}"
         try:
             async with (
@@ -227,21 +235,21 @@ class ApiLink:
                 await self._send(entrance, method, f"{url}/v1/{path}", query, data) as response,
             ):
                 if response.status >= 300:
-                    raise self._refusal(turn, name, response.status, await response.read())
-                self._answered(turn, len(entrance.urls), response.headers.get("Cleancut-Leader"))
+                    raise self._refusal(rotation, name, response.status, await response.read())
+                self._answered(rotation, len(entrance.urls), response.headers.get("Cleancut-Leader"))
                 yield response
         except aiohttp.ClientConnectorCertificateError as error:
             why = f"{name} has a certificate that is not trusted ({error.certificate_error}): is ca_file the cluster's?"
-            raise self._failed(turn, Refused(NOT_REACHED, why)) from None
+            raise self._failed(rotation, Refused(NOT_REACHED, why)) from None
         except (TimeoutError, aiohttp.ClientError, ValueError) as error:
             self._shun(entrance, url)
             why = f"{name} {error}" if isinstance(error, connectors.NoProgram) else f"{name}: {describe(error)}"
             raise self._failed(
-                turn, Refused(NOT_REACHED if connectors.was_not_sent(error) else UNKNOWN_OUTCOME, why)
+                rotation, Refused(NOT_REACHED if connectors.was_not_sent(error) else UNKNOWN_OUTCOME, why)
             ) from None
 
     def _in_turn(self, entrance: Entrance) -> tuple[str, ...]:
-        """The coordinators, from the one that is to be asked next."""
+        """Return the coordinator URLs in the order in which to try them."""
         now = time.monotonic()
         urls = tuple(url for url in entrance.urls if self._shunned.get(url, now) <= now) or entrance.urls
         first = self._turn % len(urls)
@@ -249,13 +257,13 @@ class ApiLink:
 
     def _shun(self, entrance: Entrance, url: str) -> None:
         if entrance.workers or self._workers:
-            listed = {each: until for each, until in self._shunned.items() if each in entrance.urls}
+            listed = {worker: until for worker, until in self._shunned.items() if worker in entrance.urls}
             self._shunned = listed | {url: time.monotonic() + _SHUN_SECONDS}
 
     async def _watching(
         self, entrance: Entrance, url: str, to_host: HostFinder | None = None
     ) -> AbstractAsyncContextManager[None]:
-        """See `SilentServers`. In other clusters the agents of a lost host wait for longer than a request does."""
+        """Detect a frozen server during a request. Only database mode fails over fast enough to benefit."""
         if not (entrance.workers or self._workers):
             return nullcontext()
 
@@ -282,7 +290,7 @@ class ApiLink:
         query: Mapping[str, str] | None,
         data: bytes | None = None,
         to_host: HostFinder | None = None,
-        silence: float = 0,
+        read_timeout: float = 0,
     ) -> aiohttp.ClientResponse:
         import aiohttp
 
@@ -300,17 +308,17 @@ class ApiLink:
             headers=headers,
             ssl=tls or True,
             allow_redirects=False,
-            timeout=aiohttp.ClientTimeout(sock_connect=2, sock_read=silence or WAIT_SECONDS + 5),
+            timeout=aiohttp.ClientTimeout(sock_connect=2, sock_read=read_timeout or WAIT_SECONDS + 5),
         )
         self._workers |= WORKERS_HEADER in response.headers
-        if to_host is None and (told := response.headers.get("Cleancut-Coordinators")):
-            self._told = tuple(told.split(","))
+        if to_host is None and (advertised := response.headers.get("Cleancut-Coordinators")):
+            self._told = tuple(advertised.split(","))
         return response
 
     async def _refused_by_host(self, finder: HostFinder, url: str, response: aiohttp.ClientResponse) -> None:
-        """Raise what a host has answered. Return if nothing has happened, and the coordinators may know better."""
+        """Raise the host's error, or return if the request had no effect and should go to a coordinator."""
         if HOST_HEADER not in response.headers:
-            raise ValueError(f"it answers with HTTP status {response.status}, and not as a participant does")
+            raise ValueError(f"the response (HTTP status {response.status}) is not from a Cleancut participant")
         if response.status == 421:
             finder.directory.misdirected()
         elif response.status == 401:
@@ -332,7 +340,7 @@ class ApiLink:
             self._shun(entrance, url)
         if entrance.workers:
             self._entrance = None  # a deploy replaces them all
-        raise Refused(NOT_REACHED, "no coordinator says who hosts what")
+        raise Refused(NOT_REACHED, "no coordinator returned the list of hosts")
 
     async def _probe(self, url: str, agent: str) -> None:
         await self._get_hosts(self._entrance or await self._find(), url, {"agent": agent}, _PROBE_SECONDS, self._finder)
@@ -350,47 +358,53 @@ class ApiLink:
                 if response.status == 404 and to_host is not None and HOST_HEADER in response.headers:
                     return Hosts(cluster="", hosts=())  # the agent has just left, and the host may have others
                 if response.status != 200:
-                    said = response.headers.get("Cleancut-Refusal", "")[:200]
-                    raise Refused(NOT_REACHED, f"{url} answers with HTTP status {response.status} {said}".rstrip())
+                    reason = response.headers.get("Cleancut-Refusal", "")[:200]
+                    raise Refused(NOT_REACHED, f"{url} answers with HTTP status {response.status} {reason}".rstrip())
                 return msgspec.json.decode(await response.read(), type=Hosts)
         except (TimeoutError, aiohttp.ClientError, ValueError, msgspec.DecodeError) as error:
             raise Refused(NOT_REACHED, f"{url}: {describe(error)}") from None
 
-    def _refusal(self, turn: int, name: str, status: int, answer: bytes) -> Refused | Overloaded:
+    def _refusal(self, rotation: int, name: str, status: int, answer: bytes) -> Refused | Overloaded:
         try:
             error = msgspec.json.decode(answer)["error"]
-            code, reason = str(error["code"]), str(error["message"])
+            code = str(error["code"])
+            reason = str(error["message"])
         except (msgspec.DecodeError, KeyError, TypeError):
-            error, code = {}, f"http-{status}"
-            reason = f"{name} answers with HTTP status {status}, and not as a coordinator does"
+            error = {}
+            code = f"http-{status}"
+            reason = f"the response of {name} (HTTP status {status}) is not from a Cleancut coordinator"
         if status >= 500:
             not_sent = status == 503 and code not in {"leader-unreachable", "ledger-unreachable", "http-503"}
-            return self._failed(turn, Refused(NOT_REACHED if not_sent else UNKNOWN_OUTCOME, reason))
+            return self._failed(rotation, Refused(NOT_REACHED if not_sent else UNKNOWN_OUTCOME, reason))
         if self._patient and error.get("starting"):
-            return self._failed(turn, Refused(NOT_REACHED, reason))
+            return self._failed(rotation, Refused(NOT_REACHED, reason))
         if status == 401:
-            self._entrance = None  # a folder may have been made anew
+            self._entrance = None  # The folder may have been recreated with a new secret.
         self.trouble = reason if code == "overloaded" else ""
         return Overloaded(reason) if code == "overloaded" else Refused(code, reason)
 
-    def _failed(self, turn: int, error: Refused) -> Refused:
+    def _failed(self, rotation: int, error: Refused) -> Refused:
         now = asyncio.get_running_loop().time()
         if not self.trouble:
             self._warn_at = now + _QUIET_SECONDS
         elif self._patient and self._warn_at is not None and now > self._warn_at:
             self._warn_at = None
-            log.warning("a client has waited for %g s, and goes on trying: %s", _QUIET_SECONDS, error)
-        self.trouble, self._entrance = str(error), None
-        self._turn += self._turn == turn
+            log.warning("a client has waited for %g s and is still retrying: %s", _QUIET_SECONDS, error)
+        self.trouble = str(error)
+        self._entrance = None
+        # Concurrent failures at one coordinator advance the rotation only once.
+        if self._turn == rotation:
+            self._turn += 1
         return error
 
-    def _answered(self, turn: int, count: int, leads: str | None) -> None:
-        """The leader saves a hop, so each coordinator is tried once. It may not be among them, as behind a proxy."""
+    def _answered(self, rotation: int, count: int, leads: str | None) -> None:
+        """Record a success. Try each coordinator once to find the leader, which saves a hop; a proxy may hide it."""
         self.trouble = ""
         if leads == "1":
             self._hops = 0
-        elif self._turn == turn and self._hops < count - 1 and not self._workers:
-            self._turn, self._hops = turn + 1, self._hops + 1
+        elif self._turn == rotation and self._hops < count - 1 and not self._workers:
+            self._turn = rotation + 1
+            self._hops += 1
 
     async def _session(self, entrance: Entrance) -> aiohttp.ClientSession:
         key = os.getpid(), asyncio.get_running_loop()
@@ -400,14 +414,14 @@ class ApiLink:
                     self._sessions.pop(other, None)
                     self._silent.pop(session, None)
                     _OPEN.discard(session)
-            keeper = self._keep(key, entrance)
-            self._sessions[key] = await anext(keeper), keeper
+            owner = self._keep(key, entrance)
+            self._sessions[key] = await anext(owner), owner
         return self._sessions[key][0]
 
     async def _keep(
         self, key: tuple[int, asyncio.AbstractEventLoop], entrance: Entrance
     ) -> AsyncGenerator[aiohttp.ClientSession, None]:
-        """``asyncio.run`` closes open generators. So a loop that a web server makes for one request leaves no socket."""
+        """Own a session. ``asyncio.run`` closes open generators, so a short-lived event loop leaks no sockets."""
         import aiohttp
 
         from participant.runtime.api.calling import connectors
@@ -437,7 +451,7 @@ class ApiLink:
 
 
 def _leave_to_parent() -> None:
-    """A child that freed its parent's sessions, even at its exit, would take their sockets out of the parent's selector."""
+    """Leak inherited sessions after a fork. Freeing them would remove their sockets from the parent's selector."""
     if _OPEN:
         import ctypes
 

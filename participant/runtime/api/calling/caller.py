@@ -1,7 +1,8 @@
-"""`Participant.call`: takes the message as input, and waits for the reply wherever the agent is.
+"""Implements `Participant.call`: accepts the message as input and waits for the reply, wherever the agent runs.
 
-Channels lead only to agents. So the reply of an agent at another participant is fetched over the HTTP API.
-Only an agent's host knows its current turn, so orders to cancel and input with ``when_busy`` go there that way, too.
+Channels only deliver to agents, so a remote agent's reply is fetched over the HTTP API. Cancellations and input with
+``when_busy`` also use HTTP, because only the host knows the agent's current turn. A *read* is a call to a read-only
+handler, which bypasses the input log and the mailbox.
 """
 
 from __future__ import annotations
@@ -48,17 +49,17 @@ _NOT_TOLD: Final = Outcome(PENDING)
 _PAUSE_SECONDS: Final = 0.2
 _ASK_AGAIN_SECONDS: Final = 1
 _POST_SECONDS: Final = 30
-"""So long an agent's host is looked for. That covers an election, and the restart of a participant."""
+"""How long to retry reaching an agent's host. This covers an election or a participant restart."""
 
 
 class OutsideCaller(Part):
-    """The calls that the program of one participant makes.
+    """Makes calls to agents on behalf of the application code that owns this participant.
 
     Args:
-        core: See `Core`.
-        gate: Takes the message of a call.
-        replies: Has the replies of the agents here.
-        streams: Has what is streamed for the calls to them.
+        core: The participant's shared state.
+        gate: Accepts a call's message as input.
+        replies: Provides the replies of local agents.
+        streams: Provides the streams of local agents.
         control: Knows the coordinators' addresses.
         host_api: Knows the other hosts, and the token for the API.
     """
@@ -97,15 +98,16 @@ class OutsideCaller(Part):
 
     def demand_no_read(self, agent: str, message: object) -> None:
         """Raise `Refused` if a message is known to be a read, of which no reply is kept."""
-        reads, cls = self._gate.reads, type(message)
+        reads = self._gate.reads
+        cls = type(message)
         if reads.may_be_read(agent, cls) and reads.is_read(agent, *self._gate.encoded(message)[:2], cls):
-            raise Refused("bad-message", f"{agent} only reads for {cls.__name__}, and keeps no reply: use call")
+            raise Refused("bad-message", f"{agent} handles {cls.__name__} as a read and keeps no reply: use call")
 
     async def cancel(self, agent: str, token: str | None) -> bool:
         if token is not None:
-            check_token(token)  # an empty one must not hit whatever runs
+            check_token(token)  # An empty key must not cancel the current turn.
         elsewhere = await self._is_elsewhere(agent)
-        # An input for an agent without a host waits here, and the order follows it.
+        # Input for an agent without a host is queued here, so its cancellation must be queued behind it.
         if elsewhere and (token is None or self._core.machine.router.reaches(agent)):
             return await self._remote(agent).cancel(token, _POST_SECONDS)
         return bool(await self._gate.cancel(agent, token or ""))
@@ -123,7 +125,7 @@ class OutsideCaller(Part):
         told: Callable[[bytes], None] | None = None,
         feed: Feed | None = None,
     ) -> Any:  # noqa: ANN401 - any type
-        """See `Participant.call`. `told` gets the id of the message when that is taken. `feed` brings the reply from elsewhere."""
+        """See `Participant.call`. `told` receives the accepted message's id. `feed` supplies a remote agent's reply."""
         core = self._core
         turn = TURN_CONTEXT.get(None)
         if turn is not None and not turn.closed and getattr(turn, "host", None) in core.roster.hosts:
@@ -132,9 +134,13 @@ class OutsideCaller(Part):
             nanoseconds(seconds, "call")
         if wanted is not None:
             schema_of(wanted)
-        known = "" if token.startswith(ONCE) else token
-        again = "Call again with the same token" if known else "With token=... you could ask for the reply again"
-        outcome, taken, may_be_read = _NOT_YET, None, True
+        caller_key = "" if token.startswith(ONCE) else token
+        retry_hint = (
+            "Call again with the same token" if caller_key else "With token=... you could ask for the reply again"
+        )
+        outcome = _NOT_YET
+        taken = None
+        may_be_read = True
         remote: Remote | None = None
         may_retry = True
         try:
@@ -149,12 +155,13 @@ class OutsideCaller(Part):
                 core.lifetime.check()
                 self._demand_way(agent)
                 while outcome.state == PENDING and not core.lifetime.ended.is_set():
-                    # Until its host has told, a message may be a read. It is taken as input, so that an ordinary one is
-                    # safe, and it is also tried as a read, so that a read does not wait behind the agent's turns.
+                    # Until the host reports whether the message is a read, do both: log it as input, so an ordinary
+                    # message is durable, and try it as a read, so a read does not queue behind the agent's turns.
                     read = await self._read(agent, message, headers) if may_be_read else None
                     may_be_read = read is not None
                     if read is not None and read is not _NOT_TOLD:
-                        outcome, again = read, "It is a read, so you can just call again"
+                        outcome = read
+                        retry_hint = "It is a read, so you can just call again"
                         continue
                     if taken is None:
                         taken = await self.take(agent, message, token, when_busy, call=True, headers=headers)
@@ -165,9 +172,9 @@ class OutsideCaller(Part):
                     if outcome.state == ELSEWHERE:
                         remote = remote or Remote(self._link, agent)
                         remote.diagnose_before(limit.when(), taken.id, token)
-                        outcome = await self._fetch(remote, taken.id, known, feed, wait)
+                        outcome = await self._fetch(remote, taken.id, caller_key, feed, wait)
                         if may_retry and taken.duplicate and outcome.answer and outcome.answer.retryable:
-                            # The repetition has stopped at this participant's log, and only the host can retry.
+                            # The local log deduplicated this call, but only the host can retry the failed turn.
                             may_retry = False
                             encoded = self._gate.encoded(message)
                             await remote.post(encoded, seconds=_POST_SECONDS, call=True, token=token)
@@ -176,23 +183,24 @@ class OutsideCaller(Part):
                         remote.reached()  # The agent has moved here.
         except TimeoutError:
             failed = "" if taken is None else self._last_error(agent, taken.id, remote)
-            why = failed or outcome.reason or "`cleancut status` says what holds it up"
-            raise CallTimeout(f"{agent} has not answered within {seconds:g} s: {why}. {again}") from None
+            why = failed or outcome.reason or "run `cleancut status` to see what is blocking it"
+            raise CallTimeout(f"{agent} has not answered within {seconds:g} s: {why}. {retry_hint}") from None
         finally:
             if remote is not None:
                 remote.close()
         if outcome.state == PENDING:
             core.lifetime.check()
-            raise Refused("ended", f"{core.id} has ended before {agent} has answered. {again}")
+            raise Refused("ended", f"{core.id} has ended before {agent} answered. {retry_hint}")
         if outcome.answer is None:
             raise (CallCancelled if outcome.state == CANCELLED else CallFailed)(outcome.reason)
-        if taken is not None and not known and not outcome.answer.read:
+        if taken is not None and not caller_key and not outcome.answer.read:
             self._replies.arrived(agent, outcome.answer, surely=True)
         return value_of(outcome.answer, agent, wanted=wanted, request=type(message), module="__main__")
 
     async def _read(self, agent: str, message: object, headers: Headers) -> Outcome | None:
-        """Try to answer a call as a read. None: it is none. See also `_NOT_TOLD`. Another pending one is to be tried again."""
-        reads, router = self._gate.reads, self._core.machine.router
+        """Try a call as a read. Returns None if it is not one, and `_NOT_TOLD` if unknown. Retry if it is pending."""
+        reads = self._gate.reads
+        router = self._core.machine.router
         if not reads.may_be_read(agent, type(message)):
             return None
         name, version, body = self._gate.encoded(message)
@@ -208,9 +216,10 @@ class OutsideCaller(Part):
                 return Outcome(ANSWERED, answer) if answer.value or answer.error else failed
         else:
             try:
-                found = await self._remote(agent).post((name, version, body), seconds=0, read=True, headers=headers)
+                outcome = await self._remote(agent).post((name, version, body), seconds=0, read=True, headers=headers)
             except (Overloaded, Refused) as error:
-                code, reason = getattr(error, "code", ""), str(error)
+                code = getattr(error, "code", "")
+                reason = str(error)
                 if code == "not-a-read":
                     reads.told(agent, name, is_read=False)
                     return None
@@ -218,8 +227,8 @@ class OutsideCaller(Part):
                     return _NOT_TOLD
             else:
                 reads.told(agent, name, is_read=True)
-                assert isinstance(found, Outcome), "any other message is refused"
-                return found
+                assert isinstance(outcome, Outcome), "any other message is refused"
+                return outcome
         await asyncio.sleep(_PAUSE_SECONDS)
         return Outcome(PENDING, reason=reason)
 
@@ -229,7 +238,7 @@ class OutsideCaller(Part):
         return "" if remote is None else remote.last_error
 
     def feed(self, agent: str, token: str) -> Feed:
-        """Brings the stream of a call while its agent is elsewhere."""
+        """Create the reader for the stream of a call to a remote agent."""
         return Feed(Remote(self._link, agent), token)
 
     async def read_stream(
@@ -266,7 +275,7 @@ class OutsideCaller(Part):
         if not isinstance(control, ControlClient) or self._core.lifetime.ended.is_set():
             raise Refused("ended", f"{self._core.id} has no connection to coordinators")
         addresses = map(urlsplit, control.urls)
-        urls = (f"{'https' if each.scheme in {'https', 'wss'} else 'http'}://{each.netloc}" for each in addresses)
+        urls = (f"{'https' if url.scheme in {'https', 'wss'} else 'http'}://{url.netloc}" for url in addresses)
         return Entrance(tuple(urls), self._token, control.tls, workers=control.of_workers)
 
     async def _fetch(self, remote: Remote, request: bytes, token: str, feed: Feed | None, seconds: int) -> Outcome:

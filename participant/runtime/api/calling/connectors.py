@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 # ruff: noqa: ANN401 - aiohttp's own arguments
 
 CONNECTIONS_MAX: Final = 4096
-"""For each server. A host lets fewer requests wait, so waiting calls never block the request that would end them."""
+"""Per server. This exceeds a host's limit on waiting requests, so they cannot block the request they wait for."""
 HANDSHAKES_MAX: Final = 8
-"""For each server, at a time."""
+"""Concurrent handshakes per server."""
 
 
 class NoProgram(ValueError):
@@ -37,8 +37,8 @@ class _Server:
 class GradualConnector(aiohttp.BaseConnector):
     """A mixin that opens only a few connections at a time.
 
-    A TLS handshake costs a server more than a call. While a burst waits here, earlier requests finish, and it reuses their
-    connections. The pool keeps growing only if replies are slow.
+    A TLS handshake costs a server more than a call. While a burst waits here, earlier requests finish and free their
+    connections for reuse. The pool keeps growing only if replies are slow.
     """
 
     def __init__(self, *arguments: Any) -> None:
@@ -76,7 +76,7 @@ class FolderConnector(aiohttp.BaseConnector):
         except (FileNotFoundError, ConnectionRefusedError):
             raise NoProgram("does not run") from None
         except OSError as error:
-            raise NoProgram(f"takes no connection: {describe(error)}") from None
+            raise NoProgram(f"does not accept connections: {describe(error)}") from None
         return (await self._loop.create_unix_connection(self._factory, sock=connected))[1]
 
 

@@ -1,4 +1,4 @@
-"""`undo`, `redo` and `copy` for all that can call an agent."""
+"""The `undo`, `redo` and `copy` methods of clients and participants. Each sends a command to the agent as a call."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class GoingBack:
-    """A base for classes with the method ``call``."""
+    """A mixin for classes that have a ``call`` method."""
 
     async def undo(
         self,
@@ -31,7 +31,7 @@ class GoingBack:
     ) -> UndoReport:
         """Revert what an input and later ones did to an agent's fields, timers and files. Its kind needs ``undo=``.
 
-        Agents that this input and later ones have reached go back with it. Steps and outputs stay done.
+        Other agents that these inputs reached are reverted too. Steps and outputs are not reverted.
 
         Args:
             agent: ``kind/name``.
@@ -39,19 +39,19 @@ class GoingBack:
             check: Change nothing, and return a preview with the differences.
             alone: Leave all other agents as they are.
             overwrite: Also revert files that somebody else has changed since. They are conflicts otherwise.
-            when_busy: If the agent has other work: ``refuse`` this order, ``cancel`` that work, or ``wait`` behind it.
-            token: A name for this order. Given again, it has no effect and gets the same answer.
+            when_busy: If the agent has other work: ``refuse`` the undo, ``cancel`` that work, or ``wait`` behind it.
+            token: Idempotency key. Repeating the request with it has no effect and returns the same report.
             timeout: Seconds; None: no limit.
 
         Raises:
-            Refused: Nothing has gone back. ``tied``: another agent cannot go along. ``not-kept``, ``no-undo``,
-                ``agent-busy`` and ``does-not-fit`` are about the agent itself.
-            CallTimeout: No answer came in time. The order is still carried out, if it was taken.
+            Refused: Nothing was reverted. ``tied``: another affected agent cannot be reverted. ``not-kept``,
+                ``no-undo``, ``agent-busy`` and ``does-not-fit`` concern the agent itself.
+            CallTimeout: No reply arrived in time. If the request was accepted, it still runs.
         """
         from protocol.undo.orders import Undo
 
-        order = Undo("" if before is None else check_token(before), bool(alone), bool(overwrite))
-        return await self._go(agent, order, when_busy, token, timeout, check=check)
+        command = Undo("" if before is None else check_token(before), bool(alone), bool(overwrite))
+        return await self._go(agent, command, when_busy, token, timeout, check=check)
 
     async def redo(
         self,
@@ -64,7 +64,7 @@ class GoingBack:
         token: str = "",
         timeout: float | None = 60,
     ) -> UndoReport:
-        """Take an agent's last `undo` back, with the same arguments. No handler runs again.
+        """Reverse an agent's last `undo`, without running any handler again. Takes the same arguments.
 
         Raises:
             Refused: As for `undo`. ``nothing-to-redo``: the agent has handled a message since.
@@ -83,7 +83,7 @@ class GoingBack:
         token: str = "",
         timeout: float | None = 60,
     ) -> UndoReport:
-        """Give a new agent the fields, timers and files of another one, which works on. Their kind needs ``undo=``.
+        """Copy an agent's fields, timers and files to a new agent. The original keeps running. Requires ``undo=``.
 
         Args:
             agent: ``kind/name``.
@@ -99,27 +99,27 @@ class GoingBack:
         """
         from protocol.undo.orders import Copy
 
-        order = Copy(agent_id(agent), "" if before is None else check_token(before), bool(timers))
-        return await self._order(to, order, token=token, timeout=timeout)
+        command = Copy(agent_id(agent), "" if before is None else check_token(before), bool(timers))
+        return await self._order(to, command, token=token, timeout=timeout)
 
-    async def _order(self, agent: str, order: object, **settings: object) -> UndoReport:
+    async def _order(self, agent: str, command: object, **settings: object) -> UndoReport:
         from protocol.undo.orders import read_answer
 
-        answer = await cast("Any", self).call(agent, order, answer=Any, **settings)
+        answer = await cast("Any", self).call(agent, command, answer=Any, **settings)
         return cast("UndoReport", read_answer(answer, UndoReport))
 
     async def _go(
-        self, agent: str, order: Undo | Redo, when_busy: WhenBusy, token: str, seconds: float | None, *, check: bool
+        self, agent: str, command: Undo | Redo, when_busy: WhenBusy, token: str, seconds: float | None, *, check: bool
     ) -> UndoReport:
         from protocol.undo.domino import demand_possible, preview
 
-        async def ask(whom: str, look: Look) -> object:
-            limit = seconds if whom == agent else min(seconds or UNDO_LOOK_SECONDS, UNDO_LOOK_SECONDS)
-            return await cast("Any", self).call(whom, look, answer=Any, timeout=limit)
+        async def ask(target: str, query: Look) -> object:
+            limit = seconds if target == agent else min(seconds or UNDO_LOOK_SECONDS, UNDO_LOOK_SECONDS)
+            return await cast("Any", self).call(target, query, answer=Any, timeout=limit)
 
         check_when_busy(when_busy)
         if check:
-            return await preview(agent, order, ask)
-        if not token and when_busy != "wait":  # an order with a token may have been carried out already
-            await demand_possible(agent, order, ask)
-        return await self._order(agent, order, token=token, timeout=seconds, when_busy=when_busy)
+            return await preview(agent, command, ask)
+        if not token and when_busy != "wait":  # A command with an idempotency key may already have run.
+            await demand_possible(agent, command, ask)
+        return await self._order(agent, command, token=token, timeout=seconds, when_busy=when_busy)

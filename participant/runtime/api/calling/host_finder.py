@@ -1,4 +1,7 @@
-"""Finds the way to an agent's host: fetches the list of hosts and probes them, beside the requests (`Directory`)."""
+"""Finds the URL of an agent's host. Background tasks fetch the host list and probe hosts, as `Directory` decides.
+
+If participants have separate keys, the list has a *ticket* per host: its URL, certificate fingerprint and access token.
+"""
 
 from __future__ import annotations
 
@@ -29,25 +32,25 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.client")
 
 _FIRST_SECONDS: Final = 0.5
-"""Requests wait at most so long after the first list was asked for, and after the first probe of a host has left."""
+"""The longest that requests wait for the first host list, or for the first probe of a host."""
 _LIST: Final = ""
 
 
 @lru_cache(PARTICIPANTS_MAX)
 def _pinned(certificate: str) -> aiohttp.Fingerprint:
-    """Connections are used again only with the same object."""
+    """Cached, because aiohttp reuses a connection only for the same fingerprint object."""
     import aiohttp
 
     return aiohttp.Fingerprint(bytes.fromhex(certificate))
 
 
 class HostFinder:
-    """Any event loop of any process may use it.
+    """Resolves agents to host URLs. Any event loop of any process may use it.
 
     Args:
         fetch: Returns the list, and whether it has come over plain loopback.
         probe: Gets a host's URL and one of its agents. Both functions raise `Refused` if they fail.
-        advice: What people can do about hosts that are not reached; "": nothing needs doing about those without a port.
+        advice: Appended to the warning about unreachable hosts. If empty, hosts without a port cause no warning.
     """
 
     def __init__(
@@ -70,7 +73,7 @@ class HostFinder:
         """By process, loop and URL: the task, and until when requests wait for it."""
 
     async def url(self, agent: str) -> str:
-        """Where to send a request for this agent; "": to the coordinators."""
+        """Return the URL for a request to this agent, or "" to use the coordinators."""
         directory = self.directory
         host = directory.host_of(agent)
         if directory.wants_list(host, time.monotonic()):
@@ -92,14 +95,14 @@ class HostFinder:
         return ("", None) if ticket is None else (ticket.token, _pinned(ticket.certificate))
 
     def _with_tickets(self, hosts: Hosts) -> Hosts:
-        """The list with the tickets' URLs. One that two hosts claim is not used, or one could get the other's calls."""
-        tickets = {each.participant: each.ticket for each in hosts.hosts if isinstance(each.ticket, Ticket)}
+        """Apply the tickets' URLs. A URL that two hosts claim is dropped, or one could receive the other's calls."""
+        tickets = {host.participant: host.ticket for host in hosts.hosts if isinstance(host.ticket, Ticket)}
         if not tickets:
             return hosts
-        claims = Counter(each.url for each in tickets.values())
-        urls = {name: each.url for name, each in tickets.items() if claims[each.url] == 1}
+        claims = Counter(ticket.url for ticket in tickets.values())
+        urls = {name: ticket.url for name, ticket in tickets.items() if claims[ticket.url] == 1}
         self._tickets = {url: tickets[name] for name, url in urls.items()}
-        listed = (msgspec.structs.replace(each, url=urls.get(each.participant)) for each in hosts.hosts)
+        listed = (msgspec.structs.replace(host, url=urls.get(host.participant)) for host in hosts.hosts)
         return msgspec.structs.replace(hosts, hosts=tuple(listed))
 
     def _probe_host_of(self, agent: str) -> Host | None:
@@ -132,7 +135,8 @@ class HostFinder:
         if hosts.authority and hosts.authority != self._authority:
             import ssl
 
-            self._authority, self.tls = hosts.authority, ssl.create_default_context(cadata=hosts.authority)
+            self.tls = ssl.create_default_context(cadata=hosts.authority)
+            self._authority = hosts.authority
         self.directory.listed(self._with_tickets(hosts), plain=plain)
         self._probe_host_of(agent)
 
@@ -141,7 +145,7 @@ class HostFinder:
             await self._probe(url, agent)
         except (Refused, Overloaded) as error:
             if self.directory.failed(url, time.monotonic(), probe=True):
-                self._say(f"{participant} is not reached ({error})")
+                self._say(f"{participant} is unreachable ({error})")
         else:
             self.directory.reached(url)
 

@@ -1,4 +1,4 @@
-"""Waits until a cut shows that the team has nothing left to do."""
+"""Implements ``wait_quiet``: takes snapshots (epochs) until they show that no agent has work left."""
 
 from __future__ import annotations
 
@@ -21,30 +21,33 @@ if TYPE_CHECKING:
     from protocol.ports import ObjectStore
 
 QUIET_WANTED: Final = "somebody waits for quiet"
-"""The reason of such an epoch."""
+"""The reason recorded for these epochs."""
 _AGAIN_SECONDS: Final = 3.0
 _PAUSE_SECONDS: Final = 0.02
 _PAUSE_SECONDS_MAX: Final = 1.0
-"""Each look costs an epoch. The pause between two doubles up to this."""
+"""Each check costs an epoch, so the delay between checks doubles up to this limit."""
 
 
-async def until_quiet(look: Callable[[], Awaitable[Work]], seconds: float | None) -> int:
-    """Look until no work is left, and return that epoch. `look` takes a new one.
+async def until_quiet(check: Callable[[], Awaitable[Work]], seconds: float | None) -> int:
+    """Poll until no work is left, and return that epoch. Each call of `check` takes a new epoch.
 
-    After a restart, input enters again from the logs, and a cut may come before it. So it takes two quiet cuts in a row,
-    without input between them.
+    After a restart, a cut may precede the replay of logged input. So this requires two consecutive idle cuts with no
+    input between them.
 
     Raises:
         TimeoutError: It names the last work that was seen.
     """
-    pause, quiet_at, left = _PAUSE_SECONDS, None, ["no epoch has committed; `cleancut doctor` says why"]
+    pause = _PAUSE_SECONDS
+    quiet_at = None
+    left = ["no epoch has committed; `cleancut doctor` says why"]
     try:
         async with asyncio.timeout(seconds):
             while True:
-                work = await look()
+                work = await check()
                 if not work.left and work.inputs == quiet_at:
                     return work.epoch
-                quiet_at, left = None if work.left else work.inputs, work.left or ["input has come lately"]
+                quiet_at = None if work.left else work.inputs
+                left = work.left or ["input arrived recently"]
                 await asyncio.sleep(pause if work.left else _PAUSE_SECONDS)
                 pause = min(2 * pause, _PAUSE_SECONDS_MAX)
     except TimeoutError:
@@ -52,12 +55,12 @@ async def until_quiet(look: Callable[[], Awaitable[Work]], seconds: float | None
 
 
 async def look_from(core: Core, events: EventStream, store: ObjectStore, *, timers: bool) -> Work:
-    """A participant's `look`. The epoch may have begun earlier, but this participant's cut has not."""
+    """Return the work left in the next committed epoch that this participant cuts after this call."""
     await core.lifetime.wait(core.lifetime.member)
     committed = asyncio.ensure_future(_committed_after(core, events, core.machine.newest_epoch))
     try:
         while not committed.done():
-            core.feed(EpochWanted(reason=QUIET_WANTED))  # again and again, since a new leader has not heard it
+            core.feed(EpochWanted(reason=QUIET_WANTED))  # Repeated, because a leader change loses the request.
             await asyncio.wait([committed], timeout=_AGAIN_SECONDS)
     finally:
         committed.cancel()

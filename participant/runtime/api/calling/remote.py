@@ -1,4 +1,4 @@
-"""Input, replies and streams of an agent in another process, as requests to its host or the coordinators."""
+"""Sends input to an agent in another process, and fetches its replies and streams, over the HTTP API."""
 
 from __future__ import annotations
 
@@ -29,18 +29,18 @@ if TYPE_CHECKING:
 
 _ENDS: Final = {"call-cancelled": CANCELLED, "call-failed": FAILED, "read-failed": FAILED, NO_REPLY: FAILED}
 _LOOK_SECONDS: Final = 1.0
-"""A participant that listens looks so often whether the agent has come to it, or it has ended itself."""
+"""How often a streaming caller checks whether the agent has moved to its own participant, or that has stopped."""
 _LAST_READ_SECONDS: Final = 0.2
 _DIAGNOSIS_SECONDS: Final = 0.5
 _NEVER: Final = frozenset({"wrong-token", "wrong-role", "bad-value"})
-"""Refusals that waiting does not mend."""
+"""Error codes that a retry cannot fix."""
 
 
 class Awaited(NamedTuple):
-    """A call that is taken, and has had no reply in time."""
+    """A call that was accepted but not answered within the request's wait."""
 
     id: bytes
-    """Of its message."""
+    """The id of the call's message."""
 
 
 class Remote:
@@ -54,7 +54,7 @@ class Remote:
         """None unless the last request has failed."""
         self._diagnosis: asyncio.Task[None] | None = None
         self.last_error = ""
-        """What keeps the call from its reply, as far as `diagnose_before` has learned it."""
+        """What is delaying the reply, as fetched by `diagnose_before`."""
 
     async def post(
         self,
@@ -66,10 +66,10 @@ class Remote:
         headers: Headers = (),
         **settings: str | bool,
     ) -> Taken | Outcome | Awaited:
-        """Give the agent a message. A read has its outcome at once.
+        """Send the agent a message. A read-only call returns its outcome immediately.
 
-        With `wait`, the same request waits so long for the reply of a call. A second attempt does not: if too many wait
-        already, the input must still get in, since it may be what they wait for. `once`: nobody else knows the token.
+        The first attempt waits `wait` seconds for the reply. Retries do not wait: the host limits waiting requests,
+        and this input may be what they are waiting for. `once` means that no other caller knows the idempotency key.
         """
         name, version, body = encoded
         document: dict[str, object] = {"type": name, "version": version, "encoded": base64.b64encode(body).decode()}
@@ -77,7 +77,7 @@ class Remote:
         repeatable = bool(settings.get("token") or settings.get("read"))
         query = {"wait": f"{wait * 1000:.0f}ms", "raw": "1", "once": f"{once:d}"} if wait else None
         try:
-            found = await self.link.ask(
+            response = await self.link.ask(
                 "POST",
                 f"{self.path}/messages",
                 agent=self.agent,
@@ -91,34 +91,34 @@ class Remote:
             if error.code not in _ENDS:
                 raise
             return Outcome(_ENDS[error.code], reason=str(error))
-        if found.get("state") == PENDING:
-            return Awaited(bytes.fromhex(found["message"]))
-        if "position" not in found:
-            return _answered(found["reply"])
-        taken = Taken(MessageId(bytes.fromhex(found["message"])), found["position"], found["duplicate"])
-        if found["dead_letter"]:
+        if response.get("state") == PENDING:
+            return Awaited(bytes.fromhex(response["message"]))
+        if "position" not in response:
+            return _answered(response["reply"])
+        taken = Taken(MessageId(bytes.fromhex(response["message"])), response["position"], response["duplicate"])
+        if response["dead_letter"]:
             taken = TakenInVain(*taken)
-            taken.dead_letter = found["dead_letter"]
+            taken.dead_letter = response["dead_letter"]
         return taken
 
     async def cancel(self, token: str | None, seconds: float | None) -> bool:
         body = {} if token is None else {"token": token}
-        found = await self.link.ask(
+        response = await self.link.ask(
             "POST", f"{self.path}/cancel", agent=self.agent, body=body, repeatable=bool(body), seconds=seconds
         )
-        return bool(found["cancelled"])
+        return bool(response["cancelled"])
 
     async def reply(self, request: bytes, token: str, seconds: int = WAIT_SECONDS) -> Outcome:
-        """Ask once how a call stands. If that does not help, the outcome is pending, with the reason."""
+        """Poll once for a call's outcome. A transient error yields a pending outcome with the reason."""
         query = {"wait": f"{seconds}s", **_query(token)}
         try:
-            found = await self.link.ask("GET", f"{self.path}/replies/{request.hex()}", agent=self.agent, query=query)
+            response = await self.link.ask("GET", f"{self.path}/replies/{request.hex()}", agent=self.agent, query=query)
         except (Overloaded, Refused) as error:
             return await self.after_refusal(error)
         self.reached()
-        if found["state"] == ANSWERED:
-            return _answered(found["reply"])
-        return Outcome(PENDING, reason=found.get("last_error") or "")
+        if response["state"] == ANSWERED:
+            return _answered(response["reply"])
+        return Outcome(PENDING, reason=response.get("last_error") or "")
 
     def diagnose_before(self, deadline: float | None, request: bytes, token: str) -> None:
         """Fetch `last_error` shortly before the call times out. Asking afterwards would make it outlive its timeout."""
@@ -131,25 +131,25 @@ class Remote:
         path = f"{self.path}/replies/{request.hex()}"
         try:
             # With a token the agent keeps the reply, which the call's own request may still fetch.
-            found = await self.link.ask("GET", path, agent=self.agent, query={"wait": "0s", **_query(token or "-")})
+            response = await self.link.ask("GET", path, agent=self.agent, query={"wait": "0s", **_query(token or "-")})
         except SnapshotError as error:
             self.last_error = str(error)
         else:
-            self.last_error = found.get("last_error") or ""
+            self.last_error = response.get("last_error") or ""
 
     def close(self) -> None:
-        """The call has ended."""
+        """Cancel the background diagnosis when the call ends."""
         if self._diagnosis is not None:
             self._diagnosis.cancel()
 
     def reached(self) -> None:
-        """A request has been answered."""
+        """Reset the backoff after a successful request."""
         if self._backoff is not None:
             self._backoff = None
             self.link.recovered()
 
     async def after_refusal(self, error: Overloaded | Refused) -> Outcome:
-        """What a refusal means for a call that was taken. If that is still pending, this pauses."""
+        """Convert an error to the outcome of an accepted call. Backs off first if the call is still pending."""
         code = getattr(error, "code", "")
         if code in _NEVER:
             raise error
@@ -160,7 +160,7 @@ class Remote:
 
 
 class Feed:
-    """The server-sent events of one call. One connection brings its items as they come, and then its reply.
+    """Reads one call's server-sent events: the streamed items and then the reply, on one connection.
 
     Little is read ahead, so a slow listener fills no memory here.
     """
@@ -178,7 +178,8 @@ class Feed:
         """See `Stream`. The wait may be cancelled, and nothing is lost."""
         if self._following is None or after != self._after:
             self.close()  # some items may have been read in another way
-            self._batches, self._after = asyncio.Queue(1), after
+            self._batches = asyncio.Queue(1)
+            self._after = after
             self._following = asyncio.create_task(self._follow(request, after), name="stream of an agent elsewhere")
             self._following.add_done_callback(lambda task: task.cancelled() or task.exception())
             self._begun.set()
@@ -205,20 +206,23 @@ class Feed:
         return Outcome(PENDING, reason=self._remote.link.trouble)
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the connection."""
         if self._following is not None:
             self._following.cancel()
             self._following = None
             self._begun.clear()
 
     async def _follow(self, request: bytes, after: str) -> Outcome:
-        remote, outcome = self._remote, Outcome(PENDING)
+        remote = self._remote
+        outcome = Outcome(PENDING)
         while outcome.state == PENDING:
-            path, query = f"{remote.path}/streams/{request.hex()}", {"after": after, **_query(self._token)}
+            path = f"{remote.path}/streams/{request.hex()}"
+            query = {"after": after, **_query(self._token)}
             try:
                 async with remote.link.open("GET", path, agent=remote.agent, query=query) as response:
                     remote.reached()
-                    buffer, last = bytearray(), None
+                    buffer = bytearray()
+                    last = None
                     async for piece in response.content.iter_any():
                         frames = whole_events(buffer, piece).split(b"\n\n")
                         events = [_event(frame) for frame in frames if frame.startswith(b"id")]

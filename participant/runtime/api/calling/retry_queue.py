@@ -1,7 +1,7 @@
 """Holds failed requests until they may retry, so that waiting out an outage costs almost nothing.
 
-Each request backs off exponentially, with jitter. Meanwhile one of them at a time retries early, as a probe. As soon as any retry
-succeeds, all waiting requests retry, so a long backoff does not delay recovery.
+Each request backs off exponentially, with jitter. Meanwhile one of them at a time retries early, as a probe. As soon as
+any retry succeeds, all waiting requests retry, so a long backoff does not delay recovery.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _BACKOFF_SECONDS_MAX: Final = 30.0
 _PROBE_SECONDS: Final = 0.25
 _PROBE_SECONDS_MAX: Final = 2.0
 _PROBE_SHARE: Final = 0.05
-"""Probes are this share of the outage's age apart, so they prolong it by no more than that."""
+"""The probe interval as a fraction of the outage's duration so far. This bounds the delay added to recovery."""
 
 
 def new_backoff() -> Backoff:

@@ -1,7 +1,8 @@
-"""Gives up requests to a worker that has vanished or stands still, in time to find its agents at their next host.
+"""Aborts requests to a vanished or frozen worker, so that they can be retried at the agents' next host.
 
-Such a worker closes no connection, and a reply may rightly take long. So while requests wait, a silent worker is asked whether it
-is there. Any answer will do. Patience grows after each verdict, since the worker may be busy or far away.
+Such a worker does not close its connections, and a healthy reply can also take long. So a worker that is silent while
+requests are pending is pinged, and any response counts. The ping timeout (`patience`) doubles after each failure,
+because the worker may only be busy or distant.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ _QUIET_SECONDS: Final = 0.75
 _PATIENCE_SECONDS: Final = 1.0
 _PATIENCE_SECONDS_MAX: Final = 16.0
 _SERVERS_MAX: Final = 1024
-"""With more, those without a request are forgotten."""
+"""Above this number, servers without pending requests are evicted."""
 
 
 class _Server:
@@ -31,7 +32,7 @@ class _Server:
 
 
 class SilentServers:
-    """For the requests of one event loop."""
+    """A failure detector for the requests of one event loop."""
 
     def __init__(self) -> None:
         self._servers: dict[str, _Server] = {}
@@ -39,10 +40,10 @@ class SilentServers:
 
     @asynccontextmanager
     async def watching(self, url: str, ping: Callable[[], Awaitable[object]]) -> AsyncIterator[None]:
-        """Goes around a request that may be sent again. Raises `TimeoutError` if neither it nor `ping` gets an answer."""
+        """Wrap an idempotent request. Raises `TimeoutError` if neither it nor `ping` gets a response."""
         if (server := self._servers.get(url)) is None:
             if len(self._servers) >= _SERVERS_MAX:
-                self._servers = {name: each for name, each in self._servers.items() if each.watch}
+                self._servers = {name: known for name, known in self._servers.items() if known.watch}
             server = self._servers[url] = _Server()
         if not server.waiting:
             server.heard_at = self._clock()
@@ -58,7 +59,9 @@ class SilentServers:
 
     async def _watch(self, server: _Server, ping: Callable[[], Awaitable[object]]) -> None:
         while server.waiting:
-            if (left := server.heard_at + _QUIET_SECONDS - (asked_at := self._clock())) > 0:
+            asked_at = self._clock()
+            left = server.heard_at + _QUIET_SECONDS - asked_at
+            if left > 0:
                 await asyncio.sleep(left)
                 continue
             with suppress(TimeoutError):
@@ -73,8 +76,8 @@ class SilentServers:
         server.watch = None
 
     async def close(self) -> None:
-        """Ask no more."""
-        if tasks := [each.watch for each in self._servers.values() if each.watch is not None]:
+        """Stop pinging."""
+        if tasks := [server.watch for server in self._servers.values() if server.watch is not None]:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)

@@ -1,4 +1,4 @@
-"""`Stream`: a call from outside, with what is streamed while it waits."""
+"""`Stream`: an external call that yields the items that the agent streams before it replies."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ log = logging.getLogger("cleancut.participant")
 
 _WAIT_SECONDS: Final = 5.0
 _WORDS_SECONDS: Final = 0.01
-"""A model's words come in bursts. Those that follow another within this time are read together, since no screen is faster."""
+"""Model text that arrives within this interval is read as one batch, since no display refreshes faster."""
 _LAST_READS_MAX: Final = 25
-"""So often the last items are asked for in vain before the reply is given without them."""
+"""After this many failed reads of the final items, the reply is returned without them."""
 _NONE_YET: Final = object()
 
 
 class Stream:
-    """What ``stream`` returns. ``async for`` sends the message, and gives the items. Then `reply` has the reply.
+    """The result of ``stream``. ``async for`` sends the message and yields the items; afterwards `reply` is set.
 
-    Among the items may be a `Restarted` or a `Missed`. The loop raises what ``call`` would, after the last item. To leave
-    it early does nothing to the turn.
+    Items may include `Restarted` and `Missed`. After the last item, the loop raises any error that ``call`` would.
+    Leaving the loop early does not affect the turn.
     """
 
     def __init__(
@@ -45,27 +45,31 @@ class Stream:
         item: object = None,
         after: str = "",
     ) -> None:
-        # `call` tells the id of its message when that is taken. `read` gets this id, the last event's, seconds to wait,
-        # and what ends that wait. It returns None, after a pause, if the agent's host was not reached.
+        # `call` passes the message id to its callback once the message is accepted. `read` takes that id, the last
+        # event id, a timeout and a wakeup signal. It returns None, after a delay, if the host is unreachable.
         place_of(after)
         if item is not None:
             schema_of(item)
-        self._agent, self._request, self._item = agent, type(message), item
-        self._call, self._read, self._close = call, read, close
+        self._agent = agent
+        self._request = type(message)
+        self._item = item
+        self._call = call
+        self._read = read
+        self._close = close
         self._reply: Any = _NONE_YET
         self._last_id = after
         self._begun = False
         self._at_hand = False
-        """The next item needs no wait."""
+        """Whether the next item is already buffered."""
 
     @property
     def last_id(self) -> str:
-        """Id of the item that the loop has got last. With the same token and ``after=`` this, any process goes on from there."""
+        """The id of the last item yielded. Any process can resume by passing it as ``after=`` with the same token."""
         return self._last_id
 
     @property
     def reply(self) -> Any:  # noqa: ANN401 - the handler's own type
-        """What the handler has returned. It is there when the loop has ended."""
+        """The handler's return value, available once the loop has finished."""
         if self._reply is _NONE_YET:
             raise LocalProtocolError(f"the stream of {self._agent} has no reply yet: read it to its end with async for")
         return self._reply
@@ -73,36 +77,41 @@ class Stream:
     def around(self, wait: Callable[[Awaitable[Any]], Awaitable[Any]]) -> Stream:
         """For `testing.Cluster`, not for programs: have the call awaited by this function."""
         call = self._call
-        self._call = lambda told: wait(call(told))
+        self._call = lambda on_accepted: wait(call(on_accepted))
         return self
 
     async def __aiter__(self) -> AsyncGenerator[Any, None]:
         if self._begun:
             raise LocalProtocolError(
-                f"the stream of {self._agent} was read before, and a second loop would send its message again: to go "
-                "on, make a new stream with the same token and after=stream.last_id"
+                f"the stream of {self._agent} was read before, and a second loop would send its message again: to "
+                "resume, create a new stream with the same token and after=stream.last_id"
             )
         self._begun = True
         loop = asyncio.get_running_loop()
         taken: asyncio.Future[bytes] = loop.create_future()
         call = asyncio.ensure_future(self._call(taken.set_result))
         call.add_done_callback(lambda _: call.cancelled() or call.exception())  # the listener may have gone
-        call.add_done_callback((news := News()).tell)
+        news = News()
+        call.add_done_callback(news.tell)
         try:
             await asyncio.wait({call, taken}, return_when=asyncio.FIRST_COMPLETED)
-            in_vain = 0
+            failed_reads = 0
             while taken.done() and not (call.done() and isinstance(call.exception(), CallTimeout)):
                 ended = call.done()
                 events = await self._read(taken.result(), self._last_id, 0 if ended else _WAIT_SECONDS, news)
-                item, next_read = None, loop.time() + _WORDS_SECONDS
+                item = None
+                next_read = loop.time() + _WORDS_SECONDS
                 for event in events or ():
                     item = self._value(event)
-                    self._last_id, self._at_hand = event.id, events is not None and event is not events[-1]
+                    self._last_id = event.id
+                    self._at_hand = events is not None and event is not events[-1]
                     yield item
                 if isinstance(item, Words) and not call.done() and (rest := next_read - loop.time()) > 0:
                     await news.wait(rest)
-                if ended and events is None and (in_vain := in_vain + 1) >= _LAST_READS_MAX:
-                    log.warning("the last items of a stream of %s may be missing: its host is not reached", self._agent)
+                if ended and events is None:
+                    failed_reads += 1
+                if failed_reads >= _LAST_READS_MAX:
+                    log.warning("the last items of a stream of %s may be missing: its host is unreachable", self._agent)
                     break
                 if ended and events == []:
                     break
@@ -117,7 +126,8 @@ class Stream:
         name, value = event.data
         if name.startswith(WORDS) and self._item in (None, Words):
             return Words(schema_of(str).decode(value), name.removeprefix(WORDS))
-        answer, wanted = Answer(b"", type=name, value=value), self._item or as_defined_now(STREAMED_TYPES.get(name))
+        answer = Answer(b"", type=name, value=value)
+        wanted = self._item or as_defined_now(STREAMED_TYPES.get(name))
         try:
             return value_of(answer, self._agent, wanted=wanted, request=self._request, module="__main__")
         except UndecodableMessage as error:

@@ -1,11 +1,11 @@
-"""Decides whether a participant has room for more outside input.
+"""Decides whether a participant has capacity for more external input.
 
-Messages in flight drain by themselves, so input is refused until they have. Messages that are held up do not drain: their
-agent is missing or out of reach, has stopped, or waits, whatever for. They count only against input for that agent, up to a
-limit that protects the memory of the process.
+Messages in flight drain on their own, so excess input is refused until they have. *Held* messages do not drain, because
+their agent is missing, unreachable, stopped or waiting. They count only against input for that agent, up to a total
+that protects the memory of the process.
 
-The more is held up for others, the less an agent may add. So it takes dozens of agents with full mailboxes to reach that
-limit, and not three. Source: Choudhury & Hahne 1998, "Dynamic queue length thresholds for shared-memory packet switches".
+The more is held for other agents, the less one agent may add, so it takes dozens of full mailboxes to reach that total.
+Source: Choudhury & Hahne 1998, "Dynamic queue length thresholds for shared-memory packet switches".
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from participant.runtime.shared.core import Core
 
 _RECOUNT_FACTOR: Final = 20
-"""A count of mailboxes is used for this many times as long as it took. So counting takes a twentieth of the time at most."""
+"""A mailbox count is cached for this multiple of its duration, so counting uses at most 5% of the time."""
 _SHARES: Final = 3
-"""An agent that is held up gets one of so many shares of the room that the others have left."""
+"""A blocked agent may use the capacity that other agents leave free, divided by this number."""
 _CHEAP_COUNT: Final = 1_000
 """With fewer agents and held messages than this, they are counted each time."""
 
@@ -34,20 +34,16 @@ class Backpressure:
         self._scheduler = scheduler
         self._bytes_max = bytes_max
         self._held: dict[str, int] = {}
-        """Agent -> bytes that are held up for it. A participant that is out of reach stands for all of its agents."""
+        """Held bytes by agent. The agents of an unreachable participant are counted under its id."""
         self._held_bytes = 0
         self._largest = ""
         self._valid_until = 0
 
     def demand_room(self, agent: str) -> None:
-        """Check that input for this agent can be taken now.
-
-        Raises:
-            Overloaded: It cannot.
-        """
+        """Raise `Overloaded` unless input for this agent can be accepted now."""
         core = self._core
         router = core.machine.router
-        # The router has no limit for an agent whose participant has left, since turns must not fail because of a deploy.
+        # The router does not limit the backlog of an agent whose host has left, because a deploy must not fail turns.
         backlog = router.backlogs.get(agent)
         if backlog is not None and (
             backlog.size >= UNROUTED_BYTES_MAX or backlog.senders.total() >= UNROUTED_MESSAGES_MAX
@@ -55,8 +51,8 @@ class Backpressure:
             waiting = f"{backlog.senders.total()} messages of {backlog.size} bytes"
             raise Overloaded(f"nobody hosts {agent}, and {waiting} wait for it already")
         in_flight = core.machine.outgoing_bytes + router.unrouted_bytes + self._scheduler.mailbox_bytes
-        most = self._bytes_max
-        if in_flight <= most:
+        limit = self._bytes_max
+        if in_flight <= limit:
             return
         self._count()
         topology = core.machine.topology
@@ -64,14 +60,17 @@ class Backpressure:
         if host is not None and host in self._held:
             agent = host
         own = self._held.get(agent, 0)
-        of_others, for_held = self._held_bytes - own, UNROUTED_BYTES_MAX + 2 * most
-        if in_flight - min(of_others, for_held) <= most and own * _SHARES <= max(0, for_held - of_others):
+        held_for_others = self._held_bytes - own
+        held_limit = UNROUTED_BYTES_MAX + 2 * limit
+        if in_flight - min(held_for_others, held_limit) <= limit and own * _SHARES <= max(
+            0, held_limit - held_for_others
+        ):
             return
-        sentence = f"{in_flight} bytes are in flight at {core.id}; the limit is {most}"
+        reason = f"{in_flight} bytes are in flight at {core.id}; the limit is {limit}"
         cause = agent if agent in self._held else self._largest
         if cause:
-            sentence += f". {self._held[cause]} of them wait for {cause}, {self._why(cause)}; see `cleancut doctor`"
-        raise Overloaded(sentence)
+            reason += f". {self._held[cause]} of them wait for {cause}, {self._why(cause)}; see `cleancut doctor`"
+        raise Overloaded(reason)
 
     def _why(self, agent: str) -> str:
         if agent in self._core.machine.router.backlogs:
@@ -105,7 +104,8 @@ class Backpressure:
                 messages = host.unhandled()
                 held[host.id] = sum(len(data) for _, data in messages)
                 work += len(messages)
-        self._held, self._held_bytes = held, sum(held.values())
+        self._held = held
+        self._held_bytes = sum(held.values())
         self._largest = max(held, key=held.__getitem__, default="")
         if work > _CHEAP_COUNT:
             self._valid_until = began + _RECOUNT_FACTOR * (core.clock.stopwatch() - began)

@@ -1,16 +1,14 @@
-"""Answers clients that come straight to this participant: input, replies, reads and streams of the agents here.
+"""Serves clients that connect directly to this participant: input, replies, reads and streams of local agents.
 
-The routes and their guards are the coordinators' own. They are loaded with the first request, so a start does not pay for them.
+It reuses the coordinator's routes and access checks, and imports them on the first request to keep startup fast.
 
 Rules:
-    * Input is taken, and a reply leaves, only for an agent that is here and stays, and only once it is known that no other
-      participant has got it (`LeaseKeeper.confirm`). Whoever is refused goes to the coordinators.
-    * The leader is told of the calls that were answered and that no epoch has. It names them if a takeover undoes them.
+    * Input is accepted and replies are released only for an agent that is here and not moving, and only after
+      `LeaseKeeper.confirm` has ruled out a takeover. Refused clients fall back to the coordinators.
+    * Answered calls that are in no epoch yet are reported to the leader, which lists them if a takeover undoes them.
 
-`answer_probe` answers the probes of a supervisor on the participant's port: ``/livez`` and ``/healthz``.
-
-They come every few seconds, without a token and without TLS, and tell nothing about the cluster. So they are answered here,
-and a participant that no client calls never loads a web server.
+`answer_probe` serves ``/livez`` and ``/healthz``. These probes arrive every few seconds without an access token or TLS,
+and reveal nothing about the cluster. Handling them here means that a participant without clients loads no web server.
 """
 
 from __future__ import annotations
@@ -54,11 +52,11 @@ if TYPE_CHECKING:
 _ROUTES: Final = "coordinator.runtime.api.at_host"
 """Loaded by name, because the two packages do not import each other."""
 _DOUBT_NS: Final = 1_000_000_000
-"""If it could not be confirmed that the agents are still here, requests are refused at once for so long."""
+"""After a failed lease confirmation, requests are refused immediately for this long."""
 _LOOK_SECONDS: Final = 1.0
-"""A listener that waits looks so often whether its agent has left."""
+"""How often a waiting stream listener checks whether its agent has moved."""
 _TELL_SECONDS: Final = 0.02
-"""At least so long lies between two messages about answered calls."""
+"""The minimum interval between reports of answered calls."""
 _TELL_AGAIN_SECONDS: Final = 0.5
 _TOLD_AT_ONCE: Final = 1_000
 
@@ -67,7 +65,7 @@ _HEAD_BYTES_MAX: Final = 8_192
 
 
 class HostApi(Part):
-    """A `protocol.control.hosts.Hosting`."""
+    """Implements `protocol.control.hosts.Hosting`, the backend of the HTTP routes."""
 
     def __init__(
         self,
@@ -117,12 +115,12 @@ class HostApi(Part):
         await self._server.serve(connected, tls=tls)
 
     async def _unready(self) -> list[str]:
-        """The coordinators are not asked: agents work on through an election."""
+        """List why this host is not ready. Coordinators are not asked, since agents keep running during elections."""
         core = self._core
         if self._gate.closed or core.machine.leaving or core.machine.suspending or core.lifetime.ended.is_set():
             return ["it is leaving"]
         if not core.lifetime.member.is_set():
-            return ["it is no member of the cluster yet"]
+            return ["it is not a member of the cluster yet"]
         if getattr(self._control, "of_workers", False):
             if self._log is not None and self._log.space.lacking:
                 return ["it cannot commit to the database"]
@@ -156,27 +154,28 @@ class HostApi(Part):
             self._doubted_until = self._core.clock.now() + _DOUBT_NS
         return current
 
-    async def take(self, asked: Ingest) -> Ingested | None:
-        if not (await self._is_current() and self.has(asked.agent)):
+    async def take(self, request: Ingest) -> Ingested | None:
+        if not (await self._is_current() and self.has(request.agent)):
             return Ingested(session=0, request=0, code=NOT_HERE)
         self._counts["direct_inputs"] += 1
-        return await self._gate.take_asked(asked)
+        return await self._gate.take_asked(request)
 
     async def reply(self, what: ReadReply) -> dict[str, Any]:
-        found = await self._replies.document(what)
-        if "data" in found:
-            found["data"] = json.loads(msgspec.json.encode(found["data"]))
+        document = await self._replies.document(what)
+        if "data" in document:
+            document["data"] = json.loads(msgspec.json.encode(document["data"]))
+        # Confirm after the wait: another participant may have taken the agent over in the meantime.
         if not await self._is_current():
             return {"state": ELSEWHERE}
-        self._counts["direct_replies"] += "reply" in found
-        if "unsaved" in found:
+        self._counts["direct_replies"] += "reply" in document
+        if "unsaved" in document:
             self._untold[what.message] = None
             if self._telling is None:
                 self._tell()
-        return found
+        return document
 
     async def events(self, listener: Listener, seconds: float) -> list[dict[str, Any]]:
-        """See `Hosting`. Items promise nothing, so they need no confirmation."""
+        """See `Hosting`. Streamed items are best-effort, so they need no lease confirmation."""
         loop = asyncio.get_running_loop()
         end = loop.time() + seconds
         while True:
@@ -198,20 +197,22 @@ class HostApi(Part):
 
     def _tell(self) -> None:
         self._telling = None
-        unsaved, pause = self._replies.answered.unsaved, _TELL_SECONDS
-        some = list(islice(self._untold, _TOLD_AT_ONCE))
-        if not some or self._core.lifetime.closed:
+        unsaved = self._replies.answered.unsaved
+        pause = _TELL_SECONDS
+        batch = list(islice(self._untold, _TOLD_AT_ONCE))
+        if not batch or self._core.lifetime.closed:
             return
-        calls = tuple((each, unsaved[each]) for each in some if each in unsaved)
+        calls = tuple((message_id, unsaved[message_id]) for message_id in batch if message_id in unsaved)
         if not calls or self._control.send(CallsAnswered(session=self._core.machine.session, calls=calls)):
-            for each in some:
-                del self._untold[each]
+            for message_id in batch:
+                del self._untold[message_id]
         else:
             pause = _TELL_AGAIN_SECONDS
         self._telling = asyncio.get_running_loop().call_later(pause, self._tell)
 
     def entered(self, effect: EnterTopology) -> None:
-        self._running, self._doubted_until = True, 0
+        self._running = True
+        self._doubted_until = 0
 
     def halt(self) -> None:
         self._running = False
@@ -236,23 +237,25 @@ async def answer_probe(connected: socket.socket, unready: Callable[[], Awaitable
     Raises:
         OSError: The other end has gone, or is too slow.
     """
-    asked = PROBE.match(connected.recv(16, socket.MSG_PEEK))
-    if asked is None:
+    probe = PROBE.match(connected.recv(16, socket.MSG_PEEK))
+    if probe is None:
         return False
-    loop, head = asyncio.get_running_loop(), b""
+    loop = asyncio.get_running_loop()
+    head = b""
     with connected:
         async with asyncio.timeout(_SECONDS_MAX):
             # Closing a socket with unread bytes resets it, and the answer may be lost.
             while b"\n\r\n" not in head and b"\n\n" not in head:
-                head += (piece := await loop.sock_recv(connected, _HEAD_BYTES_MAX))
+                piece = await loop.sock_recv(connected, _HEAD_BYTES_MAX)
+                head += piece
                 if not piece or len(head) > _HEAD_BYTES_MAX:
                     return True
-            alive = asked[2] == b"livez"
+            alive = probe[2] == b"livez"
             reasons = [] if alive else await unready()
             body = json.dumps({"alive": True} if alive else {"ready": not reasons, "reasons": reasons})
             answer = (
                 f"HTTP/1.1 {'503 Service Unavailable' if reasons else '200 OK'}\r\nContent-Type: application/json\r\n"
                 f"Content-Length: {len(body)}\r\nCache-Control: no-store\r\nConnection: close\r\n\r\n"
             )
-            await loop.sock_sendall(connected, (answer + (body if asked[1] == b"GET" else "")).encode())
+            await loop.sock_sendall(connected, (answer + (body if probe[1] == b"GET" else "")).encode())
     return True

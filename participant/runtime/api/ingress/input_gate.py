@@ -1,13 +1,12 @@
-"""Takes outside input from users of this process and from the coordinators' API, and gives it to the machine.
+"""Accepts external input from application code and the HTTP API, and feeds it to the participant's state machine.
 
-With a folder for local files, input goes through the `InputLog`, and is durable before it is acknowledged. Without one it
-enters at once, and is lost when its work is rolled back.
+With local storage, input goes through the `InputLog` and is durable before it is acknowledged. Otherwise it is
+*volatile*: it is delivered immediately, and a rollback loses it. Here, a `token` is the sender's idempotency key, an
+input *enters* when it is fed to the state machine, and a negative message version marks a call.
 
-`Relay` notes how far the input of a participant without agents has reached the agents' hosts.
-
-Nobody is rolled back when such a participant dies. So its next process sends again whatever may not have arrived
-(`InputLog.restore`). Each of its inputs has an id as if it came with a token, and a host drops those that it has had.
-Hosts remember only their newest ids, so the notes keep what is sent again to the last moments before the crash.
+A participant without agents only relays input. Its crash causes no rollback, so its next process resends whatever may
+not have arrived (`InputLog.restore`), and hosts deduplicate by message id. Hosts remember only recent ids, so `Relay`
+records delivery progress, which limits the resend to the last moments before the crash.
 """
 
 from __future__ import annotations
@@ -58,23 +57,23 @@ _T = TypeVar("_T")
 
 
 class InputGate:
-    """Takes the outside input of one participant.
+    """The entry point for one participant's external input.
 
     Args:
-        core: See `Core`.
-        program: Knows the types of messages.
-        backpressure: Says whether there is room for more input.
-        turn_log: The log of turns; None: turns are not logged.
-        about: See `Failures.about`.
-        repeated: See `Replies.repeated`.
-        taken: Called when an input does not wait for the log any more.
+        core: The participant's shared state.
+        program: Provides the message types.
+        backpressure: Checks whether there is capacity for more input.
+        turn_log: None if turns are not logged.
+        about: Describes the dead letter of a message, if it has one.
+        repeated: Called when a call repeats an idempotency key.
+        taken: Called when an input stops waiting for the log.
         wait_idle: See `Participant.wait_idle`.
-        deliver_here: A shortcut for input without a token to an agent here.
+        deliver_here: The fast path for volatile input to a local agent.
         config: The participant's settings.
-        folder: The participant's own folder; None: there is none, and input is not kept.
-        log: The log in it.
-        boot_id: Hex digits that name this process.
-        vouched: Waits until the leader is known not to have given this session up; None: the log is not shared.
+        folder: The participant's storage, or None if input is volatile.
+        log: The log in that storage.
+        boot_id: Hex digits that identify this process.
+        vouched: Waits until the leader confirms that this session is still live. None unless the log is shared.
     """
 
     def __init__(
@@ -114,7 +113,7 @@ class InputGate:
         self.renames: Mapping[str, str] = {}
         """Agents that the last rollback has renamed -> their new names."""
         self.reads: Reads
-        """Answers calls that are no input. The driver sets it."""
+        """Serves read-only calls, which bypass the log. The driver sets it."""
         self.log: InputLog | None = None
         self.asleep: Callable[[str], tuple[Envelope, ...]] = lambda _: ()
         """See `Sleepers.messages_of`; the driver sets it."""
@@ -162,7 +161,9 @@ class InputGate:
     async def cancel(self, agent: str, token: str, by: Headers = ((ORDERED_BY, PROGRAM),)) -> bytes:
         """See `Participant.cancel`. Returns the id of the message, if that runs or waits here."""
         self._demand_staying()
-        core, target, found = self._core, agent_id(agent), b""
+        core = self._core
+        target = agent_id(agent)
+        found = b""
         if token:
             check_token(token)
 
@@ -176,13 +177,13 @@ class InputGate:
             here = work()
             named = token_message_id(token_hash(core.cluster_identity(), token)) if token else next(iter(here), b"")
             found = named if named in here else b""
-            # The stop button may overtake its input.
+            # A cancellation may arrive before the input that it cancels.
             return [(named, here.get(named, 0))] if found or (token and self._had(MessageId(named)) is None) else []
 
         def enters() -> None:
             nonlocal found
             if found not in work():
-                found = b""  # its turn has ended while the order was written
+                found = b""  # The turn ended while the cancellation was being written.
 
         if (refusal := core.machine.refusal(target, 0)) is not None:
             raise refusal
@@ -219,39 +220,43 @@ class InputGate:
             self._demand_room(agent)
             self._enter_volatile(agent, name, version, body, headers)
         except SnapshotError as error:
-            log.warning("a message that a thread has given to ingest_nowait for %a is lost: %s", agent, error)
+            log.warning("dropped an ingest_nowait message for %a from another thread: %s", agent, error)
 
-    async def take_asked(self, asked: Ingest) -> Ingested | None:
-        """Take an input that came over the coordinators' API.
-
-        Returns:
-            The answer; None if nobody knows whether the input was taken.
-        """
+    async def take_asked(self, request: Ingest) -> Ingested | None:
+        """Accept input from the HTTP API. Returns the response, or None if it is unknown whether it was accepted."""
         ignored: list[str] = []
         try:
-            if asked.name == CANCEL_TYPE:
-                found = await self.cancel(asked.agent, asked.token, asked.headers)
-                return Ingested(session=asked.session, request=asked.request, message=found.hex())
-            name, version, body = asked.name, asked.version, asked.body
-            if asked.call or asked.read:
-                await self.reads.wait_for_class(asked.agent)
-            if not asked.encoded:
-                held = self._program.versions.hold_json(asked.agent, name, version, body)
+            if request.name == CANCEL_TYPE:
+                found = await self.cancel(request.agent, request.token, request.headers)
+                return Ingested(session=request.session, request=request.request, message=found.hex())
+            name = request.name
+            version = request.version
+            body = request.body
+            if request.call or request.read:
+                await self.reads.wait_for_class(request.agent)
+            if not request.encoded:
+                held = self._program.versions.hold_json(request.agent, name, version, body)
                 name, version, body = held or self._program.registry.encode_json(name, version, body, ignored)
-            if (asked.call or asked.read) and (read := await self.reads.asked(asked, name, version, body)):
+            if (request.call or request.read) and (read := await self.reads.asked(request, name, version, body)):
                 return Ingested(
-                    session=asked.session, request=asked.request, message=read[0], reply=read[1], ignored=tuple(ignored)
+                    session=request.session,
+                    request=request.request,
+                    message=read[0],
+                    reply=read[1],
+                    ignored=tuple(ignored),
                 )
-            version = -version if asked.call else version
-            taken = await self._take(asked.agent, name, version, body, asked.token, asked.when_busy, asked.headers)
+            version = -version if request.call else version
+            taken = await self._take(
+                request.agent, name, version, body, request.token, request.when_busy, request.headers
+            )
         except SnapshotError as error:
             code = refusal_code(error)
             if not code:
                 return None
-            return Ingested(session=asked.session, request=asked.request, code=code, sentence=str(error))
+            return Ingested(session=request.session, request=request.request, code=code, sentence=str(error))
         return Ingested(
-            session=asked.session,
-            request=asked.request,
+            session=request.session,
+            request=request.request,
             message=taken.id.hex(),
             position=taken.position,
             duplicate=taken.duplicate,
@@ -283,10 +288,10 @@ class InputGate:
         is_call = version < 0
         if taken.duplicate and is_call and self._program.has_conversations:
             await self._repeated(target, taken.id)
-        if taken.duplicate and (sentence := self._about(target, taken.id)):
-            log.warning("input with token %a: %s", token, sentence)
+        if taken.duplicate and (description := self._about(target, taken.id)):
+            log.warning("input with token %a: %s", token, description)
             taken = TakenInVain(*taken)
-            taken.dead_letter = sentence
+            taken.dead_letter = description
         return taken
 
     async def _logged(self, adding: Awaitable[_T]) -> _T:
@@ -317,7 +322,7 @@ class InputGate:
         core = self._core
         router = core.machine.router
         here = router.routes.get(agent, router) is None
-        # The topology has only legal ids. `AgentId(...)` is a call, and each input comes here.
+        # Ids in the topology are already validated. Avoid calling `AgentId(...)` on this hot path.
         target: AgentId = agent if here or agent in router.routes else agent_id(agent)  # type: ignore[assignment]
         identity = self._mint()
         envelope = Envelope(
@@ -344,7 +349,7 @@ class InputGate:
         return next(self._ids)
 
     def _enters(self, delivery: Delivery, taken_in: int) -> None:
-        """Give a logged input to the machine. If it enters again after a rollback, its agent may have another name by now."""
+        """Feed logged input to the state machine, applying any agent renames since it was accepted."""
         ancestry = self._core.machine.ancestry
         if not taken_in or ancestry is None:
             delivery = renamed_delivery(delivery, self.renames)
@@ -375,17 +380,17 @@ class InputGate:
         """Digest of an input that an agent here has received; None: no agent here has received it."""
         return self._core.machine.inputs.digest(message)
 
-    # --- beginnings ---------------------------------------------------------------------------------------------------
+    # --- starting -----------------------------------------------------------------------------------------------------
 
     def begin(self, epoch: int | None, *, position: int | None, began: int | None) -> None:
-        """Let input enter, because the agents start: first the input after the epoch's cut again, then new input.
+        """Replay the input after the epoch's cut, then accept new input.
 
-        Call this in the same step in which the agents start, since a cut may follow before any input has entered.
+        Call this without yielding after the agents start, because a cut may follow before any input has entered.
 
         Args:
-            epoch: The epoch from which the agents come; None: they are fresh.
-            position: See `Restorer.input_position`.
-            began: See `Restorer.input_from`.
+            epoch: The epoch from which the agents were restored, or None for fresh agents.
+            position: The input log position that their state includes.
+            began: After a turn log replay, the position at which this membership started.
         """
         if self.log is None:
             return
@@ -401,7 +406,7 @@ class InputGate:
 
     async def _let_in(self, restore: Callable[[], Awaitable[int]], *, joins: bool) -> None:
         if joins and self._vouched is not None and self._turn_log is not None:
-            # If a stand-in finds no log of turns, the cluster goes on as if this process had never joined.
+            # Acknowledge nothing yet: if a recovery worker finds no turn log, this process counts as never joined.
             await self._turn_log.wait_begun()
             await self._vouched()
         try:
@@ -412,7 +417,7 @@ class InputGate:
             self._core.end(error)
         else:
             if count:
-                log.info("%d inputs came again", count)
+                log.info("replayed %d inputs", count)
         # Callers that wait until the participant is idle waited for this, too.
         self._core.wake()
 
@@ -428,7 +433,7 @@ class InputGate:
 
 
 class _Sample(NamedTuple):
-    """What can be noted once each channel has acknowledged so many items."""
+    """Progress that can be recorded once every channel has acknowledged the item count in `sent`."""
 
     passed: Passed
     topology: Topology | None
@@ -440,7 +445,7 @@ class _Sample(NamedTuple):
 
 
 class Relay:
-    """The notes of one participant."""
+    """Periodically records in the input log how much input has reached its agents' hosts."""
 
     def __init__(self, core: Core, log: InputLog) -> None:
         self._core = core
@@ -449,7 +454,7 @@ class Relay:
         self._sample: _Sample | None = None
 
     def look_soon(self, after_ns: int = RELAY_NOTE_NS) -> None:
-        """Input has entered."""
+        """Schedule a progress check, unless one is pending."""
         if self._timer is None:
             clock = self._core.clock
             self._timer = clock.call_at(Instant(clock.now() + after_ns), self._look)
@@ -463,7 +468,7 @@ class Relay:
             self.look_soon(RELAY_WAITING_NOTE_NS if self._core.machine.unrouted_bytes else RELAY_NOTE_NS)
 
     def close(self) -> None:
-        """Make the last note."""
+        """Record the final progress."""
         if self._timer is not None:
             self._timer.cancel()
         self._note()
@@ -475,8 +480,9 @@ class Relay:
         waiting = tuple(message.id for message, _ in machine.router.unrouted if message.source == OUTSIDE)
         peers = machine.router.peers()
         sent = [(peer.sending, peer.sending.sent + len(peer.waiting)) for peer in peers if peer.sending]
-        now, earlier = _Sample(Passed(self._log.position, waiting), machine.topology, sent), self._sample
-        # Under load something is always on its way. Then an earlier sample is noted.
+        now = _Sample(Passed(self._log.position, waiting), machine.topology, sent)
+        earlier = self._sample
+        # Under load some input is always in flight, so fall back to an earlier sample.
         if now.arrived:
             self._log.note_passed(now.passed)
         elif earlier is not None and earlier.topology is now.topology:

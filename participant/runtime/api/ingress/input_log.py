@@ -1,4 +1,7 @@
-"""Writes outside input to the participant's log, gives it to the machine in order, and acknowledges it once it is durable.
+"""Logs external input, feeds it to the participant's state machine in order, and acknowledges it once it is durable.
+
+An input *enters* when it is fed to the state machine. Its *position* is its record number, and its `token` is the
+sender's idempotency key. Each epoch records a position, and a rollback replays the input after it.
 
 ::
 
@@ -8,8 +11,8 @@
     await inputs.restore(life, ticket, newest_epoch=7)      # what came after the cut enters again
     await inputs.add(target, type, version, body, token=...)
 
-If turns are logged, an input enters at once: all that its turn lets out of the process waits for later records of the same log.
-Otherwise messages leave without a wait, and so an input enters only when it is durable.
+If turns are logged, input enters immediately, because everything that its turn sends waits for a later record of the
+same log. Otherwise sends do not wait, so input enters only once it is durable.
 """
 
 from __future__ import annotations
@@ -82,26 +85,26 @@ log = logging.getLogger("cleancut.participant.inputs")
 WAITING_BYTES_MAX: Final = MESSAGE_BYTES_MAX + 16 * MIB
 """Limit for the bytes of inputs that wait for the disk."""
 LONG_BYTES: Final = 1 << 20
-"""A start takes shortcuts through a longer log."""
+"""Above this log size, a summary of the index is saved so that startup need not read the whole log."""
 _TIDY_BYTES: Final = 16 * MIB
-"""After so much new input at the latest, old input is dropped and the summary is written."""
+"""The most new input between two compactions."""
 REPLAYED_AT_ONCE: Final = 256
-"""So many inputs enter again at once. Then the event loop serves others."""
+"""Replay yields to the event loop after this many inputs."""
 
 
 class Taken(NamedTuple):
-    """What became of an input."""
+    """The receipt for an accepted input."""
 
     id: MessageId
     """Id of the input's message."""
     position: int
     """Position in the input log; 0: it is in no log."""
     duplicate: bool
-    """The token had come before, so nothing was done again."""
+    """True if the idempotency key was seen before, so the input was not delivered again."""
 
     @property
     def dead_letter(self) -> str:
-        """If the token had come before and that input is a dead letter of an agent here: why, and how to retry it."""
+        """For a duplicate whose original is a local agent's dead letter: why it failed and how to retry it."""
         return ""
 
 
@@ -130,7 +133,7 @@ class InputLog(Part):
         digests: Computes the digests by which a repeated input is recognised.
         failed: Called once when nothing can be written any more.
         bytes_max: Limit for the size of the log.
-        allow_lost: Let a restore go on although input is missing that should enter again.
+        allow_lost: Let a restore proceed even if input that it should replay is missing.
         relays: The participant declares no agents (`participant.runtime.api.ingress.input_gate`).
         turns_logged: Input enters before it is durable.
     """
@@ -158,7 +161,8 @@ class InputLog(Part):
         self._participant = participant
         self._name = cluster
         self._log = log.inputs
-        self._log.on_durable, self._log.on_failure = self._durable, failed
+        self._log.on_durable = self._durable
+        self._log.on_failure = failed
         self._bytes_max = bytes_max
         self._turns_logged = turns_logged
         self._index = InputIndex()
@@ -167,7 +171,7 @@ class InputLog(Part):
         self.begun = False
         """Whether this process has written to the log."""
         self.lost = ""
-        """Which acknowledged input this process has found to be lost, in words."""
+        """A description of any acknowledged input that was found to be lost."""
         self._enters = enters
         self._mint = mint
         self._had = had
@@ -180,7 +184,7 @@ class InputLog(Part):
         """Position and bytes of the inputs that are not durable yet."""
         self._waiting_bytes = 0
         self._ordering: dict[int, Callable[[], None]] = {}
-        """By position: see `add_order`."""
+        """Callbacks to run just before a cancellation enters, by position."""
         self._held = True
         """No input enters, because older input may have to enter first."""
         self._entering = False
@@ -195,22 +199,21 @@ class InputLog(Part):
         self.position = 0
         """Position of the newest input that has entered."""
         self._goes_on = False
-        """A log of turns was replayed. So the log has this membership already, unless the process died before it wrote
-        that."""
+        """Whether a turn log was replayed. If so, the join record exists, unless a crash prevented writing it."""
         self._membership_from = 0
         """Position after which the input of this membership entered."""
         self._cuts: dict[int, int] = {}
         self._cut_records: dict[int, int] = {}
         """Epoch -> number of the record that has its cut."""
         self._epochs_fail = False
-        """Cuts are then written only after the upload. Else a long outage of the store would push older ones out of the index."""
+        """While set, cuts are logged only after upload, so a store outage cannot evict older cuts from the index."""
         self._truncate_at = 0
         """When this process has appended so many bytes, it looks for input to drop."""
         self._truncating: asyncio.Task[None] | None = None
         self._closed = False
         self._counts = dict.fromkeys(("taken", "duplicates", "replayed", "refused"), 0)
 
-    # --- life ---------------------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     @property
     def busy(self) -> bool:
@@ -219,7 +222,7 @@ class InputLog(Part):
 
     @property
     def orders_ahead(self) -> bool:
-        """Whether an order to cancel is still to enter again. No turn may begin until then, since it may be the one."""
+        """Whether a cancellation is still to be replayed. No turn may start until then, as it may be the target."""
         return self._entering and self.position < self._index.last_order
 
     @property
@@ -248,9 +251,9 @@ class InputLog(Part):
         await self._catch_up()
 
     async def taken_over(self, life: Life | None = None) -> None:
-        """Read what the log's former writer has added since `open`. With a life, first become the writer.
+        """Read what the previous writer appended since `open`. If `life` is given, fence that writer first.
 
-        A supervisor may start this process while the one before still works and acknowledges input.
+        A supervisor may start this process while the previous one is still acknowledging input.
 
         Raises:
             CorruptLog: As `open`.
@@ -261,18 +264,20 @@ class InputLog(Part):
         await self._catch_up()
 
     async def _catch_up(self) -> None:
-        if not self.begun and not self._closed and (found := self._log.extent) != self._read:
-            self._index, self._read = await asyncio.to_thread(self._recover), found
+        if not self.begun and not self._closed and (extent := self._log.extent) != self._read:
+            self._index = await asyncio.to_thread(self._recover)
+            self._read = extent
 
     def _recover(self) -> InputIndex:
-        index, found = InputIndex(), self._log.extent
-        after = found.first - 1
+        index = InputIndex()
+        extent = self._log.extent
+        after = extent.first - 1
         stored = self._folder.get(SUMMARY_NAME)
-        if summary := decode_summary(stored, found):
+        if summary := decode_summary(stored, extent):
             after = summary.through
             index.load(summary.index)
         elif stored:
-            # If the log has lost records, this summary would seem to fit once it has grown again.
+            # If the log lost records, this stale summary would look valid again once the log has regrown.
             self._folder.replace(SUMMARY_NAME, b"")
         for number, record in self._records(after):
             if number > after:
@@ -313,7 +318,7 @@ class InputLog(Part):
             ancestry: The incarnation's ancestry; None: not known.
 
         Returns:
-            A ticket for `restore`. Older tickets are void.
+            A ticket for `restore`. It invalidates earlier tickets, which aborts any restore in progress.
         """
         self.halt()
         self._cuts.clear()
@@ -321,13 +326,14 @@ class InputLog(Part):
         self._index.enter(self._of())
         self.position = self.enters_after(epoch, position, ancestry) if began is None or position is None else position
         self._goes_on = began is not None
-        self._left_out, self._sieve = () if ancestry is None else ancestry.left_out, None
+        self._left_out = () if ancestry is None else ancestry.left_out
+        self._sieve = None
         self._membership_from = self.position if began is None else began
         self._entering = True
         return self._ticket
 
     def enters_after(self, epoch: int | None, position: int | None, ancestry: Ancestry | None) -> int:
-        """The position from which agents begin that come from no log of turns. The arguments are those of `hold`."""
+        """The position after which to replay, for agents not recovered from a turn log. See `hold` for arguments."""
         if position is None or (epoch is not None and self._index.began_after(epoch)):
             return self._begins_at(epoch, ancestry)
         return position
@@ -356,18 +362,17 @@ class InputLog(Part):
             raise InputsMissing(self._log.where, wanted=position + 1, first=first)
 
     async def missing(self, epoch: int) -> str:
-        """A sentence about missing input after an epoch, for the check before a restore. "": as far as is known, none is."""
-        position, first = self._index.position_of(epoch), self._log.extent.first
+        """Describe any input after an epoch that is missing from the log, for the restore check; else return ""."""
+        position = self._index.position_of(epoch)
+        first = self._log.extent.first
         if position is None and not self._relays and not self._index.reaches(epoch, first):
-            return f"input behind epoch {epoch} may not be in the log any more: a restore then needs allow_lost_input"
+            return f"input after epoch {epoch} may not be in the log any more: a restore then needs allow_lost_input"
         if position is None or first <= position + 1:
             return ""
         rest = (
-            "it would be lost"
-            if self._allow_lost
-            else "this participant will refuse to go back there (allow_lost_input)"
+            "it would be lost" if self._allow_lost else "this participant will refuse to restore it (allow_lost_input)"
         )
-        return f"some of the input that was acknowledged behind epoch {epoch} is not in the log any more: {rest}"
+        return f"some of the input that was acknowledged after epoch {epoch} is not in the log any more: {rest}"
 
     async def later(self, epoch: int, rules: Sequence[LeftOut]) -> LaterInputs:
         """The input that came after an epoch, for the preview of a restore. Raises `StoreError`."""
@@ -376,12 +381,10 @@ class InputLog(Part):
         return await asyncio.to_thread(later_inputs, self._records, epoch, rules)
 
     async def restore(self, life: Life, ticket: int, *, newest_epoch: int = 0) -> int:
-        """Let input enter again that came after the position of `hold`, then take new input.
+        """Replay the input after the position set by `hold`, then accept new input.
 
-        For a member with fresh agents nothing enters again, unless rollbacks have undone its earlier memberships while
-        it was away.
-
-        If inputs are missing in the log, their tokens are forgotten. `check` tells this before.
+        Fresh agents get no replay, unless rollbacks undid this participant's earlier memberships while it was down.
+        The idempotency keys of input that is missing from the log are forgotten. `check` detects that in advance.
 
         Args:
             life: This process, in the new incarnation.
@@ -420,12 +423,12 @@ class InputLog(Part):
             self._demand(ticket)
         elif first > position + 1:
             log.warning("%s", InputsMissing(self._log.where, wanted=position + 1, first=first))
-            self.lost = f"the restore has gone on without the inputs from {position + 1} to {first - 1}"
+            self.lost = f"the restore continued without the inputs from {position + 1} to {first - 1}"
             self._index.forget(position + 1, first)
             self.position = first - 1
         if not (self._goes_on and self._index.joined_from(self._membership_from, life.incarnation)):
             if self._relays and not 0 <= self.passed.position <= self.position:
-                # After the record below, only this note tells the next process what has still to be passed on.
+                # After the join record below, only this record shows the next process what is still to be relayed.
                 self.note_passed(Passed(self.position, self.passed.waiting))
             # If a rollback undoes this incarnation and goes to an epoch without this participant, its input begins at
             # this record.
@@ -452,25 +455,27 @@ class InputLog(Part):
         self._sieve = Sieve(self._left_out, cuts)
 
     async def _write_unpassed(self, first: int, ticket: int) -> None:
-        """Write input again that an earlier process without agents may not have passed on. It then enters like any other."""
-        passed, end = self.passed, self.position
+        """Re-append input that an earlier relaying process may not have delivered, so that it is replayed."""
+        passed = self.passed
+        end = self.position
         if passed != NO_RELAY and (passed.waiting or passed.position < end):
-            waiting, written = set(passed.waiting), set[bytes]()
+            waiting = set(passed.waiting)
+            written = set[bytes]()
             after = first - 1 if waiting else max(passed.position, first - 1)
             batches = self._log.read(after)
-            again = []
+            to_resend = []
             while (batch := await asyncio.to_thread(next, batches, None)) is not None:
                 for number, record in inputs_of(batch.first, decode_records(bytes(batch.body), self._log.where)):
                     message = decode_envelope(record.envelope).id
                     if (number > passed.position or message in waiting) and message not in written:
                         written.add(message)
                         if number <= end:
-                            again.append(record)
+                            to_resend.append(record)
             self._demand(ticket)
-            for record in again:
+            for record in to_resend:
                 self._log.append(encode_record(InputRecord(b"", record.digest, record.envelope)))
             if gone := len(waiting - written):
-                log.warning("%s: %d inputs that waited for a host had to make room in the log", self._log.where, gone)
+                log.warning("%s: %d inputs that waited for a host were dropped to free space", self._log.where, gone)
         self.note_passed(Passed(end) if self._relays else NO_RELAY)
         if self.passed != passed:
             await self._log.wait_durable(self._log.next - 1)
@@ -478,7 +483,7 @@ class InputLog(Part):
 
     @property
     def passed(self) -> Passed:
-        """The newest note of `note_passed`."""
+        """The latest recorded relay progress."""
         return self._index.passed
 
     @property
@@ -487,7 +492,7 @@ class InputLog(Part):
         return not self._held and self._log.log.failure is None
 
     def note_passed(self, passed: Passed) -> None:
-        """Note how far input has reached its agents' hosts. If a crash loses the note, more is sent again."""
+        """Record how much input has reached its hosts. Losing this record in a crash only causes more resends."""
         if passed != self.passed:
             record = TokensRecord((), passed=passed)
             self._index.apply(self._log.append(encode_record(record)), record)
@@ -508,10 +513,11 @@ class InputLog(Part):
 
     def _demand(self, ticket: int) -> None:
         if self._ticket != ticket or self._closed:
-            raise RecoveryError(f"{self._participant}: another incarnation has begun meanwhile")
+            raise RecoveryError(f"{self._participant}: a newer incarnation has superseded this restore")
 
     async def _replay(self, ticket: int) -> int:
-        position, end = self.position, self._log.next - 1
+        position = self.position
+        end = self._log.next - 1
         if position >= end:
             return 0
         # Read batch by batch, since all inputs together may be as large as the log.
@@ -571,9 +577,9 @@ class InputLog(Part):
             type_name: Registered name of the message's type.
             version: Registered version.
             body: Encoded message.
-            token: The client's token; "": none.
-            cancels: Names the messages that are cancelled for this input, or raises. It is not asked for a repetition.
-            headers: A repetition may have others; the first ones stay.
+            token: The idempotency key, or "".
+            cancels: Returns the messages that this input cancels, or raises. Not called for a duplicate.
+            headers: A duplicate's headers are ignored.
 
         Raises:
             Refused: ``token-conflict``: the token came before with something else. ``ended``: the log was closed
@@ -588,11 +594,12 @@ class InputLog(Part):
             await self._wait_open()
         hashed = token_hash(self._cluster(), token) if token else b""
         identity = token_message_id(hashed) if hashed else None
-        again = identity is not None and (self._index.has(hashed) or self._had(identity) is not None)
-        digests = (self._digests if token else digests_as_sent)(target, type_name, version, body, old=again)
-        if identity is not None and again:
+        seen_before = identity is not None and (self._index.has(hashed) or self._had(identity) is not None)
+        digests = (self._digests if token else digests_as_sent)(target, type_name, version, body, old=seen_before)
+        if identity is not None and seen_before:
             known = self._index.look_up(hashed, *digests) or self._known_here(identity, digests)
             if known is not None:
+                # The original may still be in flight to the disk, and a duplicate acknowledges it too.
                 await self._log.wait_durable(known.position)
                 self._counts["duplicates"] += 1
                 return Taken(identity, known.position, duplicate=True)
@@ -614,7 +621,7 @@ class InputLog(Part):
     async def add_order(
         self, target: AgentId, cancels: Callable[[], list[Named]], enters: Callable[[], None], by: Headers = ()
     ) -> None:
-        """As `add`, for an order to cancel. `cancels` is asked when it can be written, and `enters` just before it enters."""
+        """Log a cancellation. `cancels` is called once the log is writable, and `enters` just before delivery."""
         await self._wait_open()
         if named := cancels():
             self._check_room(0)
@@ -636,8 +643,8 @@ class InputLog(Part):
             raise Refused("ended", f"{self._participant} has ended")
 
     def _append_order(self, target: AgentId, named: list[Named], by: Headers) -> int:
-        order = Envelope(self._mint(), OUTSIDE, target, CANCEL_TYPE, SIGNAL, encode_record(named), headers=by)
-        return self._append(InputRecord(b"", b"", encode_envelope(order)), order)
+        cancellation = Envelope(self._mint(), OUTSIDE, target, CANCEL_TYPE, SIGNAL, encode_record(named), headers=by)
+        return self._append(InputRecord(b"", b"", encode_envelope(cancellation)), cancellation)
 
     def _append(self, record: InputRecord, message: Envelope) -> int:
         number = self._log.append(encode_record(record))
@@ -740,7 +747,7 @@ class InputLog(Part):
             return
         record = MarkRecord(epoch, position)
         self._index.apply(self._log.append(encode_record(record), start=False), record)
-        self._log.log.start(sync=False)  # nobody waits for it, and the next call would have to wait behind its sync
+        self._log.log.start(sync=False)  # Nothing waits for this record, and a sync would delay the next input.
         if self._log.appended_bytes >= self._truncate_at or self.size > self._bytes_max // 2:
             self._truncate()
 
@@ -754,33 +761,36 @@ class InputLog(Part):
         grown = self._log.appended_bytes >= self._truncate_at
         await self._delete(full=full)
         if grown and self.size > LONG_BYTES:
-            # Input stays for old epochs. Neither memory nor the next start must pay for that.
+            # Input retained for old epochs must not cost memory or startup time.
             self._index.forget_old_tokens(self._index.deletable())
-            through, index = self._log.next - 1, self._index.state()
+            through = self._log.next - 1
+            index = self._index.state()
             await self._log.wait_durable(through)
             await asyncio.to_thread(lambda: self._folder.replace(SUMMARY_NAME, encode_summary(through, index)))
 
     async def _delete(self, *, full: bool) -> None:
         self._truncate_at = self._log.appended_bytes + min(_TIDY_BYTES, self._bytes_max // 32)
         tight = self.size > self._bytes_max // 2
-        keep = 1 if full else MARKS_KEPT_TIGHT if tight else MARKS_KEPT
+        keep = MARKS_KEPT_TIGHT if tight else MARKS_KEPT
+        if full:
+            keep = 1
         first = self._log.extent.first
         # New input is more important than input for a restore to an old savepoint.
         before = self._index.deletable(keep=keep, first=None if full or tight else first)
         retained = self._index.retained_from(first)
         if retained is not None and retained < before and not (tight or full):
-            # Old epochs give way before the room is tight, so that the newest ones and savepoints keep their input.
+            # Drop the input of old epochs early, so that recent epochs and savepoints can keep theirs.
             crowded = self.size > self._bytes_max * 3 // 8
             before = max(retained, first + (before - first) // 3) if crowded else retained
             if before > retained:
-                log.warning("%s: little room is left: the oldest kept epochs lose their input", self._log.where)
+                log.warning("%s is filling up: the oldest kept epochs lose their input", self._log.where)
         if self._relays:
             before = first if self.passed.waiting and not tight else min(before, self.passed.position + 1)
         if before <= first:
             return
         if before > self._index.deletable(keep=keep, first=first):
-            log.warning("%s: little room is left: what came behind savepoints is not kept any more", self._log.where)
-        # First write the tokens of these records again, then delete the records.
+            log.warning("%s is filling up: input after savepoints is not kept any more", self._log.where)
+        # Make the idempotency keys durable again before deleting their records, or a crash would allow duplicates.
         carried = self._index.carried(before)
         if carried.tokens:
             await self._log.wait_durable(self._log.append(encode_record(carried)))
@@ -789,7 +799,7 @@ class InputLog(Part):
     def _truncated(self, task: asyncio.Task[None]) -> None:
         self._truncating = None
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.warning("%s: old input is not deleted: %s", self._log.where, error)
+            log.warning("%s: could not delete old input: %s", self._log.where, error)
 
     def statistics(self) -> dict[str, int]:
         """Counts since the start, and what is held now."""
@@ -802,7 +812,7 @@ class InputLog(Part):
 
 
 def refusal_code(error: SnapshotError) -> str:
-    """The code with which the coordinators' API says why an input was not taken; "": it may have been taken."""
+    """Return the API error code for rejected input, or "" if the input may have been accepted."""
     match error:
         case Overloaded():
             return "overloaded"

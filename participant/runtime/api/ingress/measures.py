@@ -1,4 +1,4 @@
-"""Collects what a participant's metrics are made of."""
+"""Collects the raw data for a participant's metrics."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 def measures(
     statistics: dict[str, int], hosts: Iterable[AgentHost], scheduler: TurnScheduler, steps: StepRunner | None
 ) -> Measures:
-    """Copies, so that another thread may read them."""
+    """Return counters, timings and mailbox depths, copied so that another thread can read them."""
     mailboxes: dict[str, list[int]] = {}
     for host in hosts:
         kind = host.id.partition("/")[0]

@@ -1,11 +1,11 @@
-"""Answers calls of read-only handlers, beside the turns of their agents (`participant.agents.hosting.reading`).
+"""Serves *reads*: calls to read-only handlers, which run alongside turns (`participant.agents.hosting.reading`).
 
 Rules:
-    * A read enters no mailbox and no log, and neither wakes nor begins its agent. So it may be lost, and its caller asks
-      again. Between agents it travels as a signal.
-    * A caller that does not know that a message is a read sends an ordinary request. That is answered at once, too, and
-      the answer tells the caller. The request stays in the mailbox, so that it cannot be lost.
-    * Until a restore or a handover has ended, the program tells the class of an agent. Where it cannot, the call waits.
+    * A read bypasses the mailbox and the log, and does not wake or create its agent. It can therefore be lost, and the
+      caller retries. Between agents it travels as a signal, a message that the runtime handles itself.
+    * A caller that does not know that a message is a read sends an ordinary request. That is also answered immediately,
+      with the answer marked as a read. The request stays in the mailbox, so it cannot be lost.
+    * During a restore or handover, the agent's class is taken from the program. If it is unknown, the call waits.
 """
 
 from __future__ import annotations
@@ -85,13 +85,16 @@ _PAUSE_SECONDS: Final = 0.02
 _HELD_PAUSE_SECONDS: Final = 0.25
 """How often a read that needs other code checks whether its agent has moved."""
 _HEAD_BYTES_MAX: Final = 4096
-"""Room for all that an answer's message has beside its value."""
+"""Bytes reserved for the envelope of an answer."""
 
 
 class _Asked:
     def __init__(self, request: Envelope, wall: Callable[[], int]) -> None:
-        self.message_id, self.source, self._wall = request.id, request.source, wall
-        self.origin, self.headers = request.origin, dict(request.headers)
+        self.message_id = request.id
+        self.source = request.source
+        self._wall = wall
+        self.origin = request.origin
+        self.headers = dict(request.headers)
 
     def now(self) -> datetime:
         return datetime.fromtimestamp(self._wall() / 1e9, UTC)
@@ -119,10 +122,10 @@ class Reads(Part):
         self._hosted = {kind: cls for cls in program.classes for kind in cls.__cleancut_kinds__}
         self._declared: dict[str, type[Agent]] = {agent.id: type(agent) for agent in program.agents}
         self._told: dict[tuple[str, str], bool] = {}
-        """Kind and type of a message -> whether it is a read, as a host has told in this topology."""
+        """Whether (kind, message type) is a read, as reported by a host in the current topology."""
         self._halts = self._count = self._failures = 0
         self.serving: set[tuple[bytes, int]] = set()
-        """Reads of agents that are being answered, each with the number of halts before it."""
+        """Reads in progress for other agents, as (request id, number of rollback halts at its start)."""
 
     # --- which messages are reads -------------------------------------------------------------------------------------
 
@@ -133,17 +136,19 @@ class Reads(Part):
         return self._hosted.get(agent.partition("/")[0]) if agent in self._core.machine.router.shards else None
 
     def _class_here(self, agent: str) -> type[Agent] | None:
-        """The class that an agent has here, or would have if it came. None: only its factory can tell, if it has one."""
+        """The agent's class on this participant, or None if only calling its factory would reveal it."""
         if (cls := self.class_of(agent) or self._declared.get(agent)) is not None:
             return cls
-        kind, program = agent.partition("/")[0], self._program
+        kind = agent.partition("/")[0]
+        program = self._program
         return (
             self._hosted.get(kind) if kind in program.hosted or isinstance(program.factories.get(kind), type) else None
         )
 
     def _may_come(self, agent: str) -> bool:
         """Whether an agent is not here, and a restore or a handover that is under way may bring it."""
-        core, machine = self._core, self._core.machine
+        core = self._core
+        machine = self._core.machine
         if self._scheduler.running and not machine.router.is_away(agent):
             return False
         stays = not (core.lifetime.ended.is_set() or machine.leaving or machine.suspending)
@@ -151,7 +156,7 @@ class Reads(Part):
         return stays and known and self.class_of(agent) is None
 
     async def wait_for_class(self, agent: str) -> None:
-        """Wait until it can be told which messages are reads of an agent that the coordinators place here.
+        """Wait until the class of an arriving agent is known, so that its reads can be recognized.
 
         Raises:
             Overloaded: That takes too long.
@@ -170,7 +175,7 @@ class Reads(Part):
         return cls is None or ((entry := _entry(cls, message)) is not None and entry.read_only)
 
     def may_be_read(self, agent: str, message: type) -> bool:
-        """False: `is_read` would say no. This needs no encoded message, so ordinary calls pay for none."""
+        """A cheap filter for `is_read` that spares ordinary calls from encoding the message."""
         cls = self.class_of(agent_id(agent))
         if cls is None:
             return _as_classes_say(agent.partition("/")[0], message, redefinition.definitions) is not False
@@ -183,15 +188,16 @@ class Reads(Part):
         if (cls := self.class_of(agent)) is not None:
             return _has_reads(cls) and self._handler(cls, name, version) is not None
         kind = agent.partition("/")[0]
-        said = None if message is None else _as_classes_say(kind, message, redefinition.definitions)
-        return self._told.get((kind, name), said)
+        declared = None if message is None else _as_classes_say(kind, message, redefinition.definitions)
+        return self._told.get((kind, name), declared)
 
     def told(self, agent: str, name: str, *, is_read: bool) -> None:
-        """An agent's host has said whether this type of message is a read."""
+        """Cache a host's report of whether this message type is a read."""
         self._told[agent.partition("/")[0], name] = is_read
 
     def _handler(self, cls: type[Agent], name: str, version: int) -> Handler | None:
-        registry, handlers = self._program.registry, cls.__cleancut_handlers__
+        registry = self._program.registry
+        handlers = cls.__cleancut_handlers__
         known = registry.find(name, version) or registry.generic_among(handlers, name, version)
         entry = None if known is None else _entry(cls, known.cls)
         return entry if entry is not None and entry.read_only else None
@@ -200,7 +206,8 @@ class Reads(Part):
 
     async def answer(self, request: Envelope) -> Answer | None:
         """Run a read, as soon as the agents run. None: its agent is not here."""
-        core, agent = self._core, request.target
+        core = self._core
+        agent = request.target
         to = "" if request.source == OUTSIDE else request.type
         if (host := core.roster.get(agent)) is not None and host.beginning and host.turn is None:
             await asyncio.sleep(_PAUSE_SECONDS)  # its `on_start` or `on_restored` is about to run
@@ -218,14 +225,14 @@ class Reads(Part):
                     if request.type == LOOK_TYPE:
                         if (seen := await self._look(agent, request.body)) is not None:
                             return Answer(request.id, to, *_encoded(seen, Any, agent), read=True)
-                    elif (found := await self._agent(agent)) is not None:
+                    elif (instance := await self._agent(agent)) is not None:
                         self._count += 1
-                        return Answer(request.id, to, *await self._run_with_files(found, request), read=True)
+                        return Answer(request.id, to, *await self._run_with_files(instance, request), read=True)
                 except (Exception, SystemExit) as error:
                     if (rejected := rejection_in(error)) is not None:
                         return rejection(request, rejected, read=True)
                     self._failures += 1
-                    # A page that asks each second must not fill the log. The 1st, 10th, 100th failure and so on say enough.
+                    # Log only the 1st, 10th, 100th failure and so on, so that a polling client cannot flood the log.
                     if str(self._failures).rstrip("0") == "1":
                         log.warning("agent %s: a read has failed (%d so far)", agent, self._failures, exc_info=error)
                     return Answer(request.id, to, reason=one_line(describe(error), REASON_CHARS_MAX), read=True)
@@ -233,7 +240,7 @@ class Reads(Part):
         return None
 
     async def _look(self, agent: str, body: bytes) -> object:
-        """Say what an agent keeps for undo. That needs its timers and files, so it wakes. None: ask again."""
+        """Answer an undo preview query. This wakes the agent for its timers and files. Returns None to retry."""
         from participant.agents.undo import looks
         from protocol.undo.orders import Look
 
@@ -261,7 +268,9 @@ class Reads(Part):
             await asyncio.sleep(_PAUSE_SECONDS)
 
     async def _run(self, agent: Agent, request: Envelope) -> tuple[str, bytes]:
-        registry, name, version = self._program.registry, request.type, abs(request.version)
+        registry = self._program.registry
+        name = request.type
+        version = abs(request.version)
         entry = self._handler(type(agent), name, version)
         if entry is None:
             raise LocalProtocolError(f"{type(agent).__name__} has no read-only handler for {name!r} at {self._core.id}")
@@ -285,19 +294,20 @@ class Reads(Part):
         return _encoded(value, returned_by(entry.function), agent.id)
 
     async def _agent(self, agent: str) -> Agent | None:
-        """An object with the agent's last commit. None: ask again, since it needs a migration or other code."""
-        host, record = self._core.roster.get(agent), self._record(agent)
+        """Return an instance with the last committed state, or None (retry) if it needs a migration or other code."""
+        host = self._core.roster.get(agent)
+        record = self._record(agent)
         if host is not None and record is None:
             return None if host.migrating or host.lacks_code else host.agent
         factory = self._program.factories.get(agent.partition("/")[0])
         if factory is None:
             return None
-        made = make_agent(factory, agent)
-        if isinstance(made, MissingKind):
+        instance = make_agent(factory, agent)
+        if isinstance(instance, MissingKind):
             return None
-        made._cc_state.adopt(CutClock())  # noqa: SLF001 - the agent's state is ours
+        instance._cc_state.adopt(CutClock())  # noqa: SLF001 - the agent's state is ours
         if record is None:
-            return made
+            return instance
         try:
             async with self._loading:
                 read = partial(ChunkReader(self._store).expect(loaded_refs(record)).join, size_max=CONTENT_BYTES_MAX)
@@ -308,10 +318,12 @@ class Reads(Part):
             return None  # it has woken, and that state may have been collected
         version = record.state_version
         try:
-            if load_at_once(made, saved.fields, version, self._allowed):
-                return made
+            if load_at_once(instance, saved.fields, version, self._allowed):
+                return instance
         except RecoveryError:
-            lacks_code = version > made.state_version or needs_other_code(made, saved.fields, version, self._allowed)
+            lacks_code = version > instance.state_version or needs_other_code(
+                instance, saved.fields, version, self._allowed
+            )
             if not (lacks_code and self._program.carries(agent)):
                 raise
         if self._scheduler.running:
@@ -327,43 +339,44 @@ class Reads(Part):
     # --- from outside -------------------------------------------------------------------------------------------------
 
     def request(self, agent: str, name: str, version: int, body: bytes, headers: Headers) -> Envelope:
-        """The request of a caller outside."""
+        """Build the envelope for an external caller's read."""
         return Envelope(os.urandom(MESSAGE_ID_BYTES), OUTSIDE, agent_id(agent), name, -version, body, headers=headers)
 
-    async def asked(self, asked: Ingest, name: str, version: int, body: bytes) -> tuple[str, bytes] | None:
-        """Answer a coordinator with `Ingested.message` and `Ingested.reply`. None: the message is no read.
+    async def asked(self, request: Ingest, name: str, version: int, body: bytes) -> tuple[str, bytes] | None:
+        """Serve an API request. Returns `Ingested.message` and `Ingested.reply`, or None if it is not a read.
 
         Raises:
             Refused: It had to be a read, or its agent has left.
             Overloaded: The agent cannot be read now.
         """
-        cls, agent = self._class_here(asked.agent), asked.agent
+        cls = self._class_here(request.agent)
+        agent = request.agent
         if cls is None:
             raise self._has_left(agent)
         is_read = name == LOOK_TYPE or (_has_reads(cls) and self._handler(cls, name, version))
-        if is_read or asked.read:
+        if is_read or request.read:
             mismatch = self._program.versions.mismatch(agent, name, version, body)
             if mismatch is not None and mismatch.in_rollout:
                 # No mailbox keeps a read, so its caller has to repeat it.
                 raise Overloaded(f"{agent} cannot be read until the rollout reaches it: {mismatch.problem}")
         if not is_read:
-            if asked.read:
+            if request.read:
                 raise Refused("not-a-read", f"{agent} has no read-only handler for {name!a:.80}")
             return None
         try:
             async with asyncio.timeout(2 * READ_SECONDS):
-                answer = await self.answer(self.request(agent, name, version, body, asked.headers))
+                answer = await self.answer(self.request(agent, name, version, body, request.headers))
         except TimeoutError:
             raise Overloaded(f"{agent} cannot be read now: its state is being loaded or migrated") from None
         if answer is None:
             raise self._has_left(agent)
         if answer.value or answer.error:
-            document = document_of(cls, answer, raw=asked.encoded)
+            document = document_of(cls, answer, raw=request.encoded)
         else:
             document = {"state": FAILED, "reason": failure_sentence(agent, b"", answer.reason, read=True)}
         data = msgspec.json.encode(document)
         if len(data) + _HEAD_BYTES_MAX > CONTROL_BYTES_MAX:
-            raise LimitExceeded(f"the reply has {len(data)} bytes as JSON; at most {CONTROL_BYTES_MAX} are sent")
+            raise LimitExceeded(f"the reply has {len(data)} bytes as JSON; the limit is {CONTROL_BYTES_MAX}")
         return answer.request.hex(), data
 
     def _has_left(self, agent: str) -> Refused:
@@ -372,7 +385,7 @@ class Reads(Part):
     # --- from agents --------------------------------------------------------------------------------------------------
 
     def take(self, message: Envelope) -> bool:
-        """Answer a signal or a request if it is a read. Returns True if it is to enter no mailbox."""
+        """Answer a message from an agent if it is a read. Returns True if it must bypass the mailbox."""
         if message.type == READ_TYPE:
             request = decode_envelope(message.body)
         elif (
@@ -389,12 +402,13 @@ class Reads(Part):
         return request is not message
 
     async def _serve(self, request: Envelope, halts: int) -> None:
-        scheduler, agent = self._scheduler, request.target
+        scheduler = self._scheduler
+        agent = request.target
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(2 * READ_SECONDS):
                     answer = await self.answer(request)
-                # Behind its last cut, a participant or a shard that leaves must send nothing.
+                # A departing participant or shard must send nothing after its final cut.
                 sends = scheduler.running and not scheduler.paused and agent not in scheduler.held
                 if answer is not None and sends and halts == self._halts and self._core.machine.router.is_here(agent):
                     scheduler.calls.tell(agent, request.source, ANSWER_TYPE, answer)
@@ -429,7 +443,7 @@ class Reads(Part):
 def _encoded(value: object, declared: object, agent: str) -> tuple[str, bytes]:
     named, data = encode_answer(value, declared, agent)
     if len(data) + len(named) + _HEAD_BYTES_MAX > MESSAGE_BYTES_MAX:
-        raise LimitExceeded(f"an answer of {len(data)} bytes; at most {MESSAGE_BYTES_MAX} are sent")
+        raise LimitExceeded(f"an answer of {len(data)} bytes is too large; the limit is {MESSAGE_BYTES_MAX}")
     return named, data
 
 
@@ -448,8 +462,8 @@ _has_reads: Final[Callable[[Any], bool]] = lru_cache(1024)(_any_read)
 
 @lru_cache(1024)
 def _as_classes_say(kind: str, message: type, _definitions: int) -> bool | None:
-    """Whether this is a read, by the agent classes that the program has imported. None: there is none, or they differ."""
+    """Whether the imported agent classes handle this as a read. None if none handles it, or if they disagree."""
     classes = cast("list[type[Agent]]", list(subclasses_of(Agent)))
     entries = (_entry(cls, message) for cls in classes if kind in cls.__cleancut_kinds__)
-    said = {entry.read_only for entry in entries if entry is not None}
-    return said.pop() if len(said) == 1 else None
+    flags = {entry.read_only for entry in entries if entry is not None}
+    return flags.pop() if len(flags) == 1 else None

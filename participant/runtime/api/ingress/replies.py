@@ -1,12 +1,11 @@
-"""Gives the replies of the agents here to callers outside.
+"""Delivers the replies of local agents to external callers.
 
-A reply leaves only when no crash can undo its turn, as an output does. Otherwise the turn could run again with another
-result, and the same token would get two replies. The log of turns does not outlast a takeover, so the calls that only it
-has are noted (`protocol.control.answered`).
+Like an output, a reply is released only once no crash can undo its turn. Otherwise the turn could rerun with another
+result, and one idempotency key (`token`) would get two replies. A takeover by another participant loses the turn log,
+so answered calls that are in no epoch yet are tracked (`protocol.control.answered`).
 
-`StoredReplies` finds the sleeping agent that has a reply, for a caller who knows only its token.
-
-Few callers ask so late. So replies are read from the store only when one does, once for each time that an agent has slept.
+`StoredReplies` finds the sleeping agent that holds a reply, for a caller that knows only the key. That is rare, so
+replies are read from the store on demand, once per sleep of an agent.
 """
 
 from __future__ import annotations
@@ -60,17 +59,17 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant")
 
 _ASK_AGAIN_SECONDS: Final = 1.0
-"""A wish for an epoch is lost with a connection or a leader."""
+"""How often to repeat an epoch request, which is lost with a connection or a leader."""
 _STORE_SECONDS: Final = 1.0
-"""The store gets so long for the replies of sleeping agents, however short the caller's time is."""
+"""The minimum wait for loading a sleeping agent's replies, even if the caller's timeout is shorter."""
 _LOG_SECONDS: Final = 2.0
-"""The log of turns gets so long for a reply that is there, however short the caller's time is."""
+"""How long to wait for a finished reply to become durable, even if the caller's timeout is shorter."""
 
 _BATCH: Final = 256
 
 
 class Outcome(NamedTuple):
-    """How a call from outside stands."""
+    """The status of an external call."""
 
     state: str
     """See `protocol.calls`."""
@@ -79,14 +78,14 @@ class Outcome(NamedTuple):
 
 
 class _Left(NamedTuple):
-    """How a call has ended whose agent is forgotten, or does not keep its reply any more. No epoch has this."""
+    """An outcome cached briefly after its agent was deleted or dropped the reply. It is not saved in epochs."""
 
     agent: str
     cls: type[Agent]
     outcome: Outcome
     until: int
     size: int = 0
-    """Of a reply that has arrived once."""
+    """The reply's size in bytes, if it is cached because it was already sent."""
 
 
 class Replies(Part):
@@ -112,19 +111,19 @@ class Replies(Part):
         self._waiting: dict[bytes, list[asyncio.Event]] = {}
         self._ended = 0
         self._unsaved: dict[bytes, int] = {}
-        """Calls whose end no committed epoch has, each with its number among those that have ended."""
+        """Finished calls that are in no committed epoch, with their sequence number of completion."""
         self._cuts: dict[int, int] = {}
         """Open epoch -> number of calls that had ended at its cut."""
         self._ask_at = 0.0
         self._cut = 0
         self._logged: dict[bytes, tuple[int, int]] = {}
-        """Calls whose end only the log of turns has: the newest cut before it, and a record that is written with it or later."""
+        """Finished calls that are only in the turn log -> (preceding cut, a record number that covers the outcome)."""
         self.answered = AnsweredCalls()
         self.after_recover = False
-        """See `Ancestry.replies_unknown`. Only then `delivered` need be called."""
+        """True after ``cleancut recover``, when it is unknown which calls were answered. Enables `delivered`."""
         self._again: dict[bytes, AnsweredCall] = {}
         self._named = 0
-        """How many of `_again` are named."""
+        """How many calls in `_again` have been reported."""
         self._stored = StoredReplies(core, sleepers, store)
         self._left: OrderedDict[bytes, _Left] = OrderedDict()
         self._left_bytes = 0
@@ -170,31 +169,33 @@ class Replies(Part):
         if self._is_logged(request) and (outcome := self._look(agent, request, new=new)).state == ANSWERED:
             self._note_answered(agent, request, token)
             return outcome
-        loop, news = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        changed = asyncio.Event()
         began = loop.time()
-        end = began + seconds
+        deadline = began + seconds
         self._expire()
-        self._waiting.setdefault(request, []).append(news)
+        self._waiting.setdefault(request, []).append(changed)
         try:
             while True:
-                news.clear()
-                outcome, until = self._look(agent, request, new=new), end
+                changed.clear()
+                outcome = self._look(agent, request, new=new)
+                until = deadline
                 if outcome.state in {ELSEWHERE, NO_REPLY}:
                     return outcome
                 if outcome.state != PENDING:
                     if await self._is_safe(request):
                         self._note_answered(agent, request, token)
                         return outcome
-                    until = min(end, loop.time() + _ASK_AGAIN_SECONDS)
+                    until = min(deadline, loop.time() + _ASK_AGAIN_SECONDS)
                 elif agent in self._waking:
-                    until = max(end, began + _STORE_SECONDS)
-                if loop.time() >= max(end, until) or self._core.lifetime.ended.is_set():
+                    until = max(deadline, began + _STORE_SECONDS)
+                if loop.time() >= max(deadline, until) or self._core.lifetime.ended.is_set():
                     return Outcome(PENDING, reason=self.last_error(agent, request))
                 with suppress(TimeoutError):
                     async with asyncio.timeout_at(until):
-                        await news.wait()
+                        await changed.wait()
         finally:
-            self._waiting[request].remove(news)
+            self._waiting[request].remove(changed)
             if not self._waiting[request]:
                 del self._waiting[request]
 
@@ -211,11 +212,11 @@ class Replies(Part):
             return ""
         if host.dead and host.stop_cause is not None:
             return f"the agent has stopped after {host.stop_cause.reason}"
-        ahead = (each for each in host.retrying() if host.wait_until or each.message.source == OUTSIDE)
-        return next((f"an earlier {each.message.type} has failed with {each.reason}" for each in ahead), "")
+        ahead = (retry for retry in host.retrying() if host.wait_until or retry.message.source == OUTSIDE)
+        return next((f"an earlier {retry.message.type} has failed with {retry.reason}" for retry in ahead), "")
 
     def arrived(self, agent: str, answer: Answer, *, surely: bool) -> None:
-        """The reply to a call without a token has left. Unless it has `surely` arrived, it stays in memory for a while."""
+        """Drop the sent reply of a call without a key. Unless it has `surely` arrived, cache it briefly for retries."""
         host = self._core.roster.get(agent)
         if host is None or host.replies is None or host.replies.get(answer.request) is None:
             return
@@ -223,7 +224,8 @@ class Replies(Part):
         host.replies = host.replies or None
         host.touch()
         if not surely:
-            until, size = self._core.clock.now() + FORGOTTEN_REPLY_NS, len(answer.value) + len(answer.error)
+            until = self._core.clock.now() + FORGOTTEN_REPLY_NS
+            size = len(answer.value) + len(answer.error)
             self._left[answer.request] = _Left(agent, type(host.agent), Outcome(ANSWERED, answer), until, size)
             self._left_bytes += size
 
@@ -231,8 +233,8 @@ class Replies(Part):
         core = self._core
         if not self._running:
             return Outcome(PENDING)
-        if (left := self._left_of(request)) is not None and left.agent == agent:
-            return left.outcome
+        if (cached := self._left_of(request)) is not None and cached.agent == agent:
+            return cached.outcome
         host = core.roster.get(agent)
         if host is None and self._scheduler.running:
             if any(message.id == request for message in self._sleepers.messages_of(agent)):
@@ -256,11 +258,12 @@ class Replies(Part):
 
     def _is_logged(self, request: bytes) -> bool:
         """Whether the log has this call's reply durably. Later turns of others need not be durable for that."""
-        logged, turns = self._logged.get(request), self._gate.turns
+        logged = self._logged.get(request)
+        turns = self._gate.turns
         return bool(logged and turns and logged[1] <= turns.durable and not self._core.lifetime.ended.is_set())
 
     async def _is_safe(self, request: bytes) -> bool:
-        """Whether no crash undoes the end of this call. If an epoch is needed for that, it is asked for."""
+        """Whether this call's outcome survives a crash. Requests an epoch if that is needed."""
         halts = self._halts
         if self._turn_log is not None:
             if self._core.lifetime.ended.is_set():
@@ -272,8 +275,10 @@ class Replies(Part):
                     await self._turn_log.covered()
             except TimeoutError:
                 return False
+            # A rollback during the wait may have undone the turn.
             return halts == self._halts
-        number, now = self._unsaved.get(request, 0), asyncio.get_running_loop().time()
+        number = self._unsaved.get(request, 0)
+        now = asyncio.get_running_loop().time()
         if number > max(self._cuts.values(), default=0) and now >= self._ask_at:
             self._ask_at = now + _ASK_AGAIN_SECONDS
             self._core.feed(EpochWanted(reason=CALLER_WAITS))
@@ -282,25 +287,26 @@ class Replies(Part):
     def _note_answered(self, agent: str, request: bytes, token: str) -> None:
         self._retried.pop(request, None)
         if (logged := self._logged.get(request)) is not None:
-            core, name = self._core, token or request.hex()
+            core = self._core
+            name = token or request.hex()
             call = AnsweredCall(core.id, core.machine.session, core.machine.incarnation, logged[0], agent, name)
             self.answered.add(request, call)
 
     # --- over the coordinators' API -----------------------------------------------------------------------------------
 
-    async def read(self, asked: Consult, what: ReadReply) -> Consulted:
+    async def read(self, asked: Consult, query: ReadReply) -> Consulted:
         """Answer a coordinator."""
-        body = msgspec.json.encode(await self.document(what))
+        body = msgspec.json.encode(await self.document(query))
         return Consulted(session=asked.session, request=asked.request, body=body)
 
-    async def document(self, what: ReadReply) -> dict[str, Any]:
-        """How a call stands. The agent's values in it are `msgspec.Raw`."""
+    async def document(self, query: ReadReply) -> dict[str, Any]:
+        """Return a call's status for the API. The agent's values in it are `msgspec.Raw`."""
         try:
-            document = await self._find(what.token) if what.token else await self._read(what)
+            document = await self._find(query.token) if query.token else await self._read(query)
         except SnapshotError:
             document = {"state": PENDING}  # the participant ends with this error, and the next one is asked
-        if document["state"] in {ANSWERED, FAILED, REJECTED} and what.message in self.answered.unsaved:
-            document["unsaved"] = self.answered.unsaved[what.message]
+        if document["state"] in {ANSWERED, FAILED, REJECTED} and query.message in self.answered.unsaved:
+            document["unsaved"] = self.answered.unsaved[query.message]
         return document
 
     async def _find(self, token: str, *, may_read: bool = True) -> dict[str, Any]:
@@ -315,12 +321,12 @@ class Replies(Part):
         for message, _ in core.machine.router.unrouted:
             if message.id == request:
                 return {"state": PENDING, "agent": message.target, "message": request.hex()}
-        for each in self._sleeping.find(name=request.hex()):
-            if any(message.id == request for message in each.turn.messages):
-                return {"state": PENDING, "agent": each.agent, "message": request.hex()}
+        for sleeper in self._sleeping.find(name=request.hex()):
+            if any(message.id == request for message in sleeper.turn.messages):
+                return {"state": PENDING, "agent": sleeper.agent, "message": request.hex()}
         if core.machine.inputs.digest(request) is None:
             return {"state": ELSEWHERE}
-        agent = left.agent if (left := self._left_of(request)) is not None else self._stored.agent_of(request)
+        agent = cached.agent if (cached := self._left_of(request)) is not None else self._stored.agent_of(request)
         if agent is None and may_read:
             await self._stored.read(_STORE_SECONDS)
             return await self._find(token, may_read=False)
@@ -328,15 +334,20 @@ class Replies(Part):
             return {"state": PENDING, "agent": agent, "message": request.hex()}
         return {"state": PENDING if agent is None else NO_REPLY}
 
-    async def _read(self, what: ReadReply) -> dict[str, Any]:
-        state, answer, reason = await self.wait(what.agent, what.message, what.wait_ms / 1000, token=what.called)
-        host, left = self._core.roster.get(what.agent), self._left.get(what.message)
-        cls = type(host.agent) if host is not None else None if left is None else left.cls
+    async def _read(self, query: ReadReply) -> dict[str, Any]:
+        state, answer, reason = await self.wait(query.agent, query.message, query.wait_ms / 1000, token=query.called)
+        host = self._core.roster.get(query.agent)
+        cached = self._left.get(query.message)
+        cls: type[Agent] | None = None
+        if host is not None:
+            cls = type(host.agent)
+        elif cached is not None:
+            cls = cached.cls
         if answer is None or cls is None:
             return {"state": state if answer is None else ELSEWHERE, "reason": reason}
-        if what.once or not came_with_token(OUTSIDE, what.message):
-            self.arrived(what.agent, answer, surely=False)
-        return document_of(cls, answer, raw=what.raw)
+        if query.once or not came_with_token(OUTSIDE, query.message):
+            self.arrived(query.agent, answer, surely=False)
+        return document_of(cls, answer, raw=query.raw)
 
     # --- what happens -------------------------------------------------------------------------------------------------
 
@@ -357,22 +368,24 @@ class Replies(Part):
             del self._failing[next(iter(self._failing))]
 
     def look_again(self, agent: str) -> None:
-        """An agent does not wake any more."""
+        """Notify the callers that were waiting for this agent to finish waking."""
         self._wake(self._waking.pop(agent, ()))
 
     def forgotten(self, host: AgentHost, dropped: Iterable[bytes], *, awaited_only: bool = False) -> None:
-        """An agent ends, and these calls with it. Callers get some time to fetch its last replies."""
+        """Fail the `dropped` calls of a deleted agent, and cache its last replies so that callers can fetch them."""
         answers = () if host.replies is None else host.replies.newest()
         outcomes = {
-            each.request: _outcome(host.id, each)
-            for each in answers
-            if not awaited_only or each.request in self._waiting
+            answer.request: _outcome(host.id, answer)
+            for answer in answers
+            if not awaited_only or answer.request in self._waiting
         }
-        outcomes |= {each: Outcome(FAILED, reason=failure_sentence(host.id, each, FORGOTTEN)) for each in dropped}
+        outcomes |= {
+            request: Outcome(FAILED, reason=failure_sentence(host.id, request, FORGOTTEN)) for request in dropped
+        }
         until = self._core.clock.now() + FORGOTTEN_REPLY_NS
         self._expire()
         self._left.update(
-            (request, _Left(host.id, type(host.agent), each, until)) for request, each in outcomes.items()
+            (request, _Left(host.id, type(host.agent), outcome, until)) for request, outcome in outcomes.items()
         )
         self.look_again(host.id)
 
@@ -391,7 +404,8 @@ class Replies(Part):
 
     def entered(self, effect: EnterTopology) -> None:
         if effect.first:
-            self._cut, ancestry = self._core.machine.newest_epoch, self._core.machine.ancestry
+            self._cut = self._core.machine.newest_epoch
+            ancestry = self._core.machine.ancestry
             self.after_recover = ancestry is not None and ancestry.replies_unknown
             self.added(self._core.roster.hosts)
         self._running = True
@@ -400,11 +414,12 @@ class Replies(Part):
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
         if self.after_recover:
-            self.delivered([each for host in hosts for each in host.unhandled()])
+            self.delivered([delivery for host in hosts for delivery in host.unhandled()])
 
     def delivered(self, deliveries: Iterable[Delivery]) -> None:
-        """Name the calls among these messages that were taken before `cleancut recover`, since they may have been answered."""
-        core, had = self._core, len(self._again)
+        """Report calls that were accepted before `cleancut recover`, because they may already have been answered."""
+        core = self._core
+        had = len(self._again)
         for message, _ in deliveries:
             is_old = message.source == OUTSIDE and message.is_call and message.taken_in < core.machine.incarnation
             if is_old and len(self._again) < ANSWERED_CALLS_MAX:
@@ -414,13 +429,15 @@ class Replies(Part):
             asyncio.get_running_loop().call_soon(self._name_undone)
 
     def _name_undone(self) -> None:
-        calls, self._named = list(self._again.values())[self._named :], len(self._again)
+        calls = list(self._again.values())[self._named :]
+        self._named = len(self._again)
         self.answered.add_undone(calls, self._core.clock.now())
         for line in undone_lines(calls):
             log.warning("%s", line)
 
     def cut(self, epoch: int) -> None:
-        self._cuts[epoch], self._ask_at = self._ended, 0.0
+        self._cuts[epoch] = self._ended
+        self._ask_at = 0.0
         self._cut = epoch
 
     def committed(self, epoch: int) -> None:
@@ -481,15 +498,15 @@ class StoredReplies:
         self._store = store
         self._unread = sleepers.unread_replies
         self._agents: dict[bytes, str] = {}
-        """By request, as long as its token is remembered."""
+        """Request id -> agent, for as long as the request's idempotency key is remembered."""
         self._task: asyncio.Task[None] | None = None
 
     def agent_of(self, request: bytes) -> str | None:
-        """The agent that had this reply. "": no sleeping one has it. None: not all are read."""
+        """Return the agent with this reply, "" if no sleeping agent has it, or None if some are still unread."""
         return self._agents.get(request) or (None if self._unread or self._task or self._unread_files() else "")
 
     async def read(self, seconds: float) -> None:
-        """Read what is not known yet. That goes on when the time is over."""
+        """Load the unread replies. After the timeout, loading continues in the background."""
         if self._task is None:
             self._task = self._core.tasks.spawn(self._read(), name="read the replies of sleeping agents")
         await asyncio.wait({self._task}, timeout=seconds)
@@ -511,7 +528,8 @@ class StoredReplies:
                 await self._read_file(view, reader)
             except SnapshotError as error:
                 log.warning("the replies of sleeping agents cannot be read: %s", error)
-        self._agents, self._task = self._remembered(self._agents), None
+        self._agents = self._remembered(self._agents)
+        self._task = None
 
     def _unread_files(self) -> list[View]:
         return [view for view in self._sleepers.asleep.filed.views if local(view).unread_replies]

@@ -1,4 +1,4 @@
-"""Replies and rejections in the form in which the HTTP API gives them out."""
+"""Converts replies and rejections to JSON for the HTTP API."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def document_of(cls: type[Agent], answer: Answer, *, raw: bool) -> dict[str, Any]:
-    """What a coordinator is told of a value or a rejection."""
+    """Build the API document for a return value or rejection. With `raw`, the answer stays encoded, in base64."""
     if raw:
         return {"state": ANSWERED, "reply": base64.b64encode(encode(answer)).decode()}
     if not answer.error:
@@ -49,13 +49,13 @@ def _json(cls: type[Agent], answer: Answer) -> object:
 
 @lru_cache(1024)
 def _type_named(cls: type[Agent], name: str) -> Any:  # noqa: ANN401 - a type form
-    """Looking through the handlers' modules would be a tenth of a call's CPU."""
+    """Resolve a reply type by name. Cached, because the search would take a tenth of a call's CPU time."""
     handlers = [entry.function for entry in cls.__cleancut_handlers__.values()]
-    return type_named(name, map(returned_by, handlers), {each.__module__: 0 for each in handlers})
+    return type_named(name, map(returned_by, handlers), {handler.__module__: 0 for handler in handlers})
 
 
 def model_json(model: Any) -> object:  # noqa: ANN401 - a pydantic model or a protobuf message
-    """What stands for a value in JSON, if msgspec has no form for it."""
+    """The msgspec encoding hook for protobuf messages and pydantic models."""
     if is_protobuf(type(model)):
         return protobuf_to_json(model)
     return model.model_dump(mode="json", by_alias=True)

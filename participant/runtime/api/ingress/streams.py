@@ -1,8 +1,8 @@
-"""Brings what turns stream to the listeners of the call from outside that began it all.
+"""Routes the items that turns stream to the listeners of the originating external call.
 
-An item goes up the chain of calls, from each agent to its caller, whose journal knows the request. Between participants
-it travels in frames of its own, which are neither acknowledged nor sent again. They leave ahead of the channel's next
-frame, so an agent's items arrive before its answer. The host of the first agent keeps the stream.
+An item travels up the call chain, from each agent to its caller, whose journal records the request. Between
+participants it uses separate frames, which are never acknowledged or resent. They are sent before the channel's next
+frame, so an agent's items arrive before its answer. The host of the first agent buffers the stream.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ _RECORD_BYTES: Final = 150
 
 
 class Streams(Part):
-    """See the module, and `participant.agents.streaming.Streamer`."""
+    """Routes and buffers the streams of one participant. Implements `participant.agents.streaming.Streamer`."""
 
     def __init__(self, core: Core, peers: PeerLink, sleepers: Sleepers, boot_id: str) -> None:
         self._sleepers = sleepers
@@ -87,11 +87,11 @@ class Streams(Part):
         self.turns: OrderedDict[bytes, None] = OrderedDict()
         self._buffers: OrderedDict[bytes, Buffer] = OrderedDict()
         self._filled: OrderedDict[bytes, Buffer] = OrderedDict()
-        """Those that hold items. The one that got an item last is at the end."""
+        """The non-empty buffers, least recently written first."""
         self._size = 0
         self._listeners: dict[bytes, set[News]] = {}
         self._asked: News | None = None
-        """Ends the wait of the coordinator's newest question."""
+        """Ends the coordinator's current long poll."""
         self._leaving: dict[str, list[_Passed]] = {}
         self._leaving_bytes = 0
         self._second = self._sent_bytes = self._items = 0
@@ -103,22 +103,27 @@ class Streams(Part):
         name, value = encode_item(item, context.self_id)
         if not value:
             warn_once(
-                f"an agent {context.self_id.partition('/')[0]} has streamed an item of more than {STREAM_ITEM_BYTES_MAX} "
-                "bytes. Its listeners get Missed in its place; stream it in pieces"
+                f"an agent {context.self_id.partition('/')[0]} has streamed an item of more than "
+                f"{STREAM_ITEM_BYTES_MAX} bytes. Its listeners get Missed instead; stream it in pieces"
             )
         step = source = STEP_SOURCE.get()
-        by = ""
+        restart_reason = ""
         if isinstance(item, Restarted) and step is not None:
-            name, value, by, source = "", b"", item.reason, None
+            name = ""
+            value = b""
+            restart_reason = item.reason
+            source = None
         while source is not None:
             if source.over or source.unheard:
                 return  # a thread has outlived its step's time limit, or the turn has given the step up
             source = source.outer
         if threading.get_ident() == self._thread:
-            self._publish(context, step, name, value, by)
+            self._publish(context, step, name, value, restart_reason)
         elif step is not None or (thread := this_thread()) is None or not thread.cancelled:
             with suppress(RuntimeError):  # the loop is closed
-                self._loop.call_soon_threadsafe(self._publish, context, step, name, value, by, context=self._outside)
+                self._loop.call_soon_threadsafe(
+                    self._publish, context, step, name, value, restart_reason, context=self._outside
+                )
 
     def turn_begins(self, context: Context) -> None:
         if context.turn_id in self.turns:
@@ -127,7 +132,9 @@ class Streams(Part):
     def step_again(self, context: Context, before: StepSource, name: str) -> None:
         self._publish(context, before, "", b"", f"step {name} of {context.self_id} runs again")
 
-    def _publish(self, context: Context, step: StepSource | None, name: str, value: bytes, by: str = "") -> None:
+    def _publish(
+        self, context: Context, step: StepSource | None, name: str, value: bytes, restart_reason: str = ""
+    ) -> None:
         context = top_of(context)
         turn = cast("AgentHost", context.host).turn
         if turn is None or turn.context is not context or not turn.envelope.is_call:
@@ -139,15 +146,15 @@ class Streams(Part):
             if len(self.turns) > STREAMS_MAX:
                 self.turns.popitem(last=False)
         self._items += bool(name)
-        self._pass_up(turn.envelope, source.record(step, name, value, by))
+        self._pass_up(turn.envelope, source.record(step, name, value, restart_reason))
 
     def _new_name(self) -> str:
         self._names += 1
         return f"{self._boot_id}x{self._names:x}"
 
     def _pass_up(self, message: Envelope | None, record: Record) -> None:
-        """Give what was streamed for a message to whoever waits for that."""
-        for _ in range(len(self._core.roster.hosts) + CIRCLE_AGENTS_MAX):  # agents may wait for each other in a circle
+        """Forward a streamed record up the call chain of `message`."""
+        for _ in range(len(self._core.roster.hosts) + CIRCLE_AGENTS_MAX):  # Bounded, because calls can form a cycle.
             if message is None or not message.is_call:
                 return
             if message.source == OUTSIDE:
@@ -161,7 +168,7 @@ class Streams(Part):
     def _cause_of(self, caller: str, name: str, request: bytes) -> Envelope | None:
         """The message in whose turn an agent here has made a call."""
         if (asleep := self._sleepers.turn_of(caller)) is not None:
-            return asleep.messages[0] if any(each[1] == request for each in asleep.calls) else None
+            return asleep.messages[0] if any(call[1] == request for call in asleep.calls) else None
         host = self._core.roster.get(caller)
         if host is None:
             return None
@@ -178,10 +185,11 @@ class Streams(Part):
         if peer is None or peer == self._core.id:
             return
         if (second := self._core.clock.now() // _SECOND_NS) != self._second:
-            self._second, self._sent_bytes = second, 0
+            self._second = second
+            self._sent_bytes = 0
         size = len(record.value) + _RECORD_BYTES
         if record.type and self._sent_bytes + size > STREAM_PEER_BYTES_PER_SECOND:
-            return  # channels need the connection, too. The receiver sees the gap in the numbers
+            return  # Drop it to leave bandwidth for channels. The receiver notices the gap in the sequence.
         self._sent_bytes += size
         if not self._leaving:
             self._peers.ahead = self._flush
@@ -192,7 +200,10 @@ class Streams(Part):
             self._flush()
 
     def _flush(self) -> None:
-        leaving, self._leaving, self._leaving_bytes, self._peers.ahead = self._leaving, {}, 0, None
+        leaving = self._leaving
+        self._leaving = {}
+        self._leaving_bytes = 0
+        self._peers.ahead = None
         machine = self._core.machine
         if not leaving or machine.topology is None or self._core.lifetime.closed:
             return
@@ -219,7 +230,8 @@ class Streams(Part):
         self._buffers.move_to_end(call.id)
         self._filled[call.id] = buffer
         self._filled.move_to_end(call.id)
-        before, buffer.written_at = buffer.size, self._core.clock.now()
+        before = buffer.size
+        buffer.written_at = self._core.clock.now()
         buffer.take(record)
         self._size += buffer.size - before
         while self._size > STREAMS_BYTES_MAX:
@@ -251,8 +263,8 @@ class Streams(Part):
         self._expire()
 
     def halt(self) -> None:
-        for each in (self.turns, self._buffers, self._filled, self._leaving):
-            each.clear()
+        for collection in (self.turns, self._buffers, self._filled, self._leaving):
+            collection.clear()
         self._size = 0
         for listeners in self._listeners.values():
             for news in listeners:
@@ -270,11 +282,11 @@ class Streams(Part):
         return without_buffer(last_id) if self._core.machine.router.is_here(agent) else []
 
     async def _wait(
-        self, calls: Sequence[bytes], news: News, seconds: float, look: Callable[[], list[Any]]
+        self, calls: Sequence[bytes], news: News, seconds: float, poll: Callable[[], list[Any]]
     ) -> list[Any]:
-        """What `look` finds now, or after the next news of one of these streams."""
-        if (found := look()) or not seconds:
-            return found
+        """Return the result of `poll`. If it is empty, wait for activity on these streams and poll once more."""
+        if (results := poll()) or not seconds:
+            return results
         for call in calls:
             self._listeners.setdefault(call, set()).add(news)
         try:
@@ -284,10 +296,10 @@ class Streams(Part):
                 self._listeners[call].discard(news)
                 if not self._listeners[call]:
                     del self._listeners[call]
-        return look()
+        return poll()
 
     async def read(self, agent: str, call: bytes, last_id: str, seconds: float, news: News) -> list[Event]:
-        """The next events of a stream here. If there are none, this waits at most so long."""
+        """Return the next events of a local stream, waiting up to `seconds` if there are none."""
         return await self._wait((call,), news, seconds, lambda: self._after(agent, call, last_id))
 
     async def page(self, listener: Listener, seconds: float) -> bytes:
@@ -295,24 +307,25 @@ class Streams(Part):
         events = await self.read(listener.agent, listener.message, listener.after, seconds, News())
         return msgspec.json.encode([_shown(event, raw=listener.raw) for event in events])
 
-    async def serve(self, asked: Consult, what: ReadStreams) -> Consulted:
-        """Answer a coordinator. Its question has all its listeners, so the one before need not wait any longer."""
+    async def serve(self, asked: Consult, query: ReadStreams) -> Consulted:
+        """Serve a coordinator's long poll. It lists all current listeners, so it supersedes the previous poll."""
         if self._asked is not None:
             self._asked.tell()
         news = self._asked = News()
 
-        def look() -> list[tuple[int, msgspec.Raw]]:
-            pages, size = [], 0
-            for index, each in enumerate(what.listeners):
-                events = self._after(each.agent, each.message, each.after)
-                if events or not each.waits:
-                    page = msgspec.json.encode([_shown(event, raw=each.raw) for event in events])
+        def poll() -> list[tuple[int, msgspec.Raw]]:
+            pages = []
+            size = 0
+            for index, listener in enumerate(query.listeners):
+                events = self._after(listener.agent, listener.message, listener.after)
+                if events or not listener.waits:
+                    page = msgspec.json.encode([_shown(event, raw=listener.raw) for event in events])
                     pages.append((index, msgspec.Raw(page)))
                     if (size := size + len(page)) > STREAM_ITEM_BYTES_MAX:
                         break
             return pages
 
-        pages = await self._wait([each.message for each in what.listeners], news, what.wait_ms / 1000, look)
+        pages = await self._wait([listener.message for listener in query.listeners], news, query.wait_ms / 1000, poll)
         return Consulted(session=asked.session, request=asked.request, body=msgspec.json.encode(pages))
 
 

@@ -1,1 +1,1 @@
-"""What a participant and the leader tell each other: orders, reports, heartbeats and requests."""
+"""The control plane between a participant and the leader: commands, reports, heartbeats and requests."""

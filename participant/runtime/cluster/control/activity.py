@@ -1,4 +1,7 @@
-"""Gives the `ActivityMeter` its counters and its timer, and sends its reports."""
+"""Reports turn, byte and output counts to the leader, which uses them to trigger epochs.
+
+`ActivityMeter` decides when a report is due. This module supplies its counters and timer.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ class ActivityReporter(Part):
         self.look()
 
     def received(self, deliveries: Iterable[Delivery]) -> None:
-        """Agents here get messages."""
+        """Count the bytes delivered to local agents."""
         self._bytes += sum(len(data) for _, data in deliveries)
 
     def emitted(self) -> None:

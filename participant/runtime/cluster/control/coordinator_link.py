@@ -1,4 +1,4 @@
-"""Connects a participant's machine with the coordinators: orders and reports, outside input, operators' requests."""
+"""Registers the participant with the coordinators, sends its reports, and dispatches incoming control messages."""
 
 from __future__ import annotations
 
@@ -115,14 +115,14 @@ class CoordinatorLink:
         self._boot_id = boot_id
         self._shared_log = resources.shared_log
         self.other_durability: Callable[[], None] | None = None
-        """Called in place of the end, if the cluster has the other durability."""
+        """Called instead of stopping if the cluster uses the other durability mode."""
         self.stand_in: Callable[[StandIn], None] = lambda _: None
-        """Carries out such an order. Only a participant with a shared log gets one."""
+        """Starts a recovery worker for a lost participant. Only used with a shared log."""
 
-    # --- to them ------------------------------------------------------------------------------------------------------
+    # --- outgoing -----------------------------------------------------------------------------------------------------
 
     def send(self, effect: SendControl) -> None:
-        """Send a message, as the machine orders."""
+        """Send a message on behalf of the state machine."""
         message = effect.message
         if isinstance(message, LocalReport):
             fp("report.before_send")
@@ -135,17 +135,19 @@ class CoordinatorLink:
         """The message with which this participant registers.
 
         Raises:
-            RecoveryError: It must not register. There is a log, and registering without it would give the log up.
+            RecoveryError: Another process has written a turn log, which registering would discard.
         """
         core = self._core
-        config, machine, program = self._config, core.machine, self._program
+        config = self._config
+        machine = core.machine
+        program = self._program
         if self._turn_log is not None and not machine.session and self._turn_log.overtaken:
-            error = RecoveryError(f"{core.id}: another process has begun a log of turns here meanwhile; start again")
+            error = RecoveryError(f"{core.id}: another process has started a turn log here meanwhile; start again")
             core.end(error)
             raise error
         unfit = None if self._turn_log is None or machine.session else self._turn_log.unfit
         if self._shared_log is not None and not machine.session and (machine.resumption or unfit):
-            # A stand-in may have gone on meanwhile. What this process has read would then cost a rollback, or its input.
+            # If a recovery worker has advanced the log, registering with stale state would roll back or lose input.
             self._shared_log.check()
         return Register(
             cluster=config.cluster,
@@ -174,10 +176,10 @@ class CoordinatorLink:
     def heartbeat_message(self) -> Heartbeat | None:
         return self._heartbeats.message()
 
-    # --- from them ----------------------------------------------------------------------------------------------------
+    # --- incoming -----------------------------------------------------------------------------------------------------
 
     def control_received(self, message: FromCoordinator) -> None:
-        """Handle a message: an answer or order, outside input, or a request of an operator."""
+        """Dispatch a control message. The term and session checks drop those of old leaders or for old sessions."""
         core = self._core
         assert not isinstance(message, Coordinators), "the connection keeps those for itself"
         if isinstance(message, Ingest | Inspect | Consult):
@@ -228,7 +230,7 @@ class CoordinatorLink:
                 self._history.switch(on=message.history)
 
     def control_disconnected(self, reason: str) -> None:
-        """The connection is lost. It comes back by itself."""
+        """Handle a lost connection. The client reconnects automatically."""
         self._departure.alone_since = self._core.clock.now()
         self._lease.lease.disconnected()
         self._requests.disconnected()
@@ -249,7 +251,7 @@ class CoordinatorLink:
 
 
 def _versions(program: Program) -> dict[str, int]:
-    """See `Register.agent_versions`."""
+    """Return the state version of each agent kind, for `Register.agent_versions`."""
     raised = (cls for cls in program.classes if cls.state_version > 1)
     declared = {agent.id.partition("/")[0]: agent.state_version for agent in program.agents}
     return {kind: cls.state_version for cls in raised for kind in cls.__cleancut_kinds__} | declared

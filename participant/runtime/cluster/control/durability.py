@@ -1,6 +1,6 @@
-"""Asks the coordinators for the cluster's durability, for a participant whose program names none.
+"""Discovers the cluster's durability mode, for a participant that does not configure one.
 
-That has to be known before it registers: with ``turn`` it first replays its log, and registers with what it has found there.
+The mode must be known before registering: with ``turn``, the participant replays its log first and reports the result.
 """
 
 from __future__ import annotations
@@ -28,46 +28,47 @@ Method = TypeVar("Method", bound="Callable[..., Any]")
 AGAIN_SECONDS: Final = 0.1
 """Pause before a coordinator that has just started is asked again."""
 AWAY_SECONDS: Final = 0.5
-"""Pause before coordinators that are away are asked again."""
+"""Delay before unreachable coordinators are asked again."""
 _REFUSED: Final = "refused"
 
 
 async def clusters_durability(config: ParticipantConfig, resources: Resources, given_up: Callable[[], bool]) -> str:
-    """The cluster's durability; that of `config` if no coordinator tells it.
+    """Return the cluster's durability mode, or that of `config` if no coordinator reports it.
 
-    A program may start its coordinators only after its participant, so this waits for them only if ``epoch`` would pass
-    a log of turns over. Otherwise nothing rests on the setting before the participant has a session (`SecondStart`).
+    A program may start its coordinators after its participant, so this waits only if assuming ``epoch`` would ignore
+    an existing turn log. Otherwise a wrong guess is harmless, because `SecondStart` corrects it.
     """
     control = resources.control
     if resources.folder is None or not isinstance(control, ControlClient):
         return config.durability
-    token, warned = resources.keys.participant_token(config.participant_id), False
-    while not (told := await _ask_all(control, token)) and config.durability != "turn" and not given_up():
+    token = resources.keys.participant_token(config.participant_id)
+    warned = False
+    while not (mode := await _ask_all(control, token)) and config.durability != "turn" and not given_up():
         if not await has_log_of_turns(resources):
             break
         if not warned:
             warned = True
             log.warning(
-                "%s has a log of turns, and waits for a coordinator to tell the cluster's durability (%s); "
-                "one that names its durability starts without",
+                "%s has a turn log, and waits for a coordinator to report the cluster's durability (%s); "
+                "set durability= to start without waiting",
                 config.id,
                 ", ".join(control.urls),
             )
         await asyncio.sleep(AWAY_SECONDS)
-    return told if told in {"epoch", "turn"} else config.durability
+    return mode if mode in {"epoch", "turn"} else config.durability
 
 
 async def has_log_of_turns(resources: Resources) -> bool:
-    """Whether an earlier process has left one."""
+    """Whether an earlier process left a turn log."""
     from participant.runtime.persistence.disk.turn_base import BASE_NAME
 
     return resources.folder is not None and await asyncio.to_thread(resources.folder.has, BASE_NAME)
 
 
 class SecondStart:
-    """Starts a participant anew, if the first coordinator that it reaches has the other durability.
+    """Restarts a participant if the first coordinator that it reaches uses the other durability mode.
 
-    It has had no session by then, so no agent has run, and no input is acknowledged. What waits for it is begun again.
+    It has had no session yet, so no agent has run and no input was acknowledged. Pending operations are retried.
     """
 
     def __init__(self, start: Callable[[], Awaitable[None]]) -> None:
@@ -76,18 +77,18 @@ class SecondStart:
         self._waiting: set[asyncio.Timeout] = set()
 
     def begin(self) -> None:
-        """The coordinators have said so."""
-        for each in self._waiting:
-            each.reschedule(0)
+        """Interrupt the pending operations and start the restart."""
+        for timeout in self._waiting:
+            timeout.reschedule(0)
         self._task = asyncio.ensure_future(self._start())
 
     async def wait(self) -> None:
-        """Until it is over, if it has begun."""
+        """Wait for the restart, if there is one."""
         if self._task is not None:
             await asyncio.shield(self._task)
 
     async def around(self, work: Callable[[], Awaitable[T]]) -> T:
-        """Do something with the driver, and once more if that is replaced meanwhile."""
+        """Run `work`, and run it again if the restart interrupts it."""
         if self._task is None:
             limit = asyncio.timeout(None)
             try:
@@ -104,7 +105,7 @@ class SecondStart:
 
 
 def again_after_a_second_start(method: Method) -> Method:
-    """For a method of a participant that may wait for its first session, or while a worker joins again."""
+    """Decorate a `Participant` method so that it survives a durability restart or a worker's rejoin."""
 
     @functools.wraps(method)
     def run(self: Any, /, *arguments: object, **settings: object) -> object:  # noqa: ANN401 - a participant
@@ -118,17 +119,17 @@ def again_after_a_second_start(method: Method) -> Method:
 
 
 async def _ask_all(control: ControlClient, token: str) -> str:
-    """The first answer; "": there is none. All are asked at once, so one that hangs holds nothing up."""
-    asked = [asyncio.ensure_future(_ask(url, token, control.tls)) for url in control.urls]
+    """Return the first answer, or "". Coordinators are asked concurrently, so a hung one causes no delay."""
+    tasks = [asyncio.ensure_future(_ask(url, token, control.tls)) for url in control.urls]
     try:
-        for answer in asyncio.as_completed(asked):
-            if told := await answer:
-                return told
+        for answer in asyncio.as_completed(tasks):
+            if mode := await answer:
+                return mode
         return ""
     finally:
-        for each in asked:
-            each.cancel()
-        await asyncio.wait(asked)
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
 
 
 async def _ask(url: str, token: str, tls: ssl.SSLContext | None) -> str:
@@ -141,10 +142,10 @@ async def _ask(url: str, token: str, tls: ssl.SSLContext | None) -> str:
                 try:
                     (await connect(f"{url}/v1/participant?only=durability", bytes_max=0, token=token, tls=tls)).abort()
                 except NotUpgraded as answer:
-                    told = answer.headers.get("cleancut-durability", _REFUSED if answer.status < 500 else "")
+                    mode = answer.headers.get("cleancut-durability", _REFUSED if answer.status < 500 else "")
                 else:
-                    told = _REFUSED  # it is of another version
-                if told != "unknown":
-                    return told
+                    mode = _REFUSED  # it is of another version
+                if mode != "unknown":
+                    return mode
                 await asyncio.sleep(AGAIN_SECONDS)
     return ""

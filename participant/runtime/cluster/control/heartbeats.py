@@ -1,4 +1,4 @@
-"""Makes a participant's heartbeats. Each renews the lease, and tells the leader who waits and what is wrong."""
+"""Builds a participant's heartbeats, which renew its lease and report blocked agents and alerts to the leader."""
 
 from __future__ import annotations
 
@@ -79,12 +79,12 @@ class Heartbeats:
         )
 
     def say_ending(self) -> None:
-        """Report at once, and from now on, that a signal has come. The coordinators may have got one, too."""
+        """Report, now and in later heartbeats, that a shutdown signal arrived. Coordinators may be stopping too."""
         self._ending = True
         self.say_who_waits()
 
     def say_who_waits(self) -> None:
-        """Report at once which agents wait for people. The next heartbeat may come much later."""
+        """Send a heartbeat now, so that the leader sees promptly which agents are waiting for an operator."""
         beat = self.message()
         if beat is not None:
             self._control.send(beat)

@@ -1,6 +1,6 @@
-"""Starts a participant's agents: fresh, from an epoch, or from the log of turns.
+"""Starts a participant's agents: fresh, from an epoch, or from the turn log.
 
-The machine decides which of these, and when. This module carries out its orders for a rollback and for each new topology.
+The state machine decides which and when. This module executes its commands for rollbacks and new topologies.
 """
 
 from __future__ import annotations
@@ -74,16 +74,16 @@ class Membership(Part):
         self._epoch = 0
         """The epoch from which the agents come; 0: none."""
         self._entered = core.machine.entered
-        """By earlier processes."""
+        """The newest incarnation that an earlier process entered."""
         self._order: Restore | None = None
-        """The restore order that was obeyed last."""
+        """The most recent restore command."""
         self.before_replay: Callable[[], Awaitable[None]] | None = None
         """Called when the log is open, and has not been read."""
         self.turns_recovered = 0
         """Number of turns that were replayed from the log when this process started."""
 
     async def recover(self) -> None:
-        """Bring the agents to where the log of turns ends, if there is one. To be called before the participant registers.
+        """Replay the turn log, if there is one. Call this before the participant registers.
 
         Raises:
             SnapshotError: See `Restorer.recover`.
@@ -114,9 +114,9 @@ class Membership(Part):
         )
 
     def forget(self, effect: ForgetResumed) -> None:
-        """Begin without the log, because the coordinators do not let this process continue from it."""
+        """Discard the recovered state, because the coordinators do not allow resuming from the log."""
         del effect
-        log.warning("%s: session %d does not go on from the log of turns", self._core.id, self._core.machine.session)
+        log.warning("%s: session %d does not resume from the turn log", self._core.id, self._core.machine.session)
         self._restorer.forget()
         self._epoch = self.turns_recovered = 0
 
@@ -128,20 +128,22 @@ class Membership(Part):
         self._restorer.persist(effect.incarnation, machine.session, returns=machine.returning)
 
     def restore(self, effect: RestoreLocal) -> None:
-        """Load the epoch to which the cluster goes back."""
-        order = effect.order
-        self._epoch = order.epoch
-        self._order = order
-        self._gate.renames = dict(order.renames)
+        """Load the epoch to which the cluster is rolling back."""
+        command = effect.order
+        self._epoch = command.epoch
+        self._order = command
+        self._gate.renames = dict(command.renames)
         if self._steps is not None:
-            self._steps.stay(self._staying(order))
-        self._restorer.restore(order)
+            self._steps.stay(self._staying(command))
+        self._restorer.restore(command)
 
-    def _staying(self, order: Restore) -> frozenset[str]:
-        """Agents of this participant that stay here under an order. With renames, another agent may get one of their names."""
-        mine = next((frozenset(each.agents) for each in order.members if each.id == self._core.id), frozenset[str]())
-        first_name = order.ancestry.first_name
-        shards = next((each.shards for each in order.members if each.id == self._core.id), NO_SHARDS)
+    def _staying(self, command: Restore) -> frozenset[str]:
+        """The agents that stay here in a restore, excluding those whose name a rename gives to another agent."""
+        mine = next(
+            (frozenset(member.agents) for member in command.members if member.id == self._core.id), frozenset[str]()
+        )
+        first_name = command.ancestry.first_name
+        shards = next((member.shards for member in command.members if member.id == self._core.id), NO_SHARDS)
         return frozenset(
             host.id
             for host in self._core.roster.hosts
@@ -164,7 +166,7 @@ class Membership(Part):
             self._turn_log.streams(effect.lines)
         self._output_delivery.enter(machine.incarnation, machine.session)
         if not core.lifetime.member.is_set() and self._awaits_agents():
-            return  # users take a member's agents for running
+            return  # Applications assume that a member's agents are running.
         self._events.tell(
             Member(session=machine.session, topology=topology.version, participants=topology.participants())
         )
@@ -172,12 +174,15 @@ class Membership(Part):
 
     def _awaits_agents(self) -> bool:
         """Whether agents that the program declares are suspended, or all agents of a kind that it hosts."""
-        program, router = self._program, self._core.machine.router
-        whole = any(router.moving.count(kind) == SHARDS for kind in program.hosted)
-        return whole or not router.suspended.isdisjoint(program.declared)
+        program = self._program
+        router = self._core.machine.router
+        all_shards_moving = any(router.moving.count(kind) == SHARDS for kind in program.hosted)
+        return all_shards_moving or not router.suspended.isdisjoint(program.declared)
 
     def _begin(self, effect: EnterTopology, member: ClusterMember) -> None:
-        machine, turn_log, input_log = self._core.machine, self._turn_log, self._gate.log
+        machine = self._core.machine
+        turn_log = self._turn_log
+        input_log = self._gate.log
         fresh = not effect.restored and not effect.resumed
         self._retention.begin(machine.newest_epoch if fresh else self._epoch)
         if fresh:
@@ -193,8 +198,8 @@ class Membership(Part):
         if input_log is not None and turn_log is not None and not effect.resumed:
             turn_log.input_from(input_log.position)
         if self._steps is not None and (not fresh or machine.incarnation > 1):
-            # This also concerns a process that continues from its log: the one before may have died before its ledger heard of a
-            # rollback. And it concerns agents that begin anew because the epoch of a rollback does not have them.
+            # Also needed when resuming from the log: the previous process may have died before its effect ledger
+            # recorded a rollback. Likewise for agents that start fresh because the rollback's epoch lacks them.
             self._steps.rolled_back(
                 self._undone_from(member) if fresh else self._epoch, machine.ancestry, machine.line, member.shards
             )
@@ -204,16 +209,19 @@ class Membership(Part):
             self._events.tell(Restored(epoch=self._epoch, incarnation=machine.incarnation))
 
     def _undone_from(self, member: ClusterMember) -> int:
-        """The epoch from which steps may come again at a member that joins. Those that never do are kept for good."""
-        ancestry, steps = self._core.machine.ancestry, self._steps
+        """The epoch from which a joining member may replay steps. Steps that are never replayed are kept forever."""
+        ancestry = self._core.machine.ancestry
+        steps = self._steps
         if member.agents or member.shards or steps is None or ancestry is None or not ancestry.through:
             return 0
-        # As in a deploy, no agent begins anew. Only a ledger that was away has missed earlier rollbacks.
+        # No agent starts fresh here, as in a deploy. Only an effect ledger that was offline missed earlier rollbacks.
         return ancestry.through[0][1] if steps.backend.shared or self._entered == ancestry.incarnation else 0
 
     def _log_turns(self, turn_log: TurnLog, effect: EnterTopology, member: ClusterMember) -> None:
         core = self._core
-        hosts, incarnation, session = core.roster.hosts, core.machine.incarnation, core.machine.session
+        hosts = core.roster.hosts
+        incarnation = core.machine.incarnation
+        session = core.machine.session
         if effect.resumed:
             turn_log.go_on(hosts, incarnation=incarnation, session=session)
             self._tell_agents()
@@ -239,7 +247,7 @@ class Membership(Part):
         now = core.clock.now()
         for host in core.roster.hosts:
             overdue = sum(timer[0] <= now for timer in host.timers)
-            what = Restoration(
+            restoration = Restoration(
                 epoch=self._epoch,
                 incarnation=core.machine.incarnation,
                 host=core.id,
@@ -248,25 +256,28 @@ class Membership(Part):
                 overdue=overdue,
                 session=core.machine.session,
             )
-            host.come_back(core.cluster_identity(), what, ())
+            host.come_back(core.cluster_identity(), restoration, ())
 
     async def _tell_released(self, epoch: int) -> None:
         """Report outputs and steps after the epoch of a rollback. They have left the cluster, and are not undone."""
-        asked = Inspect(session=self._core.machine.session, request=0, epoch=epoch)
+        request = Inspect(session=self._core.machine.session, request=0, epoch=epoch)
         try:
-            found = await self._inspection.inspect(asked)
+            released = await self._inspection.inspect(request)
         except SnapshotError as error:
-            log.warning("%s: what had been released beyond epoch %d cannot be listed: %s", self._core.id, epoch, error)
+            log.warning("%s: cannot list the outputs and steps after epoch %d: %s", self._core.id, epoch, error)
             return
-        if not (found.outputs or found.effects or self._inspection.has_silent_sink):
+        if not (released.outputs or released.effects or self._inspection.has_silent_sink):
             return
         listed = "; ".join(
-            f"{each.kind} of {each.agent} to {each.place}: {each.token}" for each in (*found.outputs, *found.effects)
+            f"{item.kind} of {item.agent} to {item.place}: {item.token}"
+            for item in (*released.outputs, *released.effects)
         )
         log.warning(
-            "%s: the agents are back at epoch %d; this has reached the world since, and stays: %s",
+            "%s: rolled back to epoch %d; these later outputs and steps are not undone: %s",
             self._core.id,
             epoch,
             listed,
         )
-        self._events.tell(ReleasedBeyond(epoch=epoch, outputs=found.outputs, effects=found.effects, notes=found.notes))
+        self._events.tell(
+            ReleasedBeyond(epoch=epoch, outputs=released.outputs, effects=released.effects, notes=released.notes)
+        )

@@ -1,4 +1,4 @@
-"""Answers what the coordinators ask of a participant: to take input, to inspect an epoch, to serve an operator."""
+"""Serves coordinator requests: input (`Ingest`), restore previews (`Inspect`), and queries and commands (`Consult`)."""
 
 from __future__ import annotations
 
@@ -55,54 +55,55 @@ class Requests:
         self._connection = 0
         """Counts the connections that were lost."""
 
-    def serve(self, asked: Ingest | Inspect | Consult) -> None:
+    def serve(self, request: Ingest | Inspect | Consult) -> None:
         """Answer in a task, since each answer may wait for a disk or the store."""
-        spawn, connection = self._core.tasks.spawn, self._connection
-        if isinstance(asked, Ingest):
-            spawn(self._take_input(asked, connection), name="input of the coordinators' API")
-        elif isinstance(asked, Inspect):
-            spawn(self._inspect(asked, connection), name="inspection")
+        spawn = self._core.tasks.spawn
+        connection = self._connection
+        if isinstance(request, Ingest):
+            spawn(self._take_input(request, connection), name="input of the coordinators' API")
+        elif isinstance(request, Inspect):
+            spawn(self._inspect(request, connection), name="inspection")
         else:
-            spawn(self._consult(asked, connection), name="an operator's look or word")
+            spawn(self._consult(request, connection), name="operator request")
 
     def disconnected(self) -> None:
         """The connection is lost. Its requests are still carried out, and get no answer."""
         self._connection += 1
 
     def _send(self, answer: Ingested | Inspected | Consulted, connection: int) -> None:
-        # Each coordinator numbers its requests by itself. The next one would take this for the answer to one of its own.
+        # Request numbers are per coordinator, so a new one could mistake this for the response to its own request.
         if connection == self._connection:
             self._control.send(answer)
 
-    async def _take_input(self, asked: Ingest, connection: int) -> None:
-        answer = await self._gate.take_asked(asked)
+    async def _take_input(self, request: Ingest, connection: int) -> None:
+        answer = await self._gate.take_asked(request)
         if answer is not None:
             self._send(answer, connection)
 
-    async def _inspect(self, asked: Inspect, connection: int) -> None:
-        if asked.left_out is not None:
+    async def _inspect(self, request: Inspect, connection: int) -> None:
+        if request.left_out is not None:
             inputs: LaterInputs | str
             try:
                 log = self._gate.log
-                inputs = LaterInputs() if log is None else await log.later(asked.epoch, asked.left_out)
+                inputs = LaterInputs() if log is None else await log.later(request.epoch, request.left_out)
             except SnapshotError as error:
                 inputs = str(error)
-            self._send(Inspected(session=asked.session, request=asked.request, inputs=inputs), connection)
+            self._send(Inspected(session=request.session, request=request.request, inputs=inputs), connection)
             return
-        answer = await self._inspection.inspect(asked)
-        missing = "" if self._gate.log is None else await self._gate.log.missing(asked.epoch)
+        answer = await self._inspection.inspect(request)
+        missing = "" if self._gate.log is None else await self._gate.log.missing(request.epoch)
         if missing:
             answer = msgspec.structs.replace(answer, notes=(*answer.notes, missing))
         self._send(answer, connection)
 
-    async def _consult(self, asked: Consult, connection: int) -> None:
-        if isinstance(asked.what, ReadReply):
-            self._send(await self._replies.read(asked, asked.what), connection)
+    async def _consult(self, request: Consult, connection: int) -> None:
+        if isinstance(request.what, ReadReply):
+            self._send(await self._replies.read(request, request.what), connection)
             return
-        if isinstance(asked.what, ReadStreams):
-            self._send(await self._streams.serve(asked, asked.what), connection)
+        if isinstance(request.what, ReadStreams):
+            self._send(await self._streams.serve(request, request.what), connection)
             return
-        answer = await self._operator_answers.answer(asked)
-        if isinstance(asked.what, SettleEffect | AnswerQuestion | DecideLetters | ResumeAgent | ForgetAgent):
+        answer = await self._operator_answers.answer(request)
+        if isinstance(request.what, SettleEffect | AnswerQuestion | DecideLetters | ResumeAgent | ForgetAgent):
             self._heartbeats.say_who_waits()
         self._send(answer, connection)

@@ -1,4 +1,4 @@
-"""Estimates from sizes how long a restart from the log of turns would take."""
+"""Estimates how long a restart from the turn log would take, from the sizes of the logs and the agents' state."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from participant.runtime.persistence.epochs.writer import EpochWriter
     from participant.runtime.shared.core import Core
 
-# What a restart takes, measured on one core of a small cloud machine.
+# Unit costs, measured on one core of a small cloud machine. A filed sleeper is a sleeping agent indexed on disk.
 _NS_PER_RECORD: Final = 6_000
 _NS_PER_LOG_BYTE: Final = 5
 _NS_PER_STATE_BYTE: Final = 5
@@ -27,8 +27,9 @@ _NS_PER_INPUT_BYTE: Final = 20
 def estimate(
     core: Core, turn_log: TurnLog, *, epoch_writer: EpochWriter, sleepers: Sleepers, restorer: Restorer, gate: InputGate
 ) -> Restart:
-    """What a restart would take now."""
-    awake, asleep = len(core.roster.hosts), len(sleepers.asleep)
+    """Estimate the cost of restarting now."""
+    awake = len(core.roster.hosts)
+    asleep = len(sleepers.asleep)
     state_bytes = epoch_writer.capturer.state_bytes or turn_log.loaded_bytes or restorer.state_bytes
     ns = (
         turn_log.records_since_base * _NS_PER_RECORD

@@ -1,4 +1,8 @@
-"""A participant's side of retention: tells the leader which epochs it still needs, and forgets steps and logs that none can bring back."""
+"""The participant's side of epoch retention.
+
+It reports the oldest epoch that it still needs (`base`). The leader announces the oldest retained epoch (`horizon`),
+and the participant deletes the step records and logs from before it, which no restore can need.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.log")
 
 EXPIRY_PAUSE_NS: Final = 5_000_000_000
-"""To find old entries takes a look at all of them, so it is not done for each epoch."""
+"""The minimum interval between expiry passes, each of which scans all entries."""
 
 
 class Retention(Part):
@@ -50,7 +54,7 @@ class Retention(Part):
         self._began = 0
         self._committed = 0
         self._open: dict[int, int] = {}
-        """Open epoch -> the committed one whose chunks it names."""
+        """Open epoch -> the committed epoch whose chunks it references."""
         self._expired_before = 0
         self._expires_at = 0
         self._shared_log = cast("DatabaseFolder | None", shared_log)
@@ -85,15 +89,17 @@ class Retention(Part):
         self._began = self._committed = self._first_at_rest = 0
 
     def told(self, message: EpochCommitted) -> None:
-        """The machine has had this message. It counts if the agents that run now were in its epoch."""
+        """Advance the horizon, if the running agents were part of this epoch. Call this after the state machine."""
         horizon = message.horizon
-        ancestry, now = self._core.machine.ancestry, self._core.clock.now()
+        ancestry = self._core.machine.ancestry
+        now = self._core.clock.now()
         if message.epoch != self._committed or ancestry is None:
             return
         self.horizon = horizon or self.horizon
         self._output_delivery.expiry.advance(horizon, ancestry)
         if horizon and horizon > self._expired_before and now >= self._expires_at:
-            self._expired_before, self._expires_at = horizon, now + EXPIRY_PAUSE_NS
+            self._expired_before = horizon
+            self._expires_at = now + EXPIRY_PAUSE_NS
             if self._steps is not None:
                 self._steps.expire(horizon, keys=self._expire_keys)
             if self._shared_log is not None and (self._deleting is None or self._deleting.done()):
@@ -101,7 +107,7 @@ class Retention(Part):
                 self._deleting = self._core.tasks.spawn(deleting, name="delete the logs of hosts that have gone")
 
     async def left(self) -> None:
-        """The agents are handed over. If an epoch is known to have all input, say that the log may go when that is retired."""
+        """After a handover, mark the shared log for later deletion if a committed epoch contains all of its input."""
         machine = self._core.machine
         if self._shared_log is not None and 0 < self._first_at_rest <= self._committed:
             life = Life(machine.incarnation, machine.session)
@@ -115,4 +121,4 @@ async def _delete_gone_logs(folder: DatabaseFolder, horizon: int, ancestry: Ance
     try:
         await asyncio.to_thread(folder.delete_gone_logs, horizon, ancestry)
     except StoreError as error:
-        log.warning("the rows of hosts that have gone stay until more epochs are retired: %s", error)
+        log.warning("could not delete the log rows of departed hosts; retrying when more epochs expire: %s", error)

@@ -1,4 +1,7 @@
-"""Asks the program's rules about the epochs that the leader names. Each rule has a thread, so one that hangs holds up no other."""
+"""Evaluates the program's rules (invariants over all agents) on the epochs that the leader requests.
+
+Each rule has its own thread, so one that hangs does not block the others.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +27,12 @@ log = logging.getLogger("cleancut.participant.rules")
 
 
 class RuleHost:
-    """Answers for one rule."""
+    """Evaluates one rule and reports its verdicts to the leader."""
 
     def __init__(self, core: Core, rule: Rule, registry: MessageRegistry, store: ObjectStore, control: Control) -> None:
-        self._core, self._rule, self._control = core, rule, control
+        self._core = core
+        self._rule = rule
+        self._control = control
         own = MessageRegistry(registry.types())  # the other one belongs to the event loop
         own.sent = registry.sent
         self._judge = Judge(rule, store, own)
@@ -35,43 +40,48 @@ class RuleHost:
         self._logged: tuple[str, str] = HELD, ""
         core.tasks.spawn(self._serve(), name=f"rule {rule.name}")
 
-    def ask(self, asked: AskRule) -> None:
-        """Answer soon. Only the newest question counts."""
+    def ask(self, request: AskRule) -> None:
+        """Queue an evaluation, replacing any that has not started."""
         if self._asked.full():
             self._asked.get_nowait()
-        self._asked.put_nowait(asked)
+        self._asked.put_nowait(request)
 
     async def _serve(self) -> None:
-        rule, thread = self._rule, SerialThread(f"rule-{self._rule.name}")
+        rule = self._rule
+        thread = SerialThread(f"rule-{self._rule.name}")
         work: asyncio.Future[Verdict] | None = None
-        began, seconds = 0, rule.timeout_ns / 1e9
+        running_epoch = 0
+        seconds = rule.timeout_ns / 1e9
         try:
             while True:
-                asked, verdict = await self._asked.get(), None
+                request = await self._asked.get()
+                verdict = None
                 if work is None or work.done():
-                    began = asked.epoch
+                    running_epoch = request.epoch
                     work = asyncio.get_running_loop().run_in_executor(
-                        thread, self._judge.verdict, began, asked.manifest
+                        thread, self._judge.verdict, running_epoch, request.manifest
                     )
                     if (await asyncio.wait([work], timeout=seconds))[0]:
                         verdict = work.result()
                 if verdict is None:
-                    says = f"it has not ended within {seconds:g} s, and is still at epoch {began}"
-                    verdict = Verdict(rule.name, asked.epoch, UNKNOWN, says)
-                self._tell(asked, verdict)
+                    detail = f"it has not ended within {seconds:g} s, and is still at epoch {running_epoch}"
+                    verdict = Verdict(rule.name, request.epoch, UNKNOWN, detail)
+                self._tell(request, verdict)
         finally:
             thread.shutdown(wait=False)
 
-    def _tell(self, asked: AskRule, verdict: Verdict) -> None:
-        name, says, slow = verdict.rule, one_line(verdict.says), self._judge.series.slow
+    def _tell(self, request: AskRule, verdict: Verdict) -> None:
+        name = verdict.rule
+        detail = one_line(verdict.says)
+        slow = self._judge.series.slow
         error = self._judge.error
         if verdict.state != self._logged[0]:
             level = logging.INFO if verdict else logging.WARNING
-            log.log(level, "rule %s: %s in epoch %d. %s", name, verdict.state, verdict.epoch, says, exc_info=error)
+            log.log(level, "rule %s: %s in epoch %d. %s", name, verdict.state, verdict.epoch, detail, exc_info=error)
         if slow and not self._logged[1]:
             log.warning("a sum of rule %s reads all agents in each epoch: %s", name, slow)
         self._logged = verdict.state, slow or self._logged[1]
         if not self._core.lifetime.closed:
             self._control.send(
-                RuleAnswered(session=asked.session, rule=name, epoch=asked.epoch, state=verdict.state, says=says)
+                RuleAnswered(session=request.session, rule=name, epoch=request.epoch, state=verdict.state, says=detail)
             )

@@ -1,1 +1,1 @@
-"""Agents begin, leave, arrive, are forgotten and are restored."""
+"""Creating, moving, deleting and restoring the agents of a participant."""

@@ -1,13 +1,13 @@
-"""Keeps a host from being ready, and from getting shards, if its code cannot load what is stored.
+"""Keeps a host from becoming ready or receiving shards if its code cannot load the stored state.
 
-Otherwise a rollout would replace the last process that can. A load refuses state that does not fit its class anyway. But it
-takes an agent whose migration raises, so that this one agent waits. That is wrong if the migration raises for all.
+Otherwise a rollout would replace the last process that can. Loading already rejects incompatible state, but it accepts
+an agent whose migration raises, and blocks only that agent. That is not enough if the migration raises for all agents.
 
-State of a newer version is left to a member that can run it. If there is none, as after a rollout was reverted, this
-host carries it (`participant.agents.persistence.carried`), so that the other agents of the same shards can run.
+State of a newer version is left to a member that can run it. If there is none, as after a reverted rollout, this host
+*carries* the agent: it holds the state undecoded and runs no turns for it, so that the rest of the shard can run.
 
-For state of this host's own version, only trying tells who can run it. So the host declines the shards, and carries the
-agent only after all other hosts have declined them too (`coordinator.leader.handovers`).
+For state of this host's own version, only a trial shows who can run it. So the host declines the shards, and carries
+the agent only after all other hosts have declined them too (`coordinator.leader.handovers`).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant")
 
 _PROBE_SECONDS: Final = 0.8
-"""A probe waits so long for the trial. Kubernetes gives it a second."""
+"""How long a readiness probe waits for the trial load. Kubernetes times out after one second."""
 _UNTRIED: Final = "its code has not been tried on the newest epoch yet"
 
 
@@ -54,14 +54,14 @@ class Admission(Part):
         self._versions = {kind: cls.state_version for cls in program.classes for kind in cls.__cleancut_kinds__}
         self._why = "" if program.agentless else _UNTRIED
         self._cause = ""
-        """The same for operators, once a trial has failed."""
+        """The detailed cause of a failed trial, for operators. `_why` is the public reason."""
         self._trial: asyncio.Task[None] | None = None
         self._again_at = 0
         self._migrates: set[tuple[str, int]] = set()
         """Kinds and versions of which an agent has loaded."""
 
     async def unready(self) -> list[str]:
-        """Why the code is not known to fit. Until it is, probes have it tried again: a rollback or a service may have helped."""
+        """List why the code is not known to be compatible. Failed trials are repeated, as the cause may be gone."""
         if self._why and (self._trial is None or (self._trial.done() and self._core.clock.now() >= self._again_at)):
             self._trial = self._core.tasks.spawn(self._try_newest(), name="try the code")
         if self._why == _UNTRIED and self._trial is not None:
@@ -93,7 +93,7 @@ class Admission(Part):
             raise Declined(f"agent {agent}: {problem}")
 
     async def demand(self, epoch: int, loaded: Loaded) -> None:
-        """Return if agents on demand that were loaded from this epoch may run here.
+        """Check that the on-demand agents loaded from this epoch may run here.
 
         Raises:
             RecoveryError: The migrations of a kind raise, or new code decodes none of a kind that older code runs.
@@ -104,22 +104,23 @@ class Admission(Part):
         rolling_out = set(filter(self._program.versions.state_types.is_rolling_out, kinds))
         if self._program.alone or (max(versions.values(), default=1) == 1 and not rolling_out):
             return
-        doubted = {host.id.partition("/")[0] for host in loaded.hosts if host.on_demand and host.migrating}
+        unverified = {host.id.partition("/")[0] for host in loaded.hosts if host.on_demand and host.migrating}
         for record in chain(loaded.asleep.values(), loaded.filed.samples()):
             kind = record.id.partition("/")[0]
             if record.state_version < versions.get(kind, 0) and (kind, record.state_version) not in self._migrates:
-                doubted.add(kind)
+                unverified.add(kind)
         try:
-            unfit = await self._unfit(epoch) if doubted or rolling_out else {}
+            incompatible = await self._unfit(epoch) if unverified or rolling_out else {}
         except (ObjectCorrupt, ObjectMissing) as error:
-            # What was loaded is whole. Damage in the part of another member must not hold it up.
+            # The loaded state is intact. Corruption in another member's snapshot must not block it.
             log.warning("%s cannot try its migrations on epoch %d: %s", self._core.id, epoch, error)
             return
-        for kind, example in unfit.items():
-            if kind in rolling_out or (kind in doubted and example.outcome == "raises"):
-                self._why, self._cause = _told_to_probes(kind), _told_to_operators(example)
+        for kind, example in incompatible.items():
+            if kind in rolling_out or (kind in unverified and example.outcome == "raises"):
+                self._why = _told_to_probes(kind)
+                self._cause = _told_to_operators(example)
                 raise RecoveryError(self._cause)
-        if doubted and not unfit:
+        if unverified and not incompatible:
             self._why = self._cause = ""
 
     def alerts(self) -> Iterator[Alert]:
@@ -129,20 +130,27 @@ class Admission(Part):
     async def _try_newest(self) -> None:
         try:
             epoch = await in_thread(self._newest_epoch)
-            unfit = [*(await self._unfit(epoch)).values()] if epoch else []
-            why, cause = (_told_to_probes(unfit[0].kind), _told_to_operators(unfit[0])) if unfit else ("", "")
+            incompatible = [*(await self._unfit(epoch)).values()] if epoch else []
+            why, cause = (
+                (_told_to_probes(incompatible[0].kind), _told_to_operators(incompatible[0]))
+                if incompatible
+                else ("", "")
+            )
             self._again_at = self._core.clock.now() + RESUME_RETRY_NS
         except SnapshotError as error:
-            why, cause = "its code cannot be tried, since the newest epoch cannot be read", str(error)
+            why = "its code cannot be tried, since the newest epoch cannot be read"
+            cause = str(error)
         if why and why != self._why:
             log.error("%s is not ready: %s", self._core.id, cause)
-        self._why, self._cause = why, cause
+        self._why = why
+        self._cause = cause
 
     def _newest_epoch(self) -> int:
-        """The newest one that no rollback has undone; 0: there is none. Blocks."""
+        """Return the newest epoch that no rollback has undone, or 0. Blocks."""
         from protocol.offline.verify import newest_epoch
 
-        store, ancestry = self._resources.store, self._core.machine.ancestry
+        store = self._resources.store
+        ancestry = self._core.machine.ancestry
         epoch = newest_epoch(store) or 0
         if epoch and ancestry is not None and ancestry.undone(read_outline(store, epoch).incarnation, epoch - 1):
             return ancestry.through[0][1] if ancestry.through else 0
@@ -152,11 +160,13 @@ class Admission(Part):
         from participant.agents.persistence.compatibility import unfit_kinds
         from participant.runtime.cluster.hosting.trial import try_samples
 
-        store, keys, pickles = self._resources.store, self._resources.keys, self._allow_cloudpickle
+        store = self._resources.store
+        keys = self._resources.keys
+        pickles = self._allow_cloudpickle
         tried = await try_samples(
             self._program, store, epoch, keys, participant=self._core.id, allow_cloudpickle=pickles
         )
-        self._migrates.update((each.kind, each.version) for each in tried if each.outcome == "loads")
+        self._migrates.update((result.kind, result.version) for result in tried if result.outcome == "loads")
         return unfit_kinds([result for result in tried if not self._would_carry(result)])
 
     def _would_carry(self, tried: Tried) -> bool:
@@ -177,7 +187,7 @@ def _unloadable(loaded: Loaded) -> dict[str, str]:
 
 
 def _told_to_probes(kind: str) -> str:
-    """Probes need no token, so they learn nothing of an agent or its state."""
+    """Probes are unauthenticated, so this reveals no agent name or state."""
     return f"its code cannot load the agents of the kind {kind}; its log says why"
 
 

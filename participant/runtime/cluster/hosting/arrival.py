@@ -1,7 +1,8 @@
-"""Loads suspended agents into a running participant, as `participant.machine.arrivals` orders.
+"""The receiving side of a handover: loads suspended agents, as directed by `participant.machine.arrivals`.
 
-The coordinators place them here before the log of turns has them. If the process died in between, everybody would go back.
-So with a shared log the order is written down before it is answered, and the next process loads its agents again.
+The coordinators assign the agents here before the turn log records them, and a crash in between would roll back the
+whole cluster. So with a shared log, the `Resume` command is saved before it is acknowledged, and the next process
+loads its agents again.
 """
 
 from __future__ import annotations
@@ -44,12 +45,12 @@ ORDER_NAME: Final = "arriving"
 
 
 class _Noted(msgspec.Struct):
-    """The order that was answered last."""
+    """The last acknowledged `Resume` command (`order`) and when it arrived (`came`)."""
 
     order: Resume
     came: Clocks
     after: str
-    """Ticket of the last agents that the log had by then."""
+    """The ticket of the last arrival in the turn log at that time."""
 
 
 class Arrival(Part):
@@ -76,7 +77,7 @@ class Arrival(Part):
         self._loading: asyncio.Task[None] | None = None
         self._failure = ""
         self.suspects: SharedSuspects | None = None
-        """Set if they go along with their agents."""
+        """Set if suspected poison messages are tracked across hosts."""
         self._notes: dict[str, Shards] = {}
         self.asleep: dict[str, AgentSnapshot] = {}
         self.filed = Filed()
@@ -84,88 +85,92 @@ class Arrival(Part):
         """Agents that wait for the topology that places them here."""
 
     def load(self, effect: LoadSuspended) -> None:
-        """Load the agents of an order, then tell the machine."""
+        """Load the agents in the background, then notify the state machine."""
         self.halt()
         if self._turn_log is not None:
             self._turn_log.resume_ordered()
         self._loading = self._core.tasks.spawn(self._load(effect.order), name="load suspended agents")
 
     def halt(self) -> None:
-        """Give up the last order."""
-        self.loaded, self.asleep, self.filed = [], {}, Filed()
+        """Abandon the current arrival."""
+        self.loaded = []
+        self.asleep = {}
+        self.filed = Filed()
         if self._loading is not None:
             self._loading.cancel()
 
     async def recover(self) -> None:
-        """Load the agents of the last process's order, unless its log has them. Call this before the participant registers.
+        """Repeat the previous process's last arrival, unless the log has it. Call this before registering.
 
         If the code cannot load them, they wait for other code, as those of the log itself would.
 
         Raises:
             StoreError: The store does not work.
         """
-        machine, turn_log = self._core.machine, self._turn_log
+        machine = self._core.machine
+        turn_log = self._turn_log
         if self._shared_log is None or turn_log is None or machine.resumption is None:
             return
         if self.suspects is not None:
             await self.suspects.recover()
         data = await asyncio.to_thread(self._shared_log.get, ORDER_NAME)
         try:
-            noted = msgspec.msgpack.decode(data or b"", type=_Noted)
+            saved = msgspec.msgpack.decode(data or b"", type=_Noted)
         except msgspec.MsgspecError:
             return
-        order, log_ends = noted.order, machine.resumption
-        if (order.incarnation, noted.after) == (
-            log_ends.incarnation,
-            log_ends.resumed,
-        ) and order.session >= log_ends.line:
-            elapsed_ns = order.elapsed_ns + read_clocks().since(noted.came)
-            # The last process has accepted the order, so this one cannot decline it.
-            order = msgspec.structs.replace(order, elapsed_ns=elapsed_ns, last_resort=True)
+        command = saved.order
+        log_ends = machine.resumption
+        follows_log = (command.incarnation, saved.after) == (log_ends.incarnation, log_ends.resumed)
+        if follows_log and command.session >= log_ends.line:
+            elapsed_ns = command.elapsed_ns + read_clocks().since(saved.came)
+            # The previous process accepted the command, so this one cannot decline it.
+            command = msgspec.structs.replace(command, elapsed_ns=elapsed_ns, last_resort=True)
             turn_log.resume_ordered()
             try:
-                machine.resume_arrival(order, await self._loaded(order))
+                machine.resume_arrival(command, await self._loaded(command))
             except Exception as error:  # an agent's own restore() may raise anything
                 if (kind := failure_kind(error)) == "store":
                     raise
-                failure = self._tell(order, error)
+                failure = self._tell(command, error)
                 if kind == "unfit":
                     turn_log.unfit = UnfitLog(log_ends, one_line(failure, REASON_CHARS_MAX))
 
-    async def _load(self, order: Resume) -> None:
-        came = read_clocks()
+    async def _load(self, command: Resume) -> None:
+        received_at = read_clocks()
         try:
-            event = await self._loaded(order)
+            event = await self._loaded(command)
         except Declined as error:
             log.warning("%s leaves shards to other hosts, if any can run them: %s", self._core.id, error)
-            event = SuspendedLoaded(ticket=order.ticket, failure=str(error), declined=True)
+            event = SuspendedLoaded(ticket=command.ticket, failure=str(error), declined=True)
         except Exception as error:  # noqa: BLE001 - an agent's own restore() may raise anything
-            event = SuspendedLoaded(ticket=order.ticket, failure=self._tell(order, error))
+            event = SuspendedLoaded(ticket=command.ticket, failure=self._tell(command, error))
         if self._shared_log is not None and self._turn_log is not None and not event.failure:
             try:
-                noted = _Noted(order, came, await self._turn_log.arrived_durably())
-                await asyncio.to_thread(self._shared_log.replace, ORDER_NAME, msgspec.msgpack.encode(noted))
+                saved = _Noted(command, received_at, await self._turn_log.arrived_durably())
+                await asyncio.to_thread(self._shared_log.replace, ORDER_NAME, msgspec.msgpack.encode(saved))
             except SnapshotError as error:
                 self._core.end(error)
         self._core.feed(event)
 
-    async def _loaded(self, order: Resume) -> SuspendedLoaded:
-        loaded = await self._restorer.load_suspended(order)
+    async def _loaded(self, command: Resume) -> SuspendedLoaded:
+        loaded = await self._restorer.load_suspended(command)
         if self.suspects is not None:
-            await self.suspects.arrive(order)
-        self.loaded, self._notes, self.asleep = loaded.hosts, loaded.notes.all, loaded.asleep
+            await self.suspects.arrive(command)
+        self.loaded = loaded.hosts
+        self._notes = loaded.notes.all
+        self.asleep = loaded.asleep
         self.filed = loaded.filed
-        return SuspendedLoaded(ticket=order.ticket, unrouted=loaded.unrouted, inputs=loaded.input_tokens)
+        return SuspendedLoaded(ticket=command.ticket, unrouted=loaded.unrouted, inputs=loaded.input_tokens)
 
-    def _tell(self, order: Resume, error: Exception) -> str:
-        """Log why the agents of an order cannot be loaded, and return that."""
+    def _tell(self, command: Resume, error: Exception) -> str:
+        """Log and return why the agents cannot be loaded."""
         ours = isinstance(error, SnapshotError)
         failure = str(error) if ours else f"{type(error).__name__}: {error}"
         log.log(
             logging.INFO if failure == self._failure else logging.ERROR,
-            "%s cannot load the agents that %s has left. They are kept, and it is tried again: %s",
+            "%s cannot load the agents handed over by %s. No data was changed, and loading will be retried: %s",
             self._core.id,
-            order.part.participant or "a participant that never came",
+            command.part.participant or "a participant that never came",
             failure,
             exc_info=None if ours else error,
         )
@@ -175,23 +180,25 @@ class Arrival(Part):
     def resume(self, effect: ResumeAgents) -> None:
         """Let the loaded agents run."""
         core = self._core
-        order = effect.order
-        hosts, self.loaded = self.loaded, []
+        command = effect.order
+        hosts = self.loaded
+        self.loaded = []
         if self._turn_log is not None:
-            self._turn_log.resumed(order, hosts)
+            self._turn_log.resumed(command, hosts)
         if self._steps is not None:
-            self._steps.resumed(hosts, order.ancestry, logged=self._turn_log is not None, shards=order.shards)
+            self._steps.resumed(hosts, command.ancestry, logged=self._turn_log is not None, shards=command.shards)
         core.roster.notes.extend(self._notes)
         core.roster.add(hosts)
-        self._output_delivery.release(hosts, epoch=order.part.epoch)
+        self._output_delivery.release(hosts, epoch=command.part.epoch)
         count = len(hosts) + len(self.asleep) + len(self.filed)
         self._sleepers.adopt(self.asleep.values(), self.filed)
-        self.asleep, self.filed = {}, Filed()
-        if not order.part.snapshot:
-            why = "it takes the kind, and nobody declares it. With hosts= agents begin at once"
-            log.warning("%s begins %s: %s", core.id, ", ".join(order.agents), why)
+        self.asleep = {}
+        self.filed = Filed()
+        if not command.part.snapshot:
+            why = "no participant declares it, and this one accepts its kind. Use hosts= to create agents immediately"
+            log.warning("%s creates %s: %s", core.id, ", ".join(command.agents), why)
             return
-        log.info("%s goes on with %d agents that %s has left", core.id, count, order.part.participant)
+        log.info("%s resumes %d agents handed over by %s", core.id, count, command.part.participant)
 
     def early(self, effect: AnnounceEarly) -> None:
         """A message has come before its agent."""

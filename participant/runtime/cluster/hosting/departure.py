@@ -1,6 +1,6 @@
-"""Lets a participant leave in order: brings its agents to rest, then has the machine hand them over.
+"""Graceful shutdown: drains a participant's agents, then asks the state machine to hand them over.
 
-Work that is not finished in time is not lost. The last epoch holds it, and it goes on where the agents do.
+Work that does not finish in time is saved in a final epoch and continues on the agents' next host.
 """
 
 from __future__ import annotations
@@ -33,17 +33,17 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant")
 
 _FOLLOW_UP_SECONDS: Final = 1.0
-"""Messages that come after the call are handled for so long. Under load they never end."""
+"""How long to keep handling messages that arrive after shutdown starts. Under load they never stop."""
 _PASS_ON_SECONDS: Final = 20.0
-"""A stand-in takes at most so long to put many agents to sleep."""
+"""The time limit for a recovery worker to prepare its agents for the handover."""
 _ALONE_NS: Final = 5 * 10**9
-"""A process that ends waits so long for coordinators that do not answer. An election or a restart takes less."""
+"""How long an exiting process waits for unreachable coordinators. An election or a restart takes less."""
 _LOOK_SECONDS: Final = 0.1
-"""A turn that begins to wait for an answer wakes nobody, so conditions are also looked at this often."""
+"""Conditions are also polled, because there is no notification when a turn starts waiting for an answer."""
 
 
 class Departure:
-    """The orderly end of one participant."""
+    """The graceful shutdown of one participant."""
 
     def __init__(
         self,
@@ -73,7 +73,7 @@ class Departure:
         self._news = asyncio.Event()
         self._one_caller = asyncio.Lock()
         self.waits = False
-        """Whether `look` is of use."""
+        """Whether a handover is in progress, so that the driver must call `look`."""
         self.alone_since: int | None = None
         """When the connection to the coordinators was lost; None: there is one."""
         self._last = False
@@ -85,7 +85,7 @@ class Departure:
         """The coordinators have let the participant go."""
 
     def look(self) -> None:
-        """Something has happened that the departure may wait for."""
+        """Recheck the condition that the shutdown is waiting for."""
         self._news.set()
 
     async def discard(self, *, seconds: float, drain: bool) -> None:
@@ -99,9 +99,9 @@ class Departure:
             await core.lifetime.wait(core.lifetime.ended)
 
     async def hand_over(self, *, seconds: float, drain: bool, last: bool = False, lead_in: bool = True) -> None:
-        """Leave, and have the agents kept. See `Participant.leave`.
+        """Leave, and keep the agents for their next host. See `Participant.leave`.
 
-        With `last` the process ends afterwards in any case. It does not wait for coordinators that have gone.
+        `last` means that the process exits regardless, so it gives up early if no coordinator is reachable.
         `lead_in` is False after a signal, so that no further step starts.
         """
         self._last = last
@@ -113,7 +113,7 @@ class Departure:
                 with self.draining(step_drain):
                     await self._hand_over(step_drain, handle_messages=drain)
         except TimeoutError:
-            missing = "it is no member" if self._core.machine.topology is None else "no epoch has taken its agents"
+            missing = "it is not a member" if self._core.machine.topology is None else "no epoch has saved its agents"
             why = f" within {seconds:g} s: {missing}; `cleancut doctor` says why"
             if self._in_vain():
                 self._scheduler.halt()
@@ -132,7 +132,7 @@ class Departure:
         machine = self._core.machine
         self._gate.closed = self.waits = True
         try:
-            # A rollback starts the agents again. Then they are brought to rest once more.
+            # A rollback restarts the agents, so they must then be drained again.
             while await self._until(lambda: self._settled() and not machine.suspending):
                 incarnation = machine.incarnation
                 if handle_messages and not self._scheduler.paused:
@@ -151,11 +151,13 @@ class Departure:
             self._core.wake()
 
     async def pass_on(self) -> None:
-        """Leave as soon as this is a member, without a turn or an output (`participant.runtime.lifecycle.recovery_worker`)."""
-        machine, loop = self._core.machine, asyncio.get_running_loop()
+        """Hand over as soon as this is a member, without running a turn. Used after recovering a lost process's log."""
+        machine = self._core.machine
+        loop = asyncio.get_running_loop()
         self._gate.closed = self._scheduler.paused = self.waits = True
         while await self._until(lambda: self._settled() and not machine.suspending):
-            incarnation, end = machine.incarnation, loop.time() + _PASS_ON_SECONDS
+            incarnation = machine.incarnation
+            end = loop.time() + _PASS_ON_SECONDS
             # The next host must find in the effect ledger which turns the log has lost.
             await self._until(lambda: self._steps is None or not self._steps.busy)
             # An epoch collects the workspace files beside this log only for agents that are awake.
@@ -186,7 +188,7 @@ class Departure:
         return not any(host.stored and (host.files or host.stored.files) for host in self._core.roster.hosts)
 
     def _in_vain(self) -> bool:
-        """Whether the process is to end, its turns have ended, and no epoch can be expected."""
+        """Whether to give up: the process is exiting, its turns are done, and no coordinator is reachable."""
         since = self.alone_since
         alone = since is not None and self._core.clock.now() - since >= _ALONE_NS
         return self._last and alone and self._is_quiet()
@@ -206,7 +208,7 @@ class Departure:
         # A step that waits for a person is unlikely to finish within the grace period.
         return at_risk <= self._steps.agents_asking_in_steps()
 
-    async def _finish_steps(self, drain: Drain, end: float) -> None:
+    async def _finish_steps(self, drain: Drain, deadline: float) -> None:
         scheduler = self._scheduler
 
         def has_finished() -> bool:
@@ -216,60 +218,64 @@ class Departure:
             scheduler.paused = not drain.awaited
             return self._is_quiet()
 
-        await self._until(has_finished, end)
+        await self._until(has_finished, deadline)
         scheduler.paused = True
         drain.sealed = True
         suspended = set() if self._steps is None else self._steps.gate.agents_suspended()
         if suspended and self._warns_of_suspended:
             log.warning(
-                "%s leaves with unfinished turns, which continue in the next process (%d, such as that of %s). "
-                "To finish them here, await wait_idle() first",
+                "%s is shutting down with unfinished turns, which will continue in the next process "
+                "(%d, such as that of %s). To finish them here, await wait_idle() first",
                 self._core.id,
                 len(suspended),
                 min(suspended),
             )
 
-    async def _handle_messages(self, end: float) -> None:
+    async def _handle_messages(self, deadline: float) -> None:
         scheduler = self._scheduler
         goal = scheduler.turns + sum(len(host.mailbox) for host in self._core.roster.hosts)
         soon = asyncio.get_running_loop().time() + _FOLLOW_UP_SECONDS
-        await self._until(lambda: not scheduler.active or scheduler.turns >= goal, end)
-        await self._until(lambda: not scheduler.active, min(soon, end))
+        await self._until(lambda: not scheduler.active or scheduler.turns >= goal, deadline)
+        await self._until(lambda: not scheduler.active, min(soon, deadline))
 
-    async def save_outside_edits(self, shards: Shards | None, end: float) -> None:
-        """Save what people have changed in the workspaces of these shards, or of all, so that it moves with them."""
+    async def save_outside_edits(self, shards: Shards | None, deadline: float) -> None:
+        """Save external edits to the workspaces of these shards (None: all), so that they move with the agents."""
         if (save := self._core.roster.save_outside_edits) is not None:
             try:
-                async with asyncio.timeout_at(end):
+                async with asyncio.timeout_at(deadline):
                     await save(shards)
             except TimeoutError:
                 log.warning("%s had no time to save all outside edits; they stay in its folders", self._core.id)
 
-    async def _file_agents(self, end: float) -> None:
+    async def _file_agents(self, deadline: float) -> None:
         if self._sleepers.crowded:
             filing = self._core.tasks.spawn(self._sleepers.file_all(), name="put idle agents to sleep")
             filing.add_done_callback(lambda _: self.look())
             try:
-                await self._until(filing.done, end)
+                await self._until(filing.done, deadline)
             finally:
                 filing.cancel()
 
-    async def _release_outputs(self, end: float) -> None:
+    async def _release_outputs(self, deadline: float) -> None:
         """Outputs would otherwise wait until their agents have a host again."""
         outputs = self._output_delivery
         if outputs.waiting and self._turn_log is None:
             self._core.feed(
                 EpochWanted(reason=f"{self._core.id} leaves, and {outputs.waiting} outputs are to be released")
             )
-        await self._until(lambda: not outputs.waiting or outputs.withheld, end)
+        await self._until(lambda: not outputs.waiting or outputs.withheld, deadline)
 
-    async def _need_ledger(self, end: float) -> tuple[str, ...] | None:
-        """See `SuspendedPart.need_ledger`. Without it, each step at a host with another ledger would be in doubt."""
+    async def _need_ledger(self, deadline: float) -> tuple[str, ...] | None:
+        """List the agents that still need the local effect ledger, or None if that is unknown or does not apply.
+
+        Without this list, every step on a host with another ledger would be in doubt.
+        """
         self._portable = {}
-        steps, ancestry = self._steps, self._core.machine.ancestry
+        steps = self._steps
+        ancestry = self._core.machine.ancestry
         if steps is None or is_shared(steps.extras.ledger_name) or ancestry is None or ancestry.named:
             return None
-        if not await self._until(lambda: not steps.busy, end):
+        if not await self._until(lambda: not steps.busy, deadline):
             return None
         portable = await steps.portable_entries()
         needing = await self.agents_in_ledger(portable)
@@ -304,7 +310,8 @@ class Departure:
         if self._scheduler.active:
             running = [host.id for host in self._core.roster.hosts if host.turn is not None]
             log.warning(
-                "%s leaves, and %d turns have not ended (%s). They run again from their start; a longer timeout lets them end",
+                "%s is shutting down, and %d turns have not ended (%s). They will run again from their start; "
+                "use a longer timeout to let them finish",
                 self._core.id,
                 len(running),
                 ", ".join(running[:5]),
@@ -318,11 +325,11 @@ class Departure:
             bound &= Shards.around(need_ledger)
         self._core.feed(SuspendRequested(need_ledger=need_ledger, bound=bound))
 
-    async def _until(self, condition: Callable[[], bool], end: float = float("inf")) -> bool:
-        """Wait for a condition. Returns False if the loop's time has reached `end` before, or the participant has ended.
+    async def _until(self, condition: Callable[[], bool], deadline: float = float("inf")) -> bool:
+        """Wait for a condition. Returns False at the deadline (in event loop time), or if the participant ends.
 
         Raises:
-            TimeoutError: All waiting is in vain.
+            TimeoutError: No coordinator is reachable and the process must exit.
         """
         loop = asyncio.get_running_loop()
         while not self._core.lifetime.ended.is_set():
@@ -330,7 +337,7 @@ class Departure:
                 return True
             if self._in_vain():
                 raise TimeoutError
-            if loop.time() >= end:
+            if loop.time() >= deadline:
                 break
             self._news.clear()
             with suppress(TimeoutError):
@@ -341,7 +348,7 @@ class Departure:
     def end(self, _effect: EndSuspended) -> None:
         """The coordinators have answered, so the participant ends."""
         self.over = True
-        self._core.tasks.spawn(self._end(), name="end in order")
+        self._core.tasks.spawn(self._end(), name="graceful shutdown")
 
     async def _end(self) -> None:
         if self._turn_log is not None:

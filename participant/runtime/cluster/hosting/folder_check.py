@@ -1,8 +1,8 @@
-"""Finds out whether a process has the folder of the one before it, an empty one, or an older copy, such as a backup.
+"""Detects whether a restarted participant has its previous storage, an empty folder, or an older copy such as a backup.
 
-Two things give an older copy away: it does not list the last process (`participant.runtime.persistence.disk.processes`), or it has less
-than that process has written (`protocol.control.written`). Its effect ledger then gets another name. So no agent takes
-it for the ledger that has all its steps (`participant.effects.reach`).
+An older copy either does not list the last process (`participant.runtime.persistence.disk.processes`), or contains less
+than that process reported writing (`protocol.control.written`). Its effect ledger is then renamed, so that no agent
+trusts it to contain all of its steps (`participant.effects.reach`).
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class FolderCheck(Part):
         self._checking = asyncio.Lock()
         self._checked = False
         self._alert = "", 0
-        """What is lost, and until when that is told."""
+        """A description of the lost input, and when its alert expires."""
 
     def read(self) -> Written:
         """What the folder holds, once the input log is open. Blocks.
@@ -74,13 +74,14 @@ class FolderCheck(Part):
         Raises:
             StoreError: The system's error.
         """
-        life, input_log = self._folder.highest(), self._input_log
+        life = self._folder.highest()
+        input_log = self._input_log
         if life is None:
             return NOTHING_WRITTEN
         session = life.session
         if session == self._core.machine.session:  # an operator's request has opened the effect ledger already
             session = self._core.machine.found.session
-        # Damage is no sign of a copy, and the ledger names it when it is opened.
+        # Corruption does not indicate a copy, and the effect ledger reports it when it is opened.
         effects = _NOT_READ if self._steps.extent.damaged else self._steps.extent.next - 1
         return Written(session=session, epoch=input_log.newest_cut, inputs=input_log.durable, effects=effects)
 
@@ -92,7 +93,7 @@ class FolderCheck(Part):
         return Written(session=self._core.machine.session, inputs=self._input_log.durable, effects=effects)
 
     async def check(self, *, late: bool) -> None:
-        """Deal with what the folder lacks. Call this before the folder is taken over, which says that it was dealt with.
+        """Handle missing data. Call this before taking the folder over, which erases the evidence.
 
         Args:
             late: Earlier processes of this participant may have run agents.
@@ -109,25 +110,28 @@ class FolderCheck(Part):
                 # The process before may have gone on writing after this one had started.
                 await self._input_log.taken_over()
                 found = await asyncio.to_thread(self.read)
-            instead = await asyncio.to_thread(self._judge, found, late=late)
+            replacement = await asyncio.to_thread(self._judge, found, late=late)
             self._checked = True
-        if instead and machine.was_lost:
-            self._input_log.lost = f"it has come back with {instead}, without the input since the newest epoch"
+        if replacement and machine.was_lost:
+            self._input_log.lost = f"it has restarted with {replacement}, without the input since the newest epoch"
             log.warning("%s: %s", self._core.id, self._input_log.lost)
             self._say_alerts()
 
     def _judge(self, found: Written, *, late: bool) -> str:
-        """What has taken the place of the last process's folder; "": nothing has. Blocks."""
-        machine, processes, effects = self._core.machine, self.processes, self._effects
+        """Describe what has replaced the last process's folder, or return "" if it is the same. Blocks."""
+        machine = self._core.machine
+        processes = self.processes
+        effects = self._effects
         if late and effects is not None:
             effects.came_late()
-        home = "log in the database" if self._in_database else "folder"
-        before, lacks = machine.process_before, found.lacks(machine.known)
+        location = "log in the database" if self._in_database else "folder"
+        before = machine.process_before
+        lacks = found.lacks(machine.known)
         missed = late and processes is not None and processes.missed(before)
         was_here = processes is not None and processes.has(before)
         # A copy from before the last process had joined has no owner, but it has the name of that one's ledger.
         if not (missed or (lacks and (found.session or was_here))):
-            return f"an empty {home}" if not found.session and not was_here else ""
+            return f"an empty {location}" if not found.session and not was_here else ""
         log.warning(
             "%s: %s is an older copy. Steps that were done since are found by their resolvers, or are in doubt",
             self._core.id,
@@ -137,11 +141,12 @@ class FolderCheck(Part):
             effects.is_a_copy()
         if missed and processes is not None:
             processes.add(before)
-        return f"an older copy of its {home}"
+        return f"an older copy of its {location}"
 
     def alerts(self) -> list[Alert]:
-        """See `Part`. One for a day after input was found to be lost."""
-        lost, now = self._input_log.lost, self._core.clock.now()
+        """Report lost input for one day after it was detected."""
+        lost = self._input_log.lost
+        now = self._core.clock.now()
         if lost != self._alert[0]:
             self._alert = lost, now + _ALERT_NS
         return [Alert(kind=LOST_INPUT, detail=lost)] if now < self._alert[1] else []

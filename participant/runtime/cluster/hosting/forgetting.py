@@ -1,4 +1,7 @@
-"""Ends agents on demand for good, at their own wish or an operator's."""
+"""Permanently deletes ("forgets") on-demand agents, through `ctx.forget` or at an operator's request.
+
+A deleted agent's undelivered outputs stay with a placeholder until they reach their sinks.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +58,7 @@ class Forgetting(Part):
         """Hosts that keep the outputs of forgotten agents."""
 
     def after_turn(self, host: AgentHost) -> None:
-        """A turn with `ctx.forget` has just committed, and its messages have left."""
+        """Delete an agent whose `ctx.forget` turn has committed. Its waiting messages go to a fresh agent."""
         waiting = left_to_next(host)
         if host.letters:
             log.warning("agent %s is forgotten with %d dead letters", host.id, len(host.letters))
@@ -74,7 +77,7 @@ class Forgetting(Part):
         dropped = [] if host is None else list(host.unhandled())
         if host is not None:
             asleep = [(message, b"") for message in self._sleepers.messages_of(agent)]
-            calls = [each for each in (*asleep, *dropped) if each[0].is_call]
+            calls = [delivery for delivery in (*asleep, *dropped) if delivery[0].is_call]
             if (turn := turn or host.away) is not None and self._steps is not None:
                 self._steps.forgotten(host, turn)
             for message, data in calls:
@@ -105,7 +108,7 @@ class Forgetting(Part):
             core.roster.add((holder,))
 
     def pass_outputs(self, host: AgentHost) -> None:
-        """An agent begins. It holds the outputs that an earlier one of its name has left."""
+        """Give a new agent the undelivered outputs of a deleted agent with the same id."""
         if (holder := self._holders.get(host.id)) is not None:
             host.outputs = holder.outputs
             self._core.roster.remove((holder,))

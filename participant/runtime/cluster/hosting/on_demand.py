@@ -1,4 +1,4 @@
-"""Begins agents on demand at their first message, and lets them go with their shards."""
+"""Creates on-demand agents at their first message, and removes them when their shard moves to another host."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ log = logging.getLogger("cleancut.participant")
 
 
 class OnDemand:
-    """The agents on demand of one participant."""
+    """The on-demand agents of one participant."""
 
     def __init__(
         self,
@@ -44,17 +44,17 @@ class OnDemand:
         self._released = released
         """Called when shards have left."""
         self._looked_for: set[tuple[str, str]] = set()
-        """Pairs of kinds of one class: agents of the first have begun, and it was looked whether the second has any."""
+        """The (kind, alias) pairs of a renamed class that were already searched for existing agents."""
 
     def begin(self, message: Envelope) -> AgentHost | None:
-        """Wake or begin the target of a message. None: it is an answer or a probe, which nobody waits for."""
+        """Wake or create a message's target. Returns None for an answer or probe to an agent that does not exist."""
         core = self._core
         agent = message.target
         if (host := self._sleepers.wake(agent)) is not None or not message.begins_agent:
             return host
         host = self._program.make(agent, new=True)
-        # After a rollback another message may come first, and the steps of `on_start` must keep their tokens. So the
-        # first message counts only where it has to tell this agent from an earlier one.
+        # After a rollback another message may arrive first, yet the steps of `on_start` must keep their ids. So the
+        # message id is used only if needed to distinguish this agent from a deleted predecessor.
         host.start_fresh(core.cluster_identity(), int.from_bytes(message.id) if core.roster.notes.renewed(agent) else 0)
         host.has_done(core.roster.notes.ledgers(agent))
         if self._turn_log is not None:
@@ -66,21 +66,23 @@ class OnDemand:
         return host
 
     def _warn_of_twin(self, host: AgentHost) -> None:
-        """The class of an agent that begins was renamed. Its caller may mean the agent of that name from before."""
-        roster, asleep = self._core.roster, self._sleepers.asleep
+        """Warn if the new agent's class was renamed, and the caller may mean an existing agent of the other kind."""
+        roster = self._core.roster
+        asleep = self._sleepers.asleep
         kind, _, name = host.id.partition("/")
-        for other in (each for each in host.agent.__cleancut_kinds__ if each != kind):
-            twin, begins = f"{other}/{name}", f"{host.id} begins empty"
+        for other in (alias for alias in host.agent.__cleancut_kinds__ if alias != kind):
+            twin = f"{other}/{name}"
+            begins = f"{host.id} starts with empty state"
             if twin in roster.by_id or twin in asleep:
                 log.warning("%s, although %s has state. Agents keep their ids: call it %s", begins, twin, twin)
             elif twin not in self._core.machine.router.shards and (kind, other) not in self._looked_for:
                 self._looked_for.add((kind, other))
-                here = chain(roster.by_id, asleep.recent, (each.id for each in asleep.filed.samples()))
+                here = chain(roster.by_id, asleep.recent, (record.id for record in asleep.filed.samples()))
                 if any(agent.startswith(f"{other}/") for agent in here):
-                    log.warning("%s, and another host may have %s. Agents keep their ids: call them so", begins, twin)
+                    log.warning("%s, and another host may have %s. Agents keep their ids: use those", begins, twin)
 
     def change(self, effect: ChangeShards) -> None:
-        """A topology has changed the shards here."""
+        """Apply a change of this participant's shards."""
         core = self._core
         if self._turn_log is not None:
             self._turn_log.shards_changed(effect)

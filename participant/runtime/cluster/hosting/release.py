@@ -1,11 +1,11 @@
-"""Brings shards to rest that are more than this participant's fair share, and has the machine hand them over.
+"""Rebalancing: drains the shards above this participant's fair share, and asks the state machine to hand them over.
 
-Idle shards go first. If those are not enough, busy ones are drained (`participant.agents.steps.drain`), and each goes
-once its steps have finished. Nothing forces such a move, so it interrupts no step: a shard stays if one outlasts the
-grace period, or if it needs an effect ledger that only this participant has. Others are tried then, after a pause.
+Idle shards move first. If those are not enough, busy ones are drained (`participant.agents.steps.drain`), and each
+moves once its steps have finished. Rebalancing never interrupts a step: a shard stays if a step outlasts the grace
+period, or if it is *bound*, meaning that it needs this participant's local effect ledger. Others are tried later.
 
-Shards with carried agents (`participant.agents.persistence.carried`) are released too, as soon as a member can run these agents.
-If the state version does not tell that, they are offered once after each change of the hosts.
+A shard with a *carried* agent, whose state this code cannot decode, is also released once another member can run it.
+If the state version does not show who can, the shard is offered once after each change of hosts.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _AGAIN_SECONDS_MAX: Final = 3600.0
 
 
 def next_pause(pause: float, *, released: bool) -> float:
-    """The pause after an attempt. Shards that have left come back if nobody can load them, and their agents have waited in vain."""
+    """Return the next backoff. Its cap is higher after a release: shards that nobody can load stall, then return."""
     return min(2 * pause or _FIRST_PAUSE_SECONDS, _AGAIN_SECONDS_MAX if released else _PAUSE_SECONDS_MAX)
 
 
@@ -76,7 +76,7 @@ class ShardRelease(Part):
         self._hosts: tuple[int, ...] = ()
         """Sessions of the members that host agents on demand."""
         self._pause = 0.0
-        """Before the next attempt. It grows until these members change, since shards come back if nobody can load them."""
+        """The backoff before the next attempt. It is reset only when the set of hosts changes."""
         self._offered: set[str] = set()
         """Carried agents whose shards were offered to these members."""
         self._warned = False
@@ -128,7 +128,8 @@ class ShardRelease(Part):
 
     def halt(self) -> None:
         self._cancel()
-        self._scheduler.held, self._pause = NO_SHARDS, 0.0
+        self._scheduler.held = NO_SHARDS
+        self._pause = 0.0
 
     def stop(self) -> None:
         self._cancel()
@@ -139,8 +140,9 @@ class ShardRelease(Part):
             self._task = None
 
     def _surplus(self, among: Shards) -> Shards:
-        """Those of these shards that need another member's code, or else as many as this participant has too many."""
-        machine, mine = self._core.machine, self._core.machine.router.shards
+        """Choose shards to release: those that need another member's code, or else the excess over the fair share."""
+        machine = self._core.machine
+        mine = self._core.machine.router.shards
         if machine.topology is None or machine.leaving or machine.suspending or self._departure.waits:
             return NO_SHARDS
         misplaced = among & Shards.around(host.id for host in self._core.roster.hosts if self._runs_elsewhere(host))
@@ -158,7 +160,8 @@ class ShardRelease(Part):
             log.info("no shards are released: %s", error)  # the effect ledger has failed, which ends the participant
 
     async def _attempt(self) -> None:
-        scheduler, pause = self._scheduler, self._pause
+        scheduler = self._scheduler
+        pause = self._pause
         self._pause = next_pause(pause, released=False)
         bound = await self._bound()
         movable = self._core.machine.router.shards - bound
@@ -205,8 +208,8 @@ class ShardRelease(Part):
 
     async def _rest(self, shards: Shards) -> None:
         loop = asyncio.get_running_loop()
-        end = loop.time() + _REST_SECONDS
-        while self._busy(shards) and loop.time() < end:
+        deadline = loop.time() + _REST_SECONDS
+        while self._busy(shards) and loop.time() < deadline:
             waiting = self._turn_log is None and any(
                 _delivers(host) and host.id in shards for host in self._core.roster.hosts
             )
@@ -228,8 +231,8 @@ class ShardRelease(Part):
         if not self._warned and self._surplus(self._core.machine.router.shards):
             self._warned = True
             log.warning(
-                "%s keeps more than its share: %s have steps with keys, open questions or dead letters in its own effect "
-                "ledger. With effects=redis://... from the start, all shards can move",
+                "%s keeps more than its share: %s have steps with keys, open questions or dead letters in its own "
+                "effect ledger. With effects=redis://... from the start, all shards can move",
                 self._core.id,
                 self._core.machine.router.shards & bound,
             )

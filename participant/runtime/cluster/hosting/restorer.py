@@ -1,6 +1,7 @@
-"""Carries out a restore order: halts the agents, writes the incarnation to the disk, and loads the epoch.
+"""Executes a restore command: persists the new incarnation (the cluster's generation) and loads the epoch.
 
-The machine decides the order of these steps, and which results come too late (`participant.machine.incarnation`).
+The state machine sequences these actions and discards stale results (`participant.machine.incarnation`). This module
+also installs fresh agents, and agents recovered from the turn log.
 """
 
 from __future__ import annotations
@@ -84,8 +85,8 @@ class Restorer(Part):
             epoch_writer: Writes the agents' part of each epoch.
             output_delivery: Delivers their outputs.
             input_log: Keeps outside input; None: it is not kept.
-            turns: The log of turns; None: turns are not logged.
-            covers: Whether the effect ledger at hand knows all steps of the one with this name.
+            turns: The turn log, or None if turns are not logged.
+            covers: Whether the current effect ledger contains all steps of the named one.
             folder_check: Deals with a folder that is not the last process's; None: there is no folder.
             store: The cluster's store.
             keys: The cluster's keys.
@@ -103,14 +104,14 @@ class Restorer(Part):
         self._began_here = False
         """Whether the agents began in this process."""
         self._identity = identity_of(None, core.cluster)
-        """The cluster's identity, as the last order says."""
+        """The cluster's identity, from the latest command."""
         hosts = core.roster.declared
         self._known: dict[str, AgentHost] = {host.id: host for host in hosts}
         """All agents that were ever here. If an agent leaves and comes back, its object is used again."""
         self._taken: dict[str, None] = {}
         """Agents that came from other participants."""
         self.beginning = Beginning.of(hosts, program.cut_clock)
-        """Of the agents that the program declares."""
+        """The initial state of the agents that the program declares."""
         self._beginnings = dict.fromkeys(self._known, self.beginning)
         self._allow_cloudpickle = config.allow_cloudpickle
         self.loader = EpochLoader(
@@ -130,14 +131,13 @@ class Restorer(Part):
         )
         self._loading: asyncio.Task[None] | None = None
         self._fresh = Numbers()
-        """From these numbers, the ids of the first messages of fresh agents are derived."""
+        """The seeds for the ids of fresh agents' first messages."""
         self.input_position: int | None = None
         """Position in this participant's input log, as the epoch that was loaded last says."""
         self.input_tokens: Sequence[TokenPair] = ()
-        """Outside input with tokens that the agents here have received."""
+        """The idempotency keys of the input that the local agents have received."""
         self.input_from: int | None = None
-        """Position in the input log where this membership began, as a replayed log of turns says; None: no log was
-        replayed."""
+        """The input log position at which this membership started, or None if no turn log was replayed."""
 
     @property
     def state_bytes(self) -> int:
@@ -145,7 +145,8 @@ class Restorer(Part):
 
     def entered(self, effect: EnterTopology) -> None:
         del effect
-        damaged, self.loader.damaged = self.loader.damaged, []
+        damaged = self.loader.damaged
+        self.loader.damaged = []
         self._sleepers.show_damaged(damaged)
 
     def halt(self) -> None:
@@ -155,7 +156,7 @@ class Restorer(Part):
             self._loading.cancel()
 
     async def recover(self) -> Recovered | None:
-        """Bring the agents to where the log of turns ends. None: there is no usable log, and the agents are fresh.
+        """Replay the turn log. Returns None, and leaves the agents fresh, if there is no usable log.
 
         Raises:
             StoreError: Store or disk do not work.
@@ -181,23 +182,26 @@ class Restorer(Part):
             self._be_here(
                 recovered.hosts, recovered.shards.notes, recovered.shards.asleep.values(), recovered.shards.filed
             )
-            self.input_position, self.input_tokens = recovered.input_position, recovered.input_tokens
+            self.input_position = recovered.input_position
+            self.input_tokens = recovered.input_tokens
             if self._input_log is not None:
                 self.input_from = recovered.base.input_from
-                # The folder is ours only since this moment. Until then, its former owner may have acknowledged input.
+                # The previous owner was fenced only just now, and may have acknowledged more input until then.
                 await self._input_log.taken_over()
         return recovered
 
     def forget(self) -> None:
         """Return to the agents that the program declares, all of them fresh."""
         self._be_here(self._core.roster.declared, ShardNotes())
-        self.input_position, self.input_tokens, self.input_from = None, (), None
+        self.input_position = None
+        self.input_tokens = ()
+        self.input_from = None
         for host in self._known.values():
             self._make_again(host, self._core.clock.now())
             host.turns = 0
 
     def persist(self, incarnation: int, session: int, *, returns: bool) -> None:
-        """Write the incarnation to the disk, then tell the machine.
+        """Make the incarnation durable, then notify the state machine.
 
         Args:
             incarnation: The incarnation that is entered.
@@ -209,12 +213,12 @@ class Restorer(Part):
             self._persist(Life(incarnation, session), late=late), name=f"enter incarnation {incarnation}"
         )
 
-    def restore(self, order: Restore) -> None:
-        """Load the order's epoch, then tell the machine."""
+    def restore(self, command: Restore) -> None:
+        """Load the command's epoch in the background, then notify the state machine."""
         if self._loading is not None:
             self._loading.cancel()
-        name = f"restore incarnation {order.incarnation}"
-        self._loading = self._core.tasks.spawn(self._restore(order), name=name)
+        name = f"restore incarnation {command.incarnation}"
+        self._loading = self._core.tasks.spawn(self._restore(command), name=name)
 
     def start(self, member: Member, ancestry: Ancestry | None, *, returns: bool) -> None:
         """Begin with fresh agents, as the topology places them here. For a participant that joins.
@@ -237,27 +241,27 @@ class Restorer(Part):
             if returns:
                 self._note_first_ledger(host)
 
-    async def load_suspended(self, order: Resume) -> Loaded:
+    async def load_suspended(self, command: Resume) -> Loaded:
         """Load suspended agents, while the others run. Raises as `EpochLoader.load`."""
-        loaded = await self.loader.load_suspended(order)
+        loaded = await self.loader.load_suspended(command)
         self._admission.leave_to_newer_code(loaded)
-        await self._admission.demand(order.part.epoch, loaded)
+        await self._admission.demand(command.part.epoch, loaded)
         self._output_delivery.check(loaded.hosts)
-        if not order.last_resort:
+        if not command.last_resort:
             self._admission.leave_to_other_hosts(loaded)
         return loaded
 
-    async def _load(self, order: Restore) -> Loaded:
-        """Load the agents that an order places here. Those that are not in its epoch begin as the order says."""
-        mine = next((member for member in order.members if member.id == self._core.id), None)
-        self._identity = identity_of(order.ancestry, self._core.cluster)
+    async def _load(self, command: Restore) -> Loaded:
+        """Load the agents that a command assigns here. Those that are not in its epoch start fresh."""
+        mine = next((member for member in command.members if member.id == self._core.id), None)
+        self._identity = identity_of(command.ancestry, self._core.cluster)
         self._fresh = Numbers.of(mine)
-        return await self.loader.load(order)
+        return await self.loader.load(command)
 
     # --- inside -------------------------------------------------------------------------------------------------------
 
     async def _persist(self, life: Life, *, late: bool) -> None:
-        assert self._input_log is not None, "a number without a disk"
+        assert self._input_log is not None, "an incarnation is persisted only with local storage"
         try:
             if self._folder_check is not None:
                 # This must come before the folder is taken over. After that, the folder says that a process has had it.
@@ -269,46 +273,48 @@ class Restorer(Part):
             self._core.end(error)
         except SnapshotError as error:
             if self._core.machine.joining:
-                # There is no order that could be answered, and no epoch starts until each member has accepted the topology.
+                # There is no command to fail, and no epoch can start until every member accepts the topology.
                 self._core.end(error)
                 return
-            log.warning("incarnation %d is not on the disk: %s", life.incarnation, error)
+            log.warning("could not persist incarnation %d: %s", life.incarnation, error)
             self._core.feed(LocalNotRestored(incarnation=life.incarnation, kind="store", cause=str(error)))
         else:
             fp("restore.entered")
             self._core.feed(IncarnationPersisted(incarnation=life.incarnation))
 
-    async def _restore(self, order: Restore) -> None:
+    async def _restore(self, command: Restore) -> None:
         began = self._core.clock.now()
         try:
-            loaded = await self._load(order)
-            await self._admission.demand(order.epoch, loaded)
+            loaded = await self._load(command)
+            await self._admission.demand(command.epoch, loaded)
             self._output_delivery.check(loaded.hosts)
             if self._input_log is not None:
-                await self._input_log.check(epoch=order.epoch, position=loaded.input_position, ancestry=order.ancestry)
+                await self._input_log.check(
+                    epoch=command.epoch, position=loaded.input_position, ancestry=command.ancestry
+                )
             if self._turns is not None:
                 await self._turns.wait_idle()
-                if order.note and self._input_log is not None:
-                    position = self._input_log.enters_after(order.epoch, loaded.input_position, order.ancestry)
-                    await self._turns.note_order(order, position)
+                if command.note and self._input_log is not None:
+                    position = self._input_log.enters_after(command.epoch, loaded.input_position, command.ancestry)
+                    await self._turns.note_order(command, position)
         except SnapshotError as error:
-            self._failed(order, failure_kind(error), str(error))
+            self._failed(command, failure_kind(error), str(error))
         except Exception as error:  # an agent's own restore() or factory may raise anything
-            log.exception("incarnation %d: the part cannot be taken", order.incarnation)
-            self._failed(order, failure_kind(error), f"{type(error).__name__}: {error}")
+            log.exception("incarnation %d: could not load the local snapshot", command.incarnation)
+            self._failed(command, failure_kind(error), f"{type(error).__name__}: {error}")
         else:
             self._be_here(loaded.hosts, loaded.notes, loaded.asleep.values(), loaded.filed)
             self.input_position = loaded.input_position
             self.input_tokens = loaded.input_tokens
             self.input_from = None
-            self._output_delivery.enter(order.incarnation, order.session)
-            self._output_delivery.restored(loaded.hosts, epoch=order.epoch)
+            self._output_delivery.enter(command.incarnation, command.session)
+            self._output_delivery.restored(loaded.hosts, epoch=command.epoch)
             fp("restore.loaded")
             took_ns = self._core.clock.now() - began
-            log.info("epoch %d loaded for incarnation %d in %.3f s", order.epoch, order.incarnation, took_ns / 1e9)
+            log.info("epoch %d loaded for incarnation %d in %.3f s", command.epoch, command.incarnation, took_ns / 1e9)
             self._core.feed(
                 LocalRestored(
-                    incarnation=order.incarnation,
+                    incarnation=command.incarnation,
                     state=loaded.state,
                     unrouted=loaded.unrouted,
                     inputs=loaded.input_tokens,
@@ -316,9 +322,9 @@ class Restorer(Part):
                 )
             )
 
-    def _failed(self, order: Restore, kind: str, cause: str) -> None:
-        log.error("incarnation %d: epoch %d cannot be restored here: %s", order.incarnation, order.epoch, cause)
-        self._core.feed(LocalNotRestored(incarnation=order.incarnation, kind=kind, cause=cause))
+    def _failed(self, command: Restore, kind: str, cause: str) -> None:
+        log.error("incarnation %d: epoch %d cannot be restored here: %s", command.incarnation, command.epoch, cause)
+        self._core.feed(LocalNotRestored(incarnation=command.incarnation, kind=kind, cause=cause))
 
     def _be_here(
         self,
@@ -352,13 +358,13 @@ class Restorer(Part):
         self._beginnings[host.id].load(host, now=now, allowed=allowed)
 
     def _begin_again(self, host: AgentHost, now: int) -> None:
-        """Let an agent begin that is not in the epoch."""
+        """Start an agent fresh, because it is not in the epoch."""
         self._make_again(host, now)
         host.start_fresh(self._identity, self._fresh.number(host.id))
         self._note_first_ledger(host)
 
     def _note_first_ledger(self, host: AgentHost) -> None:
-        """An agent begins again. Its earlier steps are in doubt unless the effect ledger at hand has them."""
+        """Put a restarted agent's earlier steps in doubt, unless the current effect ledger contains them."""
         begun = unnamed("" if host.id in self._taken else self._core.id, 0)
         if not self._covers(begun):
             host.has_done((begun,))

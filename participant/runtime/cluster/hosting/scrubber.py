@@ -1,7 +1,7 @@
-"""Reads again what a participant's last epoch needs, a little at a time, and has damaged objects written anew.
+"""Gradually verifies the stored objects of a participant's last epoch, and has damaged ones rewritten.
 
-Each epoch names the objects of older ones. So one damaged object would spoil all epochs to come, while the state is still
-whole in memory.
+Epochs are incremental, so one damaged object would corrupt every later epoch, although the state in memory is intact.
+A *pack* is a stored file of state chunks. A *sleeper* is an agent whose state is only in the store.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ log = logging.getLogger("cleancut.participant.capture")
 
 _DAMAGE: Final = (ObjectCorrupt, ObjectMissing)
 STORE_SECONDS_MAX: Final = 60.0
-"""A read that hangs for ever, as on a mount that is gone, must not be the end of all rounds."""
+"""The read timeout. A hung read, as on a lost mount, must not stop scrubbing forever."""
 
 _T = TypeVar("_T")
 
@@ -68,7 +68,7 @@ class Scrubber(Part):
         self._sleepers = sleepers
         self._store = store
         self._due: int | None = core.clock.now() + SCRUB_NS
-        """None: a round is under way."""
+        """When the next round is due, or None during a round."""
         self._last_pack = ""
         """Packs are read in the order of their digests."""
         self._unused: set[str] = set()
@@ -85,7 +85,7 @@ class Scrubber(Part):
         return {"scrub_rounds": self.rounds}
 
     def look(self) -> None:
-        """Call this now and then. A cluster at rest takes no epochs, and its objects can be damaged all the same."""
+        """Call this periodically. An idle cluster commits no epochs, but its objects can still be damaged."""
         if self._scheduler.running:
             rarely = distant(self._store) is not None and not self._alarmed
             self._begin((SCRUB_AT_REST_ON_BUCKET if rarely else SCRUB_AT_REST) * SCRUB_NS)
@@ -97,7 +97,8 @@ class Scrubber(Part):
 
     async def _round(self, capturer: Capturer) -> None:
         # To list the packs costs time for each record. With many agents, rounds are longer and rarer.
-        spent, self._alarmed = capturer.table_bytes, False
+        spent = capturer.table_bytes
+        self._alarmed = False
         try:
             await self._check_layers(capturer)
             spent += await self._check_packs(capturer, max(SCRUB_BYTES, spent))
@@ -129,7 +130,8 @@ class Scrubber(Part):
         capturer.damaged_packs.intersection_update(users)
         self._unused.intersection_update(users)
         packs = sorted(pack for pack, agents in users.items() if agents or pack not in self._unused)
-        first, spent = bisect_right(packs, self._last_pack), 0
+        first = bisect_right(packs, self._last_pack)
+        spent = 0
         # An epoch cannot be restored without its sleeper files. So each round begins with one of their packs.
         files = sorted(users.keys() & capturer.file_packs())
         urgent = [files[self.rounds % len(files)]] if files else []
@@ -155,36 +157,38 @@ class Scrubber(Part):
         if self._is_current(capturer):
             self._alarmed = True
             log.warning(
-                "%s; the next epoch writes its content anew. `cleancut store check` names the epochs that need it",
+                "%s; the next epoch will rewrite its content. `cleancut store check` lists the affected epochs",
                 error,
             )
             self._core.feed(EpochWanted(reason="an object of the last epoch is damaged"))
 
     async def _check_sleepers(self, capturer: Capturer, pack: str, agents: list[str], error: SnapshotError) -> bool:
-        """The store has the only copy of their state, so only an operator can help. Returns whether any needs the pack."""
+        """Report sleeping agents whose only copy is damaged. Returns whether any sleeping agent needs the pack."""
         refs = await self._epoch_writer.in_slices(self._refs_of_sleepers(pack, agents))
-        hit = await _read(self._unreadable, pack, refs) if refs else []
-        if hit and self._is_current(capturer):
+        affected = await _read(self._unreadable, pack, refs) if refs else []
+        if affected and self._is_current(capturer):
             log.error(
-                "%s; sleeping agents whose state it holds: %d, such as %s. Put it back: `cleancut store copy BACKUP STORE --repair`",
+                "%s; sleeping agents whose state it holds: %d, such as %s. "
+                "Restore it with `cleancut store copy BACKUP STORE --repair`",
                 error,
-                len(hit),
-                hit[0],
+                len(affected),
+                affected[0],
             )
-            self._sleepers.show_damaged(hit)
+            self._sleepers.show_damaged(affected)
         return bool(refs)
 
     def _refs_of_sleepers(self, pack: str, agents: list[str]) -> Generator[None, None, dict[str, list[ChunkRef]]]:
-        sleepers, found = self._sleepers, {}
+        sleepers = self._sleepers
+        refs_by_agent = {}
         filed = sleepers.asleep.filed
         for record in chain(
             (sleepers.record(agent) for agent in agents if agent in sleepers.asleep),
             *(filed.records_in(view) for view in filed.views if pack in view.file.packs()),
         ):
             if record is not None and (refs := [ref for ref in agent_refs(record) if ref.pack == pack]):
-                found[record.id] = refs
+                refs_by_agent[record.id] = refs
             yield
-        return found
+        return refs_by_agent
 
     def _is_current(self, capturer: Capturer) -> bool:
         """False after a rollback, and while one is under way."""
@@ -205,7 +209,8 @@ class Scrubber(Part):
         return len(data)
 
     def _unreadable(self, pack: str, refs: dict[str, list[ChunkRef]]) -> list[str]:
-        reader, hit = ChunkReader(self._store), []
+        reader = ChunkReader(self._store)
+        affected = []
         try:
             reader.pack(pack)
         except _DAMAGE:
@@ -215,5 +220,5 @@ class Scrubber(Part):
                 for ref in chunks:
                     reader.read(ref)
             except _DAMAGE:
-                hit.append(agent)
-        return hit
+                affected.append(agent)
+        return affected

@@ -1,4 +1,7 @@
-"""Loads saved states into agents that are thrown away. A host does it with samples, and ``cleancut check`` with all agents."""
+"""Tests code compatibility by loading saved state into throwaway agents.
+
+A host tries samples of each *form* (kind, state version and set of fields). ``cleancut check`` tries all agents.
+"""
 
 from __future__ import annotations
 
@@ -41,10 +44,12 @@ SAMPLES_MAX: Final = 256
 
 def try_state(program: Program, record: AgentSnapshot, saved: SavedAgent, allowed: PickleAllowed | None) -> Tried:
     """Load the state of an agent that the program declares, or whose kind it hosts."""
-    version, fields = record.state_version, saved.fields
+    version = record.state_version
+    fields = saved.fields
     if saved.mailbox and (first := decode_envelope(saved.mailbox[0])).type == MIGRATION_TYPE:
         old = decode_old_state(first.body)
-        version, fields = old.version, old.fields
+        version = old.version
+        fields = old.fields
     kind, _, name = record.id.partition("/")
     try:
         if (declared := program.declared_classes.get(record.id)) is None:
@@ -58,7 +63,7 @@ def try_state(program: Program, record: AgentSnapshot, saved: SavedAgent, allowe
         why = str(error).removeprefix(f"agent {record.id}: ")
         return Tried(record.id, version, "raises" if isinstance(error, MigrationFailed) else "refused", why)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - an agent's own __init__ may raise anything
-        return Tried(record.id, version, "refused", f"it cannot be made: {describe(error)}")
+        return Tried(record.id, version, "refused", f"it cannot be constructed: {describe(error)}")
     return Tried(record.id, version, "loads")
 
 
@@ -85,7 +90,7 @@ async def try_samples(
         return try_state(program, record, saved, allowed)
 
     tried = [await attempt(records[0]) for records in forms]
-    if any(each.failed for each in tried):
+    if any(result.failed for result in tried):
         tried += [await attempt(record) for records in forms for record in records[1:]]
     return tried
 
@@ -93,18 +98,21 @@ async def try_samples(
 def _samples(
     program: Program, store: ObjectStore, epoch: int, keys: ClusterKeys, participant: str
 ) -> list[list[AgentSnapshot]]:
-    """Records by their form. Blocks."""
-    stored, hosted = StoredEpoch(store, read_outline(store, epoch), sleepers=False), frozenset(program.hosted)
+    """Return sample records, grouped by form. Blocks."""
+    stored = StoredEpoch(store, read_outline(store, epoch), sleepers=False)
+    hosted = frozenset(program.hosted)
     forms: defaultdict[object, dict[str, AgentSnapshot]] = defaultdict(dict)
     for name, row in stored.rows.items():
         shards = row.shards if row.shards and not hosted.isdisjoint(row.shards.kinds) else ()
         if not (shards or name == participant or any(agent in program.declared_classes for agent in row.agents)):
             continue
         views = stored.views(name) if shards else ()
-        newer = {each.id for each in stored.without_sleepers(name).agents}
+        newer = {snapshot.id for snapshot in stored.without_sleepers(name).agents}
         named = (find(views, agent) for view in views for agent in view.file.summary().samples if agent not in newer)
         filed = chain(named, islice(stored.filed(name, ""), SAMPLES_MAX)) if views else ()
-        for record in chain(stored.unfiled(name), (each.record() for each in filed if each and each.due is not False)):
+        for record in chain(
+            stored.unfiled(name), (entry.record() for entry in filed if entry and entry.due is not False)
+        ):
             on_demand = record.id in shards and record.id.partition("/")[0] in hosted
             ours = (on_demand or record.id in program.declared_classes) and record.state_version != NO_STATE
             form = form_of(record), bool(record.mailbox_count)  # a migration may wait in the mailbox

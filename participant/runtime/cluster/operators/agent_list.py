@@ -1,4 +1,4 @@
-"""Lists the agents of a participant, what they wait for, and their timers, in the form of the API. None wakes for that."""
+"""Lists a participant's agents, what they wait for, and their timers, as API rows. No sleeping agent is woken."""
 
 from __future__ import annotations
 
@@ -27,70 +27,74 @@ if TYPE_CHECKING:
     from protocol.epochs.sleeping_turns import SleepingTurn
 
 WAITS_LISTED_MAX: Final = 8
-"""Of each kind, for one agent: a turn may call a thousand others."""
+"""The most questions or calls listed per agent, since one turn may make thousands."""
 _SEARCHED_AT_ONCE: Final = 4_000
-"""Ids in sleeper files, between which turns go on."""
+"""How many sleeping agents' ids are searched before yielding to the event loop."""
 
 
-async def list_agents(core: Core, scheduler: TurnScheduler, sleepers: Sleepers, what: ListAgents) -> dict[str, Any]:
+async def list_agents(core: Core, scheduler: TurnScheduler, sleepers: Sleepers, query: ListAgents) -> dict[str, Any]:
     """One page, in the order of the ids.
 
     Raises:
         Refused: The agents do not run, so it is not known which there are.
     """
     if not scheduler.running:
-        raise Refused("not-running", f"the agents of {core.id} do not run at the moment")
-    if what.timers:
-        return await list_timers(core, sleepers, what, scheduler.calls.time_of_day() - core.clock.now())
-    if what.only and not what.declared:
-        return {"agents": _one(core.roster.get(what.only), sleepers, scheduler.calls, what), "more": False}
-    if what.busy:
+        raise Refused("not-running", f"the agents of {core.id} are not running")
+    if query.timers:
+        return await list_timers(core, sleepers, query, scheduler.calls.time_of_day() - core.clock.now())
+    if query.only and not query.declared:
+        return {"agents": _one(core.roster.get(query.only), sleepers, scheduler.calls, query), "more": False}
+    if query.busy:
         hosts = (host for host in core.roster.hosts if _current(host) is not None)
-        what = replace(what, asleep=False)
-    elif what.declared:
+        query = replace(query, asleep=False)
+    elif query.declared:
         # The host of an agent that a restore has placed elsewhere still has the questions that it had here.
         here = (host for host in core.roster.declared if core.roster.get(host.id) is host)
         hosts = (host for host in here if host.turn is not None or host.questions)
-        what = replace(what, asleep=False)
+        query = replace(query, asleep=False)
     else:
         hosts = (host for host in core.roster.hosts if host.on_demand and not host.forgotten)
-    start = max(what.after, f"{what.kind}/" if what.kind else "")
+    start = max(query.after, f"{query.kind}/" if query.kind else "")
     asleep: Iterable[str] = ()
-    if what.asleep is not False and what.search:
-        asleep = chain(await _search_files(sleepers, what, start), sleepers.asleep.recent)
-    elif what.asleep is not False:
-        asleep = islice(sleepers.asleep.after(start), what.limit + 1)
+    if query.asleep is not False and query.search:
+        asleep = chain(await _search_files(sleepers, query, start), sleepers.asleep.recent)
+    elif query.asleep is not False:
+        asleep = islice(sleepers.asleep.after(start), query.limit + 1)
     wanted = {
-        *(host.id for host in hosts if what.wants(host.id, asleep=host.stored is not None)),
-        *(agent for agent in asleep if what.wants(agent, asleep=True)),
+        *(host.id for host in hosts if query.wants(host.id, asleep=host.stored is not None)),
+        *(agent for agent in asleep if query.wants(agent, asleep=True)),
     }
     page = page_of(
-        (_row(agent, core.roster.get(agent), sleepers, scheduler.calls) for agent in nsmallest(what.limit + 1, wanted)),
-        what.limit,
+        (
+            _row(agent, core.roster.get(agent), sleepers, scheduler.calls)
+            for agent in nsmallest(query.limit + 1, wanted)
+        ),
+        query.limit,
     )
     return {"agents": page.rows, "more": page.more}
 
 
-def _one(host: AgentHost | None, sleepers: Sleepers, calls: CallRunner, what: ListAgents) -> list[dict[str, Any]]:
-    """The row of the agent that is named, if it is wanted."""
-    if what.only not in sleepers.asleep if host is None else host.forgotten:
+def _one(host: AgentHost | None, sleepers: Sleepers, calls: CallRunner, query: ListAgents) -> list[dict[str, Any]]:
+    """Return the row of the requested agent, if it passes the filters."""
+    missing = query.only not in sleepers.asleep if host is None else host.forgotten
+    if missing:
         return []
-    row = _row(what.only, host, sleepers, calls)
-    listed = "turn" in row if what.busy else host is None or host.on_demand
-    return [row] if listed and what.wants(what.only, asleep=row["asleep"]) else []
+    row = _row(query.only, host, sleepers, calls)
+    listed = "turn" in row if query.busy else host is None or host.on_demand
+    return [row] if listed and query.wants(query.only, asleep=row["asleep"]) else []
 
 
-async def _search_files(sleepers: Sleepers, what: ListAgents, start: str) -> list[str]:
-    found: list[str] = []
-    while len(found) <= what.limit and (ids := list(islice(sleepers.asleep.filed.after(start), _SEARCHED_AT_ONCE))):
-        found += (agent for agent in ids if what.wants(agent, asleep=True))
+async def _search_files(sleepers: Sleepers, query: ListAgents, start: str) -> list[str]:
+    matches: list[str] = []
+    while len(matches) <= query.limit and (ids := list(islice(sleepers.asleep.filed.after(start), _SEARCHED_AT_ONCE))):
+        matches += (agent for agent in ids if query.wants(agent, asleep=True))
         start = ids[-1]
         await asyncio.sleep(0)
-    return [agent for agent in found[: what.limit + 1] if agent in sleepers.asleep]
+    return [agent for agent in matches[: query.limit + 1] if agent in sleepers.asleep]
 
 
 def quiet_row(agent: str, state_version: int) -> dict[str, Any]:
-    """A sleeping agent."""
+    """Return the default row, which describes an idle, sleeping agent."""
     return {
         "agent": agent,
         "state_version": state_version,
@@ -106,7 +110,8 @@ def _row(agent: str, host: AgentHost | None, sleepers: Sleepers, calls: CallRunn
     if host is None:
         record = sleepers.record(agent)
         return quiet_row(agent, record.state_version) | put_away_row(record.waits)
-    turn, message = host.parked, _current(host)
+    turn = host.parked
+    message = _current(host)
     return quiet_row(agent, (host.stored or host.agent).state_version) | {
         "asleep": host.stored is not None,
         "waiting": None if turn is None else {"step": turn.step, "token": turn.token, "cause": turn.cause},
@@ -119,10 +124,11 @@ def _row(agent: str, host: AgentHost | None, sleepers: Sleepers, calls: CallRunn
 
 
 def put_away_row(turn: SleepingTurn | None) -> dict[str, Any]:
-    """What a row says of a turn that is put away."""
+    """Return the row fields for a turn that was suspended when its agent went to sleep."""
     if turn is None:
         return {}
-    questions, calls = [each.token for each in turn.questions], [each[2:] for each in turn.calls]
+    questions = [question.token for question in turn.questions]
+    calls = [call[2:] for call in turn.calls]
     return {"turn": _turn(turn.messages[0]), "waits_for": _waits(questions, calls, 0, sleeps=turn.sleeps)}
 
 
@@ -161,29 +167,34 @@ def _waits(questions: list[str], calls: list[tuple[str, str]], running: int, *, 
     return rows + [{"what": what, "count": count, "which": []} for what, count in counts.items() if count > 0]
 
 
-async def list_timers(core: Core, sleepers: Sleepers, what: ListAgents, offset: int) -> dict[str, Any]:
-    """The next ones. `offset` turns the driver's time into the time of day."""
-    count, asleep = what.limit + 1, sleepers.asleep
-    hosts = [host for host in core.roster.hosts if what.wants(host.id, asleep=False)]
-    found: list[tuple[int, str, Envelope]] = []
-    found += [(due + offset, host.id, message) for host in hosts for due, _, message, _ in host.timers[:count]]
-    found += [(at, host.id, message) for host in hosts for at, message in overdue(each for each, _ in host.unhandled())]
+async def list_timers(core: Core, sleepers: Sleepers, query: ListAgents, offset: int) -> dict[str, Any]:
+    """List the timers that fire next. `offset` converts the driver's clock to wall-clock time."""
+    count = query.limit + 1
+    asleep = sleepers.asleep
+    hosts = [host for host in core.roster.hosts if query.wants(host.id, asleep=False)]
+    timers: list[tuple[int, str, Envelope]] = []
+    timers += [(due + offset, host.id, message) for host in hosts for due, _, message, _ in host.timers[:count]]
+    timers += [
+        (at, host.id, message) for host in hosts for at, message in overdue(queued for queued, _ in host.unhandled())
+    ]
     recent = (
         (due, agent)
         for agent, due in asleep.recent.items()
-        if due is not None and agent not in asleep.turns and what.wants(agent, asleep=True)
+        if due is not None and agent not in asleep.turns and query.wants(agent, asleep=True)
     )
     records = [sleepers.record(agent) for _, agent in nsmallest(count, recent)]
-    records += [sleepers.record(agent) for agent in asleep.turns if what.wants(agent, asleep=True)]
+    records += [sleepers.record(agent) for agent in asleep.turns if query.wants(agent, asleep=True)]
     records += [host.stored for host in hosts if host.stored is not None and host.stored.timers_count]
-    views, lifted, chunks = asleep.filed.views, set(asleep.filed.lifted), sleepers.chunks()
+    views = asleep.filed.views
+    lifted = set(asleep.filed.lifted)
+    chunks = sleepers.chunks()
 
     def read() -> dict[str, Any]:
-        filed = first_filed(views, lambda agent: agent not in lifted and what.wants(agent, asleep=True), count)
-        for each in (*records, *filed):
-            start = (each.timers_at or 0) + offset
-            found.extend((start + left, each.id, message) for left, message in timers_in(chunks, each))
-        page = timers_page(found, what.limit)
+        filed = first_filed(views, lambda agent: agent not in lifted and query.wants(agent, asleep=True), count)
+        for record in (*records, *filed):
+            start = (record.timers_at or 0) + offset
+            timers.extend((start + left, record.id, message) for left, message in timers_in(chunks, record))
+        page = timers_page(timers, query.limit)
         return {"timers": page.rows, "more": page.more}
 
     return await in_thread(read)

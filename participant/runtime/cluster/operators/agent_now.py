@@ -1,4 +1,4 @@
-"""One running agent as a JSON document: its last commit, what waits for it, and what it is doing."""
+"""Renders a live agent as JSON for the API: its committed state, mailbox, timers and status."""
 
 from __future__ import annotations
 
@@ -26,26 +26,31 @@ if TYPE_CHECKING:
 _PLAIN_KEYS: Final = frozenset({str, int})
 
 
-async def agent_now(host: AgentHost | None, what: ReadAgent, now: int) -> dict[str, Any]:
+async def agent_now(host: AgentHost | None, query: ReadAgent, now: int) -> dict[str, Any]:
     """An agent as it is now, with its values as in an epoch.
 
     Raises:
         Refused: It is not in memory, or has no such field.
     """
     if host is None or host.stored is not None or host.forgotten:
-        raise Refused("not-in-memory", f"{what.agent} sleeps, or has not begun")
+        raise Refused("not-in-memory", f"{query.agent} is asleep or has not been created")
     if host.lacks_code:
-        raise Refused("not-in-memory", f"{what.agent} waits for code that can read its state")
-    cells = {name: cell for name, cell in host.state.cells.items() if what.field in {None, name} and name != UNDO_FIELD}
-    if what.field is not None and not cells:
-        raise Refused("bad-value", f"{host.id} has no saved field {what.field[:80]!a}")
-    pager = Pager(Page(field=what.field, key=what.key, offset=what.offset, limit=what.limit))
-    end, unhandled = what.offset + what.limit + 1, host.unhandled()
-    mailbox = [] if what.field else pager.part([message for message, _ in islice(unhandled, end)])
-    timers = [] if what.field else pager.part(nsmallest(end, host.timers))
-    running, dead, cause = host.turn is not None, host.dead, host.stop_cause
+        raise Refused("not-in-memory", f"{query.agent} waits for code that can read its state")
+    cells = {
+        name: cell for name, cell in host.state.cells.items() if query.field in {None, name} and name != UNDO_FIELD
+    }
+    if query.field is not None and not cells:
+        raise Refused("bad-value", f"{host.id} has no saved field {query.field[:80]!a}")
+    pager = Pager(Page(field=query.field, key=query.key, offset=query.offset, limit=query.limit))
+    end = query.offset + query.limit + 1
+    unhandled = host.unhandled()
+    mailbox = [] if query.field else pager.part([message for message, _ in islice(unhandled, end)])
+    timers = [] if query.field else pager.part(nsmallest(end, host.timers))
+    running = host.turn is not None
+    dead = host.dead
+    cause = host.stop_cause
     counts = len(unhandled), len(host.timers)
-    # Committed forms never change, so a thread may decode them while turns go on.
+    # Committed values are immutable, so a thread can decode them while turns continue.
     forms = {name: _committed(cell, in_turn=running) for name, cell in cells.items()}
 
     def document() -> dict[str, Any]:
@@ -61,8 +66,8 @@ async def agent_now(host: AgentHost | None, what: ReadAgent, now: int) -> dict[s
             "mailbox": list(map(shown_message, mailbox)),  # next to handle first; that of a running turn is among them
             # the next one first
             "timers": [
-                {"in_ms": max(0, each[0] - now) // 1_000_000, **shown_timer(each[2]), **shown_message(each[2])}
-                for each in timers
+                {"in_ms": max(0, timer[0] - now) // 1_000_000, **shown_timer(timer[2]), **shown_message(timer[2])}
+                for timer in timers
             ],
             "mailbox_count": counts[0],  # on all pages
             "timers_count": counts[1],  # on all pages
@@ -100,19 +105,20 @@ def _page_of(cell: Any, form: Any, pager: Pager) -> object:  # noqa: ANN401 - an
     if not isinstance(cell, KeyedState):
         return pager.of_field(cell.name, plain(form))
     if not _PLAIN_KEYS.issuperset(map(type, form)):
-        form = {hashable(decode_value(cell.key_schema.write(key), cell.name)): each for key, each in form.items()}
+        form = {hashable(decode_value(cell.key_schema.write(key), cell.name)): value for key, value in form.items()}
     return {key: plain(stored) for key, stored in pager.of_field(cell.name, form).items()}
 
 
 def _fitted(document: dict[str, Any]) -> dict[str, Any]:
-    """Leave the largest values out until the document fits into an answer."""
-    places = [(document["fields"], name) for name in document["fields"]]
-    places += [(each, "body") for each in (*document["mailbox"], *document["timers"])]
+    """Omit the largest values until the document is within the response size limit."""
+    slots = [(document["fields"], name) for name in document["fields"]]
+    slots += [(message, "body") for message in (*document["mailbox"], *document["timers"])]
     size = len(json.dumps(document))
     for length, holder, name in sorted(
-        ((len(json.dumps(holder[name])), holder, name) for holder, name in places), key=lambda each: -each[0]
+        ((len(json.dumps(holder[name])), holder, name) for holder, name in slots), key=lambda slot: -slot[0]
     ):
         if size <= CONSULT_BYTES_MAX // 2:
             break
-        holder[name], size = {"left_out_bytes": length}, size - length
+        holder[name] = {"left_out_bytes": length}
+        size = size - length
     return document

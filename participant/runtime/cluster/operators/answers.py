@@ -1,7 +1,7 @@
-"""Answers operators' requests that come over the coordinators: to list, settle and answer steps and questions.
+"""Serves operator requests that the coordinators forward: listing and settling steps, and answering questions.
 
-Each answer has a limited size and comes within a limited time. The first decision on a step or question counts. To send
-the same one again is no error. A different one changes nothing, and is refused.
+To *settle* a step is to decide its outcome when that is in doubt. A `token` here is the id of a step or question.
+Responses are limited in size and time. The first decision wins: repeating it succeeds, and a different one is refused.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ if TYPE_CHECKING:
     from protocol.ids import AgentId
 
 ANSWER_SECONDS_MAX: Final = 8.0
-"""Time limit if the effect ledger or the disk is slow. It is shorter than the time for which the coordinators wait."""
+"""The time limit for a request. It is shorter than the coordinators' timeout."""
 
 
 class OperatorAnswers:
@@ -87,10 +87,10 @@ class OperatorAnswers:
         folder: Its own folder for local files; None: it has none.
         resume: Lets an agent's parked turn begin again.
         running: Tells whether the agents are loaded and running.
-        sleeping: Has the turns that were put away.
-        failures: Has the dead letters and stopped agents.
-        list_agents: Makes a page of the agents on demand.
-        clock: Tells how much of a question's time is left.
+        sleeping: The suspended turns of sleeping agents.
+        failures: The dead letters and stopped agents.
+        list_agents: Returns a page of agents.
+        clock: Used to compute the remaining time of questions.
     """
 
     def __init__(
@@ -118,7 +118,7 @@ class OperatorAnswers:
         self._list_agents = list_agents
         self._clock = clock
         self.records: Callable[[ReadRecords], Awaitable[dict[str, Any]]] | None = None
-        """Gives the records of the history that the store lacks."""
+        """Returns the history records that are not in the store yet."""
         self.save_outside_edits: Callable[[], Awaitable[list[str]]] | None = None
         """Set if agents have workspaces."""
         self._reading = asyncio.Lock()
@@ -154,85 +154,85 @@ class OperatorAnswers:
         body = json.dumps(document, separators=(",", ":")).encode()
         if len(body) > CONSULT_BYTES_MAX:
             return self._refusal(
-                asked, "too-large", f"the answer has {len(body)} bytes; at most {CONSULT_BYTES_MAX} are sent"
+                asked, "too-large", f"the response has {len(body)} bytes; the limit is {CONSULT_BYTES_MAX}"
             )
         return Consulted(session=asked.session, request=asked.request, body=body)
 
-    def _refusal(self, asked: Consult, code: str, sentence: str) -> Consulted:
-        return Consulted(session=asked.session, request=asked.request, code=code, sentence=sentence[:2_000])
+    def _refusal(self, request: Consult, code: str, sentence: str) -> Consulted:
+        return Consulted(session=request.session, request=request.request, code=code, sentence=sentence[:2_000])
 
-    async def _answer(self, what: ConsultRequest) -> dict[str, Any]:
-        match what:
+    async def _answer(self, request: ConsultRequest) -> dict[str, Any]:
+        match request:
             case ListEffects():
-                return await self._effects(what)
+                return await self._effects(request)
             case SettleEffect():
-                return await self._settle(what)
+                return await self._settle(request)
             case ListQuestions():
-                return await self._questions(what)
+                return await self._questions(request)
             case AnswerQuestion():
-                return await self._take_answer(what)
+                return await self._take_answer(request)
             case ReadHistory():
-                return await self._history(what)
+                return await self._history(request)
             case ReadRecords():
-                return {} if self.records is None else await self.records(what)
+                return {} if self.records is None else await self.records(request)
             case SaveOutsideEdits():
                 return {"failures": await self.save_outside_edits() if self.save_outside_edits else []}
             case ListAgents():
-                return await self._list_agents(what)
+                return await self._list_agents(request)
             case ReadAgent():
-                host = next((each for each in self._hosts if each.id == what.agent), None)
-                return {**await agent_now(host, what, self._clock.now()), "participant": self._participant}
+                host = next((candidate for candidate in self._hosts if candidate.id == request.agent), None)
+                return {**await agent_now(host, request, self._clock.now()), "participant": self._participant}
             case ListLetters() | DecideLetters() | ResumeAgent() | ForgetAgent():
-                return await answer_failures(self._failures, what)
+                return await answer_failures(self._failures, request)
             case _:
-                assert_never(what)
+                assert_never(request)
 
     # --- looking ------------------------------------------------------------------------------------------------------
 
-    async def _effects(self, what: ListEffects) -> dict[str, Any]:
+    async def _effects(self, query: ListEffects) -> dict[str, Any]:
         steps = self._steps
         if steps is None:
             return {"effects": [], "more": False}
         parked = self._parked()
-        before = cursor_of(what.before)
-        states = (State.CLAIMED,) if what.in_doubt else tuple(State)
-        if what.token:
-            entries, others = await self._one(steps, what.token), []
+        before = cursor_of(query.before)
+        states = (State.CLAIMED,) if query.in_doubt else tuple(State)
+        if query.token:
+            entries = await self._one(steps, query.token)
+            others = []
         else:
-            # Diverged steps have an end, so they are not among the entries yet. The same is true for questions that
-            # have diverged.
+            # Diverged steps and questions already have an outcome, so the queries below may not return them.
             others = [entry for token in parked for entry in await self._one(steps, token)]
             others = [entry for entry in others if entry.kind is not Kind.STEP or entry.state not in states]
             others.sort(key=cursor, reverse=True)
-            if what.in_doubt:
+            if query.in_doubt:
                 entries = await steps.entries(states)
             else:
-                entries = (await steps.search(lambda view: view.newest_steps(before, what.agent, what.limit)))[::-1]
+                entries = (await steps.search(lambda view: view.newest_steps(before, query.agent, query.limit)))[::-1]
 
         resumable = resumable_tools(self._steps_begun(entries))
 
         def rows() -> Iterator[dict[str, Any]]:
-            # Entries come in order, oldest first. So the newest page is made from the end, even of a million.
+            # Entries are sorted oldest first, so merging from the end builds the newest page without a full scan.
             for entry in heapq.merge(reversed(entries), others, key=cursor, reverse=True):
-                if what.agent and entry.agent != what.agent:
+                if query.agent and entry.agent != query.agent:
                     continue
-                if entry.kind is not Kind.STEP and not what.token and entry.token not in parked:
+                if entry.kind is not Kind.STEP and not query.token and entry.token not in parked:
                     continue
-                stands = standing(entry, self._participant, steps.running, parked)
-                stands = "" if entry.token not in parked and steps.needs_no_end(entry) else stands
-                if stands in {IN_DOUBT, CLAIMED} and entry.token not in parked and retries_by_itself(entry, resumable):
-                    stands = RETRYING
-                if what.in_doubt and stands not in {IN_DOUBT, DIVERGED, CLAIMED}:
+                status = standing(entry, self._participant, steps.running, parked)
+                status = "" if entry.token not in parked and steps.needs_no_end(entry) else status
+                if status in {IN_DOUBT, CLAIMED} and entry.token not in parked and retries_by_itself(entry, resumable):
+                    status = RETRYING
+                if query.in_doubt and status not in {IN_DOUBT, DIVERGED, CLAIMED}:
                     continue
                 if before is None or cursor(entry) < before:
                     turn = parked.get(entry.token)
-                    yield shown_effect(entry, stands, turn, None if turn is None else json_schema(turn.result))
+                    yield shown_effect(entry, status, turn, None if turn is None else json_schema(turn.result))
 
-        page = page_of(rows(), what.limit)
+        page = page_of(rows(), query.limit)
         return {"effects": page.rows, "more": page.more}
 
     def _steps_begun(self, entries: list[Entry]) -> Iterator[str]:
-        """The names of these steps, and of the other steps in the turns of those that have no end."""
+        """Yield the names of these steps, and of the other steps in the turns of unfinished ones."""
         yield from (entry.name for entry in entries)
         hosts: dict[str, AgentHost] = {host.id: host for host in self._hosts}
         for agent, turn in {(entry.agent, entry.message_id) for entry in entries if not entry.ended}:
@@ -243,14 +243,14 @@ class OperatorAnswers:
             if host.undone is not None:
                 yield from (entry.name for entry in host.undone.of_turn(turn))
 
-    async def _questions(self, what: ListQuestions) -> dict[str, Any]:
+    async def _questions(self, query: ListQuestions) -> dict[str, Any]:
         steps = self._steps
         if steps is None:
             return {"questions": [], "more": False}
         starting = not self._running()
         asked = {token: question for host in self._hosts for token, question in host.questions.items()}
-        if what.token:
-            entries = [entry for entry in await self._one(steps, what.token) if entry.kind is Kind.QUESTION]
+        if query.token:
+            entries = [entry for entry in await self._one(steps, query.token) if entry.kind is Kind.QUESTION]
         else:
             entries = [
                 entry
@@ -258,15 +258,17 @@ class OperatorAnswers:
                 # If its turn has ended in another way, nobody waits for the answer any more.
                 if entry.kind is Kind.QUESTION and (entry.closed_after < 0 or entry.token in asked)
             ]
-        before = cursor_of(what.before)
+        before = cursor_of(query.before)
         entries = [
             entry
             for entry in entries
-            if (not what.agent or entry.agent == what.agent) and (before is None or cursor(entry) < before)
+            if (not query.agent or entry.agent == query.agent) and (before is None or cursor(entry) < before)
         ]
         entries.sort(key=cursor, reverse=True)
         now = self._clock.now()
-        inputs = {token: input_token_of(host, each) for host in self._hosts for token, each in host.questions.items()}
+        inputs = {
+            token: input_token_of(host, pending) for host in self._hosts for token, pending in host.questions.items()
+        }
 
         resuming = pending_inputs(self._hosts, [entry for entry in entries if entry.token not in asked])
 
@@ -281,26 +283,26 @@ class OperatorAnswers:
             wanted = None if question is None or question.answer is None else json_schema(question.answer)
             return shown_question(entry, waits=question is not None, expires_in=left, input_token=token, schema=wanted)
 
-        # Until a turn that was put away asks again, its record knows more than the ledger, which may have no entry.
-        mine = (host for host in self._hosts if what.agent in {"", host.id} and host.stored is None)
-        back = [(host.id, host.slept_in) for host in mine if host.slept_in is not None]
+        # Until a suspended turn asks again, its record is authoritative: the ledger may have no entry.
+        mine = (host for host in self._hosts if query.agent in {"", host.id} and host.stored is None)
+        woken = [(host.id, host.slept_in) for host in mine if host.slept_in is not None]
         unasked = (
-            each
-            for each in find_turns(back, (), bool, name=what.token, before=before)
-            if each.token in asked and (asked[each.token].answer is None or self._sleeping.of(each.agent))
+            match
+            for match in find_turns(woken, (), bool, name=query.token, before=before)
+            if match.token in asked and (asked[match.token].answer is None or self._sleeping.of(match.agent))
         )
-        found = self._sleeping.find(agent=what.agent, name=what.token, before=before)
-        asleep = [*islice(unasked, what.limit + 1)]
-        asleep += await in_thread(lambda: [*islice(found, what.limit + 1)]) if self._sleeping.count() else ()
-        rows = {entry.token: (cursor(entry), row(entry)) for entry in entries[: what.limit + 1]}
+        found = self._sleeping.find(agent=query.agent, name=query.token, before=before)
+        asleep = [*islice(unasked, query.limit + 1)]
+        asleep += await in_thread(lambda: [*islice(found, query.limit + 1)]) if self._sleeping.count() else ()
+        rows = {entry.token: (cursor(entry), row(entry)) for entry in entries[: query.limit + 1]}
         ended = {entry.token for entry in entries if entry.ended}
         for at, token, agent, turn in asleep:
-            if (question := turn.question(token)) is not None and what.token in {"", token} and token not in ended:
+            if (question := turn.question(token)) is not None and query.token in {"", token} and token not in ended:
                 rows[token] = Cursor(at, token), shown_asleep(agent, turn, question, self._participant, now)
-        page = page_of((each for _, each in sorted(rows.values(), key=lambda each: each[0], reverse=True)), what.limit)
+        page = page_of((item for _, item in sorted(rows.values(), key=lambda item: item[0], reverse=True)), query.limit)
         return {"questions": page.rows, "more": page.more, "starting": starting}
 
-    async def _history(self, what: ReadHistory) -> dict[str, Any]:
+    async def _history(self, query: ReadHistory) -> dict[str, Any]:
         try:
             from participant.runtime.offline import folder_reader
         except OSError as error:  # Such as too many open files. A request must not end the participant.
@@ -309,14 +311,14 @@ class OperatorAnswers:
         if folder is None or not await asyncio.to_thread(folder_reader.has_turn_log, folder):
             raise Refused(
                 "no-turn-log",
-                f"{self._participant} keeps no log of turns on its disk: they are logged with durability turn, "
+                f"{self._participant} keeps no turn log on its disk: turns are logged with durability turn, "
                 "and cannot be shown from PostgreSQL; `cleancut policy set --keep-history 30d` keeps a history",
             )
         async with self._reading:
             page = await asyncio.to_thread(
-                folder_reader.history_page, folder, what.agent, before=what.before, limit=what.limit
+                folder_reader.history_page, folder, query.agent, before=query.before, limit=query.limit
             )
-        return {"agent": what.agent, "participant": self._participant, "turns": page.rows, "more": page.more}
+        return {"agent": query.agent, "participant": self._participant, "turns": page.rows, "more": page.more}
 
     async def _one(self, steps: StepRunner, token: str) -> list[Entry]:
         entry = await steps.entry(token)
@@ -327,28 +329,28 @@ class OperatorAnswers:
 
     # --- deciding -----------------------------------------------------------------------------------------------------
 
-    async def _settle(self, what: SettleEffect) -> dict[str, Any]:
+    async def _settle(self, command: SettleEffect) -> dict[str, Any]:
         steps = self._ledger()
-        token = what.token
+        token = command.token
         parked = self._parked().get(token)
         result = None if parked is None else parked.result
         settlement: Settlement
-        if what.how == HAPPENED:
-            settlement = Happened(_value(result, what.result, "result"))
-        elif what.how == DID_NOT_HAPPEN:
+        if command.how == HAPPENED:
+            settlement = Happened(_value(result, command.result, "result"))
+        elif command.how == DID_NOT_HAPPEN:
             settlement = DidNotHappen()
-        elif what.how == TAKE_RECORDED:
+        elif command.how == TAKE_RECORDED:
             settlement = TakeRecorded()
         else:
-            raise Refused("bad-value", f"{what.how[:60]!a} is no way to settle a step")
+            raise Refused("bad-value", f"{command.how[:60]!a} is not a valid way to settle a step")
         before = await steps.entry(token)
         if before is None:
             raise Refused("no-effect", f"{self._participant} knows no effect {token[:64]!a}")
-        entry = await settle(steps, tuple(self._hosts), token, settlement, what.by)
+        entry = await settle(steps, tuple(self._hosts), token, settlement, command.by)
         if parked is not None and (
-            what.how == TAKE_RECORDED or parked.cause == "in-doubt" or entry.accepted == LEFT_OVER
+            command.how == TAKE_RECORDED or parked.cause == "in-doubt" or entry.accepted == LEFT_OVER
         ):
-            # This is also right if the decision came too late: there is one, so the turn can go on.
+            # Resume even if an earlier decision won: either way, the step now has an outcome.
             for host in tuple(self._hosts):
                 if host.parked is parked:
                     self._resume(host.id)
@@ -356,23 +358,23 @@ class OperatorAnswers:
         _check_same(entry, settlement, result)
         return {
             "participant": self._participant,
-            "duplicate": what.how != TAKE_RECORDED
+            "duplicate": command.how != TAKE_RECORDED
             and before.state is not State.CLAIMED
             and before.accepted == entry.accepted,
             "effect": shown_effect(entry, standing(entry, self._participant, steps.running, self._parked())),
         }
 
-    async def _take_answer(self, what: AnswerQuestion) -> dict[str, Any]:
+    async def _take_answer(self, command: AnswerQuestion) -> dict[str, Any]:
         steps = self._ledger()
-        token = what.token
+        token = command.token
         await self._sleeping.ask_again(token)
         question = next((host.questions[token] for host in self._hosts if token in host.questions), None)
         schema = None if question is None else question.answer
-        value = _value(schema, what.answer, "answer")
-        before = await steps.questions.answer(token, value, what.by)
+        value = _value(schema, command.answer, "answer")
+        before = await steps.questions.answer(token, value, command.by)
         if before is not None:
             if before.state is State.EXPIRED:
-                raise Refused("expired", f"question {token} has expired; its turn went on without an answer")
+                raise Refused("expired", f"question {token} has expired; its turn continued without an answer")
             if before.result != encode_given(schema, value, "answer"):
                 raise Refused("answered-before", f"question {token} was answered before: that answer counts")
         entry = await steps.entry(token)
@@ -390,7 +392,7 @@ class OperatorAnswers:
 
 
 def _check_same(entry: Entry, settlement: Settlement, result: Schema | None) -> None:
-    """Raise unless this decision is the same as the one that counts."""
+    """Raise `Refused` unless this decision matches the recorded outcome."""
     match settlement:
         case Happened(result=value):
             if entry.state is State.DONE and entry.result == encode_given(result, value, "result"):
@@ -406,7 +408,7 @@ def _check_same(entry: Entry, settlement: Settlement, result: Schema | None) -> 
     raise Refused("settled-before", f"step {entry.token} is {entry.state.value} already: {how}, and that counts")
 
 
-def _value(schema: Schema | None, text: bytes, what: str) -> object:
+def _value(schema: Schema | None, text: bytes, label: str) -> object:
     """Decode a value that came as JSON, as the wanted type if that is known.
 
     Raises:
@@ -416,7 +418,7 @@ def _value(schema: Schema | None, text: bytes, what: str) -> object:
     try:
         plain: object = msgspec.json.decode(text)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError) as error:
-        raise Unsavable("", what, "text", f"it is not JSON: {error}") from None
+        raise Unsavable("", label, "text", f"it is not JSON: {error}") from None
     if schema is None:
         return plain
     try:
@@ -425,4 +427,4 @@ def _value(schema: Schema | None, text: bytes, what: str) -> object:
         # type has left.
         return plain if schema.is_encoding_of(msgspec.msgpack.encode(plain), value) else value
     except Exception as error:  # noqa: BLE001 - a class's own __post_init__ or validation may raise anything
-        raise Refused("bad-value", misfit(error, what, schema)) from None
+        raise Refused("bad-value", misfit(error, label, schema)) from None

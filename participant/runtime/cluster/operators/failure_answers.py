@@ -18,33 +18,35 @@ if TYPE_CHECKING:
     from protocol.epochs.dead_letters import Letter
 
 
-async def answer_failures(failures: Failures, what: FailureRequest) -> dict[str, Any]:
+async def answer_failures(failures: Failures, request: FailureRequest) -> dict[str, Any]:
     """Carry out one request.
 
     Raises:
         Refused: It cannot be done.
     """
-    if isinstance(what, ListLetters):
-        return _page(failures, what)
-    if isinstance(what, ResumeAgent | ForgetAgent):
-        decide = partial(failures.resume, by=what.by) if isinstance(what, ResumeAgent) else failures.forget
-        decided = await decide(what.agent, seconds=DECISION_SECONDS)
+    if isinstance(request, ListLetters):
+        return _page(failures, request)
+    if isinstance(request, ResumeAgent | ForgetAgent):
+        decide = partial(failures.resume, by=request.by) if isinstance(request, ResumeAgent) else failures.forget
+        decided = await decide(request.agent, seconds=DECISION_SECONDS)
         return {"count": decided.count, "durable": decided.durable}
-    found = failures.find(what.ids, what.agent)
-    decided = await failures.decide(found, retry=what.retry, by=what.by, seconds=DECISION_SECONDS)
-    named = [] if what.ids is None else [letter.message.id.hex() for _, letter in found]
+    letters = failures.find(request.ids, request.agent)
+    decided = await failures.decide(letters, retry=request.retry, by=request.by, seconds=DECISION_SECONDS)
+    named = [] if request.ids is None else [letter.message.id.hex() for _, letter in letters]
     return {"count": decided.count, "durable": decided.durable, "ids": named}
 
 
-def _page(failures: Failures, what: ListLetters) -> dict[str, Any]:
-    return letters_page(((host.id, each) for host, each in failures.find(agent=what.agent)), what.before, what.limit)
+def _page(failures: Failures, query: ListLetters) -> dict[str, Any]:
+    return letters_page(
+        ((host.id, letter) for host, letter in failures.find(agent=query.agent)), query.before, query.limit
+    )
 
 
 def letters_page(letters: Iterable[tuple[str, Letter]], cursor: str, limit: int) -> dict[str, Any]:
     """The newest of these agents' dead letters before a cursor, in the form of the API."""
     before = cursor_of(cursor)
-    placed = ((Cursor(each.at, each.message.id.hex()), agent, each) for agent, each in letters)
-    older = (each for each in placed if before is None or each[0] < before)
-    newest = heapq.nlargest(limit + 1, older, key=lambda each: each[0])
+    placed = ((Cursor(letter.at, letter.message.id.hex()), agent, letter) for agent, letter in letters)
+    older = (row for row in placed if before is None or row[0] < before)
+    newest = heapq.nlargest(limit + 1, older, key=lambda row: row[0])
     page = page_of(({**shown_letter(agent, letter), "cursor": str(at)} for at, agent, letter in newest), limit)
     return {"dead_letters": page.rows, "more": page.more}

@@ -1,7 +1,7 @@
-"""Keeps the dead letters and stopped agents of a participant, and carries out what people decide about them.
+"""Tracks a participant's dead letters and stopped agents, and applies operators' decisions about them.
 
-A retry, a drop and a resume change the agent's state, as a turn does. They take effect at once, and a crash undoes them
-until the log of turns or a committed epoch has them. So their answer waits for that, and says whether it has happened.
+Like a turn, a retry, drop or resume changes the agent's state immediately, but a crash undoes it until it is in the
+turn log or a committed epoch. So the response waits for that, and reports whether the change is durable.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant")
 
 _REPORT_SECONDS: Final = 0.1
-"""New trouble is reported after this time, so that many agents that fail together cost one heartbeat."""
+"""The delay before reporting a failure, so that many simultaneous failures share one heartbeat."""
 
 
 class Decided(Plain, frozen=True, kw_only=True):
@@ -55,7 +55,7 @@ class Decided(Plain, frozen=True, kw_only=True):
     count: int
     """How many dead letters or agents it has changed."""
     durable: bool
-    """No crash undoes it. False: no epoch has it yet, and a rollback brings back what was before."""
+    """Whether the change survives a crash. If False, no epoch contains it yet, and a rollback would revert it."""
 
 
 class Failures(Part):
@@ -95,9 +95,9 @@ class Failures(Part):
         self.added(self._core.roster.hosts)
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`. Changed code resumes stopped agents, and retries what an undone rollout has set aside."""
+        """Resume stopped agents whose code has changed, and retry dead letters caused by a reverted rollout."""
         if not self._running:
-            return  # it is too early to log that, and `begin` comes back here
+            return  # The turn log is not ready yet. `begin` calls this again.
         for host in hosts:
             if host.letters and not host.lacks_code:
                 readable = [letter.message.id for letter in host.letters.all() if self._versions.should_retry(letter)]
@@ -114,8 +114,9 @@ class Failures(Part):
     # --- what fails ---------------------------------------------------------------------------------------------------
 
     def turn_failed(self, outcome: DeadLettered | Stopped) -> None:
-        """A message has left its mailbox unhandled, or has stopped its agent."""
-        host, turn_log = self._core.roster.by_id[outcome.agent], self._turn_log
+        """Record a dead letter or a stopped agent."""
+        host = self._core.roster.by_id[outcome.agent]
+        turn_log = self._turn_log
         reason = one_line(outcome.reason, REASON_CHARS_MAX)
         if host.history is not None:
             dead = isinstance(outcome, DeadLettered)
@@ -148,7 +149,7 @@ class Failures(Part):
         self._tell_stopped(host, outcome)
 
     def undelivered(self, effect: DeadLetter) -> None:
-        """The router cannot deliver a message. Its target keeps it if that is here, and else its sender."""
+        """Store an undeliverable message as a dead letter of its target if that is local, or else of its sender."""
         core = self._core
         message = effect.message[0]
         host = core.roster.get(message.target)
@@ -160,7 +161,7 @@ class Failures(Part):
                 log.error("a %a of %s, which is forgotten, is dropped: %s", message.type, message.source, effect.reason)
                 return
         else:
-            # Another input with this token has the id, and with it the steps and outputs that are derived from it.
+            # Another input with the same idempotency key owns this id, and the step and output ids derived from it.
             message = dead_letters.with_own_id(message)
         letter = Letter(message, effect.reason, 0, read_clocks().wall, core.clock.now())
         self._log(UndeliveredRecord(host.id, letter))
@@ -175,9 +176,12 @@ class Failures(Part):
         self.count += 1
         event = dead_lettered(host, letter)
         log.warning(
-            "agent %s: dead letter of type %a: %s. `cleancut dead-letters show %s` has more, and how to try it again",
-            host.id, letter.message.type, letter.reason, event.id,
-        )  # fmt: skip
+            "agent %s: dead letter of type %a: %s. `cleancut dead-letters show %s` shows details and how to retry it",
+            host.id,
+            letter.message.type,
+            letter.reason,
+            event.id,
+        )
         self._events.tell(event)
         if len(host.letters) == 1:
             self._report_soon()
@@ -193,7 +197,7 @@ class Failures(Part):
         self._report_soon()
 
     def _report_soon(self) -> None:
-        """Whoever reads the log and then asks `status` must not have to wait for the next heartbeat."""
+        """Send an early heartbeat, so that `status` agrees with what was just logged."""
         if self._reporting is None:
             self._reporting = asyncio.get_running_loop().call_later(_REPORT_SECONDS, self._report)
 
@@ -217,7 +221,7 @@ class Failures(Part):
         return {"dead_letters": self.count}
 
     def about(self, agent: str, message: bytes) -> str:
-        """A sentence for whoever gives an input again that is a dead letter here; "": it is none."""
+        """Explain to a sender that its repeated input is a dead letter. Returns "" if it is not one."""
         host = self._core.roster.get(agent)
         letter = None if host is None else host.letters.get(message)
         if letter is None:
@@ -246,17 +250,17 @@ class Failures(Part):
     # --- deciding -----------------------------------------------------------------------------------------------------
 
     async def decide(
-        self, found: list[tuple[AgentHost, Letter]], *, retry: bool, seconds: float, by: str = PROGRAM
+        self, letters: list[tuple[AgentHost, Letter]], *, retry: bool, seconds: float, by: str = PROGRAM
     ) -> Decided:
-        """Retry or drop what `find` has just returned, and wait for so long that it is durable."""
+        """Retry or drop the result of `find`, and wait up to `seconds` for the decision to be durable."""
         self._demand_staying()
         by_host: dict[AgentHost, list[bytes]] = {}
-        for host, letter in found:
+        for host, letter in letters:
             self._demand_not_moving(host.id)
             by_host.setdefault(host, []).append(letter.message.id)
         for host, identities in by_host.items():
             self._apply(host, identities, retry=retry, by=by)
-        return Decided(count=len(found), durable=not found or await self._durable(seconds))
+        return Decided(count=len(letters), durable=not letters or await self._durable(seconds))
 
     def _apply(self, host: AgentHost, identities: list[bytes], *, retry: bool, by: str) -> None:
         was_stopped = host.dead
@@ -265,8 +269,8 @@ class Failures(Part):
         log.info("agent %s: %d dead letters are %s", host.id, len(identities), "retried" if retry else "dropped")
         for identity in identities:
             self._log(DecidedRecord(host.id, identity, retry))
-            if host.history is not None and (about := host.letters.get(identity)) is not None:
-                host.history.decided(host, about.message, RETRIED if retry else DROPPED, by)
+            if host.history is not None and (letter := host.letters.get(identity)) is not None:
+                host.history.decided(host, letter.message, RETRIED if retry else DROPPED, by)
             if retry:
                 self._retry(host, identity)
             else:
@@ -278,7 +282,7 @@ class Failures(Part):
         delivery = dead_letters.retry(host, identity)
         assert delivery is not None, "it was found just now"
         if delivery[0].target == host.id:
-            # The router would take input with a token for a repetition.
+            # Bypass the router, which would drop input with an idempotency key as a duplicate.
             self._scheduler.deliver((delivery,))
         else:
             self._core.feed(MessageIngested(delivery))
@@ -353,7 +357,7 @@ class Failures(Part):
 
     def _demand_running(self) -> None:
         if not self._running:
-            raise Refused("not-running", f"the agents of {self._core.id} do not run at the moment")
+            raise Refused("not-running", f"the agents of {self._core.id} are not running")
 
     def _demand_not_moving(self, agent: str) -> None:
         if agent in self._scheduler.held:
@@ -398,7 +402,7 @@ class Failures(Part):
 
     def dropped(self, epoch: int) -> None:
         if any(epoch in epochs for epochs in self._waiting.values()):
-            # The machine is in the middle of a step.
+            # Deferred, because the state machine is not reentrant.
             asyncio.get_running_loop().call_soon(self._want_epoch)
 
     def halt(self) -> None:
@@ -440,4 +444,5 @@ def _code_of(host: AgentHost) -> str:
 def _way_out(host: AgentHost) -> str:
     if host.stop_cause is not None and host.stop_cause.full:
         return stop_reason(host)
-    return f"{stop_reason(host)}. It starts again with changed code, or with `cleancut agent resume {shlex.quote(host.id)}`"
+    command = f"cleancut agent resume {shlex.quote(host.id)}"
+    return f"{stop_reason(host)}. It starts again with changed code, or with `{command}`"

@@ -1,4 +1,4 @@
-"""Tells what a rollback to an epoch would find at this participant: whether the code fits, and what has left since."""
+"""Previews a rollback on this participant: code compatibility, and the outputs and steps since the target epoch."""
 
 from __future__ import annotations
 
@@ -35,14 +35,16 @@ class Inspection:
         """Whether a sink cannot list the outputs that it has taken."""
         return any(getattr(sink, "outputs_after", None) is None for sink in self._sinks)
 
-    async def inspect(self, asked: Inspect) -> Inspected:
+    async def inspect(self, request: Inspect) -> Inspected:
         """Answer for one epoch."""
         program = self._program
         return await inspect(
-            asked,
+            request,
             agents=[*program.agents, *(host.agent for host in program.roster.hosts)],
             factories=program.factories | {kind: cls for cls in program.classes for kind in cls.__cleancut_kinds__},
             sinks=self._sinks,
             steps=self._steps,
-            check=partial(self._check_states, asked.epoch, asked.agents, shards=asked.shards, samples=asked.samples),
+            check=partial(
+                self._check_states, request.epoch, request.agents, shards=request.shards, samples=request.samples
+            ),
         )

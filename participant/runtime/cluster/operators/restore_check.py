@@ -1,7 +1,7 @@
-"""The check of a participant before a restore. It changes nothing.
+"""A participant's read-only check before a restore.
 
-It tells which code the agents have, whether an epoch's states fit that code, and what has left the cluster since the
-epoch.
+It reports the agents' code, whether the epoch's state is compatible with it, and the outputs and steps since the epoch,
+which a restore cannot undo.
 """
 
 from __future__ import annotations
@@ -49,18 +49,19 @@ async def inspect(
     classes: dict[type[Agent], None] = dict.fromkeys(type(agent) for agent in agents)
     known = {kind for cls in classes for kind in cls.__cleancut_kinds__}
     for kind, factory in factories.items():
-        # The factory is the class itself, or for a kind that the class had before, a partial function with the class in
-        # it.
+        # The factory is the class itself or, for a former kind of the class, a partial that wraps it.
         cls: object = factory.args[0] if isinstance(factory, partial) and factory.args else factory
         if isinstance(cls, type) and issubclass(cls, Agent):
             classes[cls] = None
         elif kind not in known:
-            notes.append(f"agents of kind {kind} are made by a function; their class is not known before")
+            notes.append(f"agents of kind {kind} are made by a function; their class is not known in advance")
     outputs, outputs_count = await _outputs(asked.epoch, sinks, notes)
     effects, effects_count = await _effects(asked.epoch, steps, notes)
     unfit = None
     if check is not None:
-        unfit = await asyncio.to_thread(check, {kind: each for each in classes for kind in each.__cleancut_kinds__})
+        unfit = await asyncio.to_thread(
+            check, {kind: agent_class for agent_class in classes for kind in agent_class.__cleancut_kinds__}
+        )
         notes += unfit.notes
     return Inspected(
         session=asked.session,
@@ -77,12 +78,13 @@ async def inspect(
 
 
 async def _outputs(epoch: int, sinks: Sequence[Sink], notes: list[str]) -> tuple[list[Outside], int | None]:
-    found: list[Outside] = []
-    told, count = False, 0
+    outputs: list[Outside] = []
+    any_listed = False
+    count = 0
     for sink in sinks:
         outputs_after: Any = getattr(sink, "outputs_after", None)
         if outputs_after is None:
-            notes.append(f"sink {sink.name} cannot tell what it took after an epoch")
+            notes.append(f"sink {sink.name} cannot list the outputs that it accepted after an epoch")
             continue
         try:
             if hasattr(sink, "count_outputs_after"):  # it may have the tokens of many days
@@ -92,14 +94,14 @@ async def _outputs(epoch: int, sinks: Sequence[Sink], notes: list[str]) -> tuple
                 taken = await outputs_after(epoch)
                 count += len(taken)
         except Exception as error:  # noqa: BLE001 - a user's sink may raise anything
-            notes.append(f"sink {sink.name} does not tell what it took: {str(error) or type(error).__name__}")
+            notes.append(f"sink {sink.name} failed to list its outputs: {str(error) or type(error).__name__}")
             continue
-        told = True
-        found += [
+        any_listed = True
+        outputs += [
             Outside(kind="output", place=sink.name, agent=agent, token=token, detail=f"after epoch {after}")
             for token, agent, after in taken
         ]
-    return found, count if told else None
+    return outputs, count if any_listed else None
 
 
 async def _effects(epoch: int, steps: StepRunner | None, notes: list[str]) -> tuple[list[Outside], int | None]:
@@ -107,14 +109,14 @@ async def _effects(epoch: int, steps: StepRunner | None, notes: list[str]) -> tu
         return [], None
     try:
         entries, count = await steps.search(lambda view: view.steps_after(epoch, LISTED_MAX))
-    except Exception as error:  # noqa: BLE001 - a ledger that is away: the plan goes on without it
+    except Exception as error:  # noqa: BLE001 - the restore plan does not require the effect ledger
         notes.append(f"the effect ledger does not answer: {str(error) or type(error).__name__}")
         return [], None
-    found = [
+    effects = [
         Outside(kind="effect", place=entry.name, agent=entry.agent, token=entry.token, detail=_detail(entry))
         for entry in entries
     ]
-    return found, count
+    return effects, count
 
 
 def _detail(entry: Entry) -> str:

@@ -1,4 +1,4 @@
-"""Checks whether an epoch fits the agents' code here. It decodes states and messages, and throws them away."""
+"""Checks whether an epoch is compatible with the local code, by decoding and discarding its states and messages."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def check_states(
     """
     if not agents and not shards:
         return Unfit()
-    end = monotonic() + SECONDS_MAX
+    deadline = monotonic() + SECONDS_MAX
     try:
         reader = EpochReader.open(store, Epoch(epoch), samples=samples)
         wanted = {*agents, *(agent for agent in (reader.agents() if shards else ()) if agent in shards)}
@@ -79,15 +79,13 @@ def check_states(
         messages = [] if not wanted else _undecodable(reader, wanted, registry)
         states: list[tuple[str, str]] = []
         for member in reader.manifest.members:
-            for snapshot in (
-                reader.snapshot(member.participant).agents
-                if member.shards or wanted.intersection(member.agents)
-                else ()
-            ):
+            if not (member.shards or wanted.intersection(member.agents)):
+                continue
+            for snapshot in reader.snapshot(member.participant).agents:
                 cls = classes.get(snapshot.id.partition("/")[0])
                 if snapshot.id not in wanted or cls is None:
                     continue
-                if monotonic() > end:
+                if monotonic() > deadline:
                     note = f"{len(wanted)} agents' states were not decoded in {SECONDS_MAX:.0f} s: they may not fit"
                     return Unfit(tuple(states), tuple(messages), (note,))
                 wanted.remove(snapshot.id)
@@ -102,24 +100,25 @@ def check_states(
 
 
 def _undecodable(reader: EpochReader, agents: set[str], registry: MessageRegistry) -> list[tuple[str, str]]:
-    """Messages that have a handler but cannot be decoded. Those without a handler are named by the restore plan itself."""
+    """Find messages that have a handler but cannot be decoded. The restore plan reports those without one."""
     known = frozenset(registry.names())
-    found: Counter[tuple[str, str]] = Counter()
+    failures: Counter[tuple[str, str]] = Counter()
 
-    def look(envelope: Envelope) -> None:
-        name, version = envelope.type, abs(envelope.version)
+    def check(envelope: Envelope) -> None:
+        name = envelope.type
+        version = abs(envelope.version)
         if envelope.target not in agents or name.startswith(OWN_MESSAGES) or (name, version) not in known:
             return
         try:
             registry.decode(name, version, envelope.body)
         except UndecodableMessage as error:
-            found[envelope.target, str(error)] += 1
+            failures[envelope.target, str(error)] += 1
 
     for agent in agents & set(reader.agents()):
         for envelope in (*reader.mailbox(agent), *(late for _, late in reader.timers(agent))):
-            look(envelope)
+            check(envelope)
     for channel in reader.manifest.channels:
         if channel.messages:
             for envelope in reader.channel(channel.source, channel.target):
-                look(envelope)
-    return [(agent, f"{count} times: {why}" if count > 1 else why) for (agent, why), count in found.items()]
+                check(envelope)
+    return [(agent, f"{count} times: {why}" if count > 1 else why) for (agent, why), count in failures.items()]

@@ -1,1 +1,1 @@
-"""``Participant(database=)``: the settings that a URL stands for, and a worker's way to the leader."""
+"""``Participant(database=)``: workers that share a PostgreSQL database and elect their own leader."""

@@ -1,8 +1,8 @@
-"""Finds the address at which the other workers reach this one, where the settings name none.
+"""Finds the address at which other workers can reach this one, if none is configured.
 
-All workers reach the database, so the address from which this one does is in a network that they share. If the way to the database
-begins on this machine, as behind a pooler or a cloud's proxy in the same pod, that says nothing. Then the way to the other workers
-decides, or else the machine's default route. A server that only listens on this machine has no workers elsewhere.
+All workers reach the database, so the source address of that route is on a shared network. This fails if the database
+is reached through loopback, as with a pooler or proxy in the same pod. Then the route to other workers is used, or else
+the default route. If the database server listens only on loopback, all workers are on this machine.
 """
 
 from __future__ import annotations
@@ -32,36 +32,36 @@ _ROUTES: Final = Path("/proc/net/route")
 
 
 async def hosts_of(config: ParticipantConfig, port: ApiPort | None, pool: Pool, cluster: Cluster) -> tuple[str, str]:
-    """The host at which a worker listens, and the one under which the others reach it."""
-    bound, named = (urlsplit(f"//{each}").hostname or "" for each in (config.listen, config.advertise))
+    """Return the host to bind and the host to advertise."""
+    bound, advertised = (urlsplit(f"//{address}").hostname or "" for address in (config.listen, config.advertise))
     if not bound and port is not None and not is_loopback(port.host) and not is_wildcard(port.host):
         bound = port.host
-    found = bound
+    detected = bound
     if not bound or is_wildcard(bound):
         # A process with failpoints stays on loopback.
         targets = None if armed() else await in_thread(_targets, pool, cluster)
-        only_four = "0.0.0.0" in {bound, port and port.host}  # noqa: S104 - it is only compared
-        family = socket.AF_INET if only_four else socket.AF_UNSPEC
-        found = "127.0.0.1" if targets is None else await own_address(targets, family)
-    return bound or found, named if named and not is_wildcard(named) else found
+        ipv4_only = "0.0.0.0" in {bound, port and port.host}  # noqa: S104 - it is only compared
+        family = socket.AF_INET if ipv4_only else socket.AF_UNSPEC
+        detected = "127.0.0.1" if targets is None else await own_address(targets, family)
+    return bound or detected, advertised if advertised and not is_wildcard(advertised) else detected
 
 
 def _targets(pool: Pool, cluster: Cluster) -> list[str] | None:
-    """Hosts to which a route tells this worker's address; None: all workers are on this machine. Blocks."""
+    """Return hosts whose routes reveal this worker's address, or None if all workers are local. Blocks."""
     servers = re.sub(r"(:[\d,]+)?/[^/]*$", "", pool.where.removeprefix("postgresql://")).split(",")
-    known = _elsewhere((*servers, *(urlsplit(each).hostname or "" for each in cluster.urls)))
+    known = _elsewhere((*servers, *(urlsplit(url).hostname or "" for url in cluster.urls)))
     if not known and not _elsewhere(pool.run("SHOW listen_addresses")[0][0].split(",")):
         return None
     return [*known, *_gateways()]
 
 
 def _elsewhere(hosts: Iterable[str]) -> list[str]:
-    return [each for each in map(str.strip, hosts) if each and each[0] not in "/@" and not is_loopback(each)]
+    return [host for host in map(str.strip, hosts) if host and host[0] not in "/@" and not is_loopback(host)]
 
 
 def _gateways() -> list[str]:
     with suppress(OSError):
         routes = (line.split() for line in _ROUTES.read_text().splitlines()[1:])
-        numbers = (int(each[2], 16) for each in routes if each[1] == "00000000")
-        return [socket.inet_ntoa(each.to_bytes(4, sys.byteorder)) for each in numbers if each]
+        numbers = (int(route[2], 16) for route in routes if route[1] == "00000000")
+        return [socket.inet_ntoa(number.to_bytes(4, sys.byteorder)) for number in numbers if number]
     return []

@@ -1,4 +1,4 @@
-"""What a worker has open for its ``database=``: the cluster that it has found or founded there, and its own coordinator."""
+"""Opens a worker's ``database=``: joins or creates the cluster stored there, and runs the worker's own coordinator."""
 
 from __future__ import annotations
 
@@ -50,13 +50,13 @@ _OWN_SCHEMA: Final = "give it a schema of its own: CREATE SCHEMA other, and ?sch
 
 
 class OpenDatabase:
-    """See the module. It can be opened again after it was closed, and the worker then has a new id.
+    """A worker's cluster and coordinator. Reopening it after `close` gives the worker a new id.
 
     Args:
         config: The settings, as far as they are known without the database.
-        named: The names of those that the program has given.
-        port: Where the program wants the API; None: anywhere.
-        moved: What the program's folder says; None: it has no data.
+        named: The names of the settings that the program set explicitly.
+        port: Where to serve the API, or None for any port.
+        moved: Where the program's folder was migrated to, or None if it has no data.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class OpenDatabase:
         self.coordinator: RunningWorker | None = None
 
     async def open(self, given_up: Callable[[], bool]) -> ParticipantConfig:
-        """Start the coordinator, and return the whole settings. This waits while the database is away.
+        """Start the coordinator and return the complete settings. Waits while the database is unavailable.
 
         Raises:
             SnapshotError: The database cannot be used, or has a cluster that the settings contradict.
@@ -81,7 +81,7 @@ class OpenDatabase:
         if "id" not in self._named and (self._cluster is not None or self._process != os.getpid()):
             self._config = replace(self._config, id=mint_id())
         elif self._cluster is not None:
-            # A stand-in has the old id, or another process with the same setting.
+            # The old id now belongs to a recovery worker, or to another process with the same setting.
             self._config = replace(self._config, id=mint_id(self._given_id))
         demand_package("coordinator", "certificate_ends")
         arm_failpoints(os.environ, self._config.hosts)
@@ -122,14 +122,19 @@ class OpenDatabase:
     def _join(self, pool: Pool) -> Cluster:
         config = self._config
         store = store_beside(config.database, str(config.store or config.database))
-        cluster, moved = read_cluster(pool), None if self._cluster else self._moved
+        cluster = read_cluster(pool)
+        moved = None if self._cluster else self._moved
         if moved is not None and (cluster is None or cluster.name != moved.cluster):
-            went = f"the program's folder has moved to {moved.to}, and {pool.where} lacks its cluster {moved.cluster}"
-            raise ConfigError(VARIABLE, f"{went}: name that database, or run `cleancut move` again if it was cut short")
+            problem = (
+                f"the program's folder has moved to {moved.to}, and {pool.where} lacks its cluster {moved.cluster}"
+            )
+            raise ConfigError(
+                VARIABLE, f"{problem}: name that database, or run `cleancut move` again if it was interrupted"
+            )
         cluster = cluster or self._found(pool, store)
         if self._cluster is not None and self._cluster.secret != cluster.secret:
             lost = f"{pool.where} has lost this worker's cluster, and has a new one"
-            raise ConfigError("database", f"{lost}: stop all workers, and put its dump back into an empty database")
+            raise ConfigError("database", f"{lost}: stop all workers, and restore its dump into an empty database")
         if cluster.is_copy and (config.effects != "" or config.transport != "websocket"):
             shared = "transport" if config.effects == "" else "effects"
             raise ConfigError(shared, f"{pool.where} is a copy, which would share that with its original: leave it out")
@@ -148,7 +153,7 @@ class OpenDatabase:
         logs = has_table(pool, "cleancut_logs") and pool.run(
             "SELECT split_part(log, '/', 1) FROM cleancut_logs LIMIT 1"
         )
-        # Another worker may have founded the cluster, and begun its log, since this one has looked.
+        # Check again: another worker may have just created the cluster and started its log.
         if logs and read_cluster(pool) is None:
             raise ConfigError(
                 "database",
@@ -158,15 +163,15 @@ class OpenDatabase:
         if unsafe := pool.run(f"SELECT {UNSAFE}")[0][0]:
             raise ConfigError("database", f"{pool.where}: {loses_commits(unsafe)}")
         if store:
-            open_store(store, self._config.cluster_name)  # a cluster must not begin with a store that is misspelt
+            open_store(store, self._config.cluster_name)  # Validate the URL before the cluster records it.
         return found_cluster(pool, self._config.cluster, store)
 
     async def describe(self, program: Program, beside_the_log: LocalFolder | None) -> None:
-        """Leave what commands need to know of the code while no worker runs, and warn of what does not suit a fleet."""
+        """Save a description of the code for offline commands, and warn about sinks that write local files."""
         assert beside_the_log is not None, "a worker has a log"
         _warn_of_files(program)
         data = msgspec.json.encode(describe_program(program, self._config.id))
-        with suppress(StoreError):  # they then show no values of open turns
+        with suppress(StoreError):  # Without it, offline commands only omit the values of open turns.
             await in_thread(beside_the_log.replace, PROGRAM_NAME, data)
 
     def control(self, config: ParticipantConfig) -> WorkerControl:
@@ -176,7 +181,8 @@ class OpenDatabase:
 
     async def close(self) -> None:
         """End the coordinator."""
-        coordinator, self.coordinator = self.coordinator, None
+        coordinator = self.coordinator
+        self.coordinator = None
         if coordinator is not None:
             PLACES.remove(("--database", self._config.database))
             await coordinator.close()
@@ -186,8 +192,8 @@ def _warn_of_files(program: Program) -> None:
     for sink in program.sinks:
         if isinstance(sink, sinks.FileSink):
             log.warning(
-                "the sink %s writes to %s. Unless all workers share that file, its outputs are lost with this disk, and "
-                "may be written again on another one. Use a SqlSink or an HttpSink",
+                "the sink %s writes to %s. Unless all workers share that file, its outputs are lost with this disk, "
+                "and may be written again on another one. Use a SqlSink or an HttpSink",
                 sink.name,
                 sink.path,
             )

@@ -1,7 +1,7 @@
-"""Lets a worker that was replaced join again, inside the same `Participant`.
+"""Lets a worker that was declared dead and fenced rejoin the cluster, inside the same `Participant`.
 
-Its driver ends as any fenced one does, and a stand-in hands its agents over. Then everything is opened anew under another id, as in
-a new process. What the program is waiting for meanwhile is asked again, and a token lets it count once.
+Its driver stops, and a recovery worker elsewhere hands its agents over. Everything is then reopened under a new id, as
+in a new process. The application's pending requests are retried with idempotency keys, so each takes effect once.
 """
 
 from __future__ import annotations
@@ -37,23 +37,25 @@ T = TypeVar("T")
 _LOOK_SECONDS: Final = 0.1
 
 _PAUSE_SECONDS_MAX: Final = 10.0
-"""The pauses of a worker that is replaced again and again grow to this. One that has lasted so long begins with a short one."""
+"""The maximum backoff between rejoins. It is reset once a driver has run for this long."""
 
 
 class Rejoin:
-    """The drivers of one worker, one after the other.
+    """Replaces a worker's driver whenever it is fenced.
 
     Args:
-        lifetime: The participant's. Each driver has its own.
-        events: The participant's.
-        start: Opens everything anew, and starts another driver.
+        lifetime: The participant's lifetime, which spans those of its drivers.
+        events: The participant's event stream.
+        start: Reopens everything and starts a new driver.
     """
 
     driver: Driver
-    """The newest one."""
+    """The current driver."""
 
     def __init__(self, lifetime: Lifetime, events: EventStream, start: Callable[[], Awaitable[None]]) -> None:
-        self._lifetime, self._events, self._start = lifetime, events, start
+        self._lifetime = lifetime
+        self._events = events
+        self._start = start
         self._context = contextvars.copy_context()
         self._clock = asyncio.get_running_loop().time
         self._backoff = Backoff(first=0.05, most=_PAUSE_SECONDS_MAX)
@@ -64,17 +66,18 @@ class Rejoin:
         self._joining: asyncio.Task[None] | None = None
 
     def new_lifetime(self, worker: str) -> Lifetime:
-        """For the next driver."""
+        """Create the next driver's lifetime, which shares the participant's `member` event."""
         lifetime = Lifetime(worker)
         lifetime.member = self._lifetime.member
         return lifetime
 
     def adopt(self, driver: Driver) -> None:
         """Call this before the driver starts."""
-        self.driver, driver.has_successor = driver, self._ends
+        self.driver = driver
+        driver.has_successor = self._ends
 
     def started(self) -> None:
-        """Call this afterwards."""
+        """Call this after the driver has started."""
         self.driver.lifetime.check()
         self._since = self._clock()
 
@@ -86,7 +89,7 @@ class Rejoin:
             self._end(error)
             return False
         if self._leaving:
-            log.warning("%s was replaced while it left, and others go on with its agents: %s", self.driver.id, error)
+            log.warning("%s was replaced during shutdown; other workers resume its agents: %s", self.driver.id, error)
             self._end(None)
             return True
         log.warning("%s was replaced, and joins again under another id: %s", self.driver.id, error)
@@ -112,7 +115,7 @@ class Rejoin:
                 try:
                     return await self._start()
                 except (FencedError, StoreError) as error:
-                    log.warning("this worker has not joined again, and tries on: %s", error)
+                    log.warning("this worker failed to rejoin and will retry: %s", error)
         except Exception as error:  # the program must learn of it
             log.exception("this worker cannot join again")
             self._end(error if isinstance(error, SnapshotError) else Refused("internal", repr(error)))
@@ -120,10 +123,11 @@ class Rejoin:
             self._joining = None
 
     async def _clear(self) -> None:
-        """Close the last driver, and leave agents and sinks as the program has made them."""
+        """Close the previous driver, reset the agents to their initial state, and keep the sinks open."""
         driver = self.driver
         if driver is not self._cleared:
-            self._cleared, driver.output_delivery.closes_sinks = driver, False
+            self._cleared = driver
+            driver.output_delivery.closes_sinks = False
             try:
                 await driver.close()
             finally:
@@ -133,7 +137,7 @@ class Rejoin:
 
     @asynccontextmanager
     async def leaving(self) -> AsyncIterator[None]:
-        """The worker does not join again meanwhile. If it is replaced, or was, it has left."""
+        """Disable rejoining during shutdown. Being fenced then counts as having left."""
         self._leaving += 1
         try:
             if (joining := self._joining) is not None:
@@ -155,17 +159,20 @@ class Rejoin:
         lifetime = self._lifetime
         return self._replaced > 0 and not lifetime.member.is_set() and not lifetime.ended.is_set()
 
-    async def again(self, what: str, work: Callable[[float | None], Awaitable[T]], seconds: float | None) -> T:
-        """Do something that may be done twice, until one driver has seen it through. `work` gets the seconds that are left."""
-        began, left = self._clock(), seconds
+    async def again(self, operation: str, work: Callable[[float | None], Awaitable[T]], seconds: float | None) -> T:
+        """Retry idempotent `work` across rejoins until it completes. It receives the remaining seconds."""
+        began = self._clock()
+        left = seconds
         while True:
             while self.is_away:
                 try:
                     async with asyncio.timeout_at(None if seconds is None else began + seconds):
                         await self._lifetime.wait(self._lifetime.member)
                 except TimeoutError:
-                    text = f"{what} has no answer after {seconds:g} s: this worker was replaced, and is joining again"
-                    raise (CallTimeout(text) if what == "call" else Refused(UNKNOWN_OUTCOME, text)) from None
+                    text = (
+                        f"{operation} has no answer after {seconds:g} s: this worker was replaced, and is joining again"
+                    )
+                    raise (CallTimeout(text) if operation == "call" else Refused(UNKNOWN_OUTCOME, text)) from None
                 left = None if seconds is None else max(0.001, round(began + seconds - self._clock(), 3))
             before = self._replaced
             try:
@@ -176,41 +183,46 @@ class Rejoin:
 
     async def ask(self, method: Callable[..., Awaitable[Any]], *arguments: object, **settings: Any) -> Any:  # noqa: ANN401 - the method's own
         """Call a method of the participant with `again`."""
-        name, defaults, tried = method.__name__, method.__kwdefaults__ or {}, False
-        if minted := "token" in defaults and not settings.get("token"):
+        name = method.__name__
+        defaults = method.__kwdefaults__ or {}
+        tried = False
+        minted = "token" in defaults and not settings.get("token")
+        if minted:
             settings["token"] = mint_token()
 
         def work(seconds: float | None) -> Awaitable[Any]:
             nonlocal tried
             if tried and name == "cancel" and not any((*arguments[2:], settings.get("token"))):
-                raise Refused(
-                    UNKNOWN_OUTCOME, "this worker was replaced, and a second order might cancel the next turn"
-                )
+                raise Refused(UNKNOWN_OUTCOME, "this worker was replaced, and a retry might cancel the next turn")
             tried = True
             return method(*arguments, **settings | ({} if seconds is None else {"timeout": seconds}))
 
-        found = await self.again(name, work, settings.get("timeout", defaults.get("timeout")))
-        return found._replace(duplicate=False) if minted and name == "ingest" and found.duplicate else found
+        result = await self.again(name, work, settings.get("timeout", defaults.get("timeout")))
+        return result._replace(duplicate=False) if minted and name == "ingest" and result.duplicate else result
 
 
 class RejoiningStream:
-    """The three functions of a `Stream`, at whichever driver there is. `how` is for `OutsideCaller.call`."""
+    """The callbacks of a `Stream`, directed to the current driver. `options` are passed to `OutsideCaller.call`."""
 
-    def __init__(self, rejoin: Rejoin, agent: str, message: object, token: str, **how: Any) -> None:  # noqa: ANN401 - as said
-        self._rejoin, self._agent, self._message, self._how = rejoin, agent, message, how
+    def __init__(self, rejoin: Rejoin, agent: str, message: object, token: str, **options: Any) -> None:  # noqa: ANN401 - as said
+        self._rejoin = rejoin
+        self._agent = agent
+        self._message = message
+        self._how = options
         self._token = token or mint_token()
         self._feeds: dict[Driver, Feed] = {}
 
     async def call(self, told: Callable[[bytes], None]) -> Any:  # noqa: ANN401 - the handler's own type
         """See `Stream`."""
-        untold = [told]
+        pending_callback = [told]
 
         def taken(request: bytes) -> None:
-            if untold:
-                untold.pop()(request)
+            if pending_callback:
+                pending_callback.pop()(request)
 
         def work(seconds: float | None) -> Awaitable[Any]:
-            driver, how = self._rejoin.driver, self._how | {"seconds": seconds, "token": self._token}
+            driver = self._rejoin.driver
+            how = self._how | {"seconds": seconds, "token": self._token}
             return driver.caller.call(self._agent, self._message, told=taken, feed=self._feed(driver), **how)
 
         return await self._rejoin.again("call", work, self._how["seconds"])
@@ -240,5 +252,5 @@ class RejoiningStream:
 
 
 def mint_token() -> str:
-    """For a message to which the program has given none."""
+    """Generate an idempotency key for a message that has none."""
     return ONCE + secrets.token_hex(16)

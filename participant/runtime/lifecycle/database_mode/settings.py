@@ -1,4 +1,4 @@
-"""The settings that ``database=`` and ``CLEANCUT_DATABASE`` stand for. Nothing is opened here."""
+"""Derives a worker's settings from ``database=`` or ``CLEANCUT_DATABASE``, without connecting."""
 
 from __future__ import annotations
 
@@ -36,48 +36,49 @@ class Moved(NamedTuple):
 def complete(
     given: dict[str, Any], database: object, folder: str | os.PathLike[str] | None
 ) -> tuple[dict[str, Any], Moved | None]:
-    """A worker's settings, as far as they are known before the database is asked, and what has become of its folder.
+    """Return the settings that are known before connecting, and where the program's folder was migrated, if it was.
 
     Args:
-        given: What the program has said.
-        database: Its setting; None: the variable names the database.
-        folder: Its setting.
+        given: The settings that the program passed.
+        database: The ``database=`` argument, or None to use the environment variable.
+        folder: The ``folder=`` argument.
 
     Raises:
         ConfigError: They contradict each other.
     """
     setting, url = (VARIABLE, os.environ[VARIABLE]) if database is None else ("database", database)
     if not isinstance(url, str) or not names_postgres(url := bare(url)):
-        raise ConfigError(setting, "is no postgresql://user:password@host:port/database")  # it may be a password
+        # Do not quote the value, which may contain a password.
+        raise ConfigError(setting, "must have the form postgresql://user:password@host:port/database")
     if folder is not None and database is not None:
-        raise ConfigError("database", "takes the place of folder=: give one of them")
+        raise ConfigError("database", "cannot be combined with folder=: give one of them")
     moved = None if folder is None else _leave_aside(NamedFolder(folder, also_moved=True))
     source = f"{VARIABLE}, which is set" if database is None else "database="
     for name, why in _IN_THE_DATABASE.items():
         if given[name]:
-            raise ConfigError(name, f"does not go with {source}: {why}. Leave one of the two out")
+            raise ConfigError(name, f"cannot be combined with {source}: {why}. Leave one of the two out")
     if not isinstance(given["store"], str | os.PathLike) or str(given["store"]).startswith("memory:"):
         raise ConfigError("store", f"must be a URL that all workers can open, since they share {source}")
     if given["transport"] == "memory":
         raise ConfigError("transport", f"'memory' does not reach the other processes that share {source}. Leave it out")
-    own = {"id": mint_id(), "cluster": DEFAULT_NAME, "durability": "turn", "log": url}
-    return given | {name: value for name, value in own.items() if not given[name]} | {"database": url}, moved
+    defaults = {"id": mint_id(), "cluster": DEFAULT_NAME, "durability": "turn", "log": url}
+    return given | {name: value for name, value in defaults.items() if not given[name]} | {"database": url}, moved
 
 
 def _leave_aside(folder: NamedFolder) -> Moved | None:
-    """The variable wins over a folder without data. Agents that began anew beside their data would repeat their steps."""
+    """Let the variable override a folder, unless it has unmigrated data: fresh agents would repeat their steps."""
     if (described := folder.read()) and not described.get("moved_to"):
         raise ConfigError(
             VARIABLE,
-            f"is set, and the program's folder {folder.path} has data that the database lacks. Take it along: "
+            f"is set, and the program's folder {folder.path} has data that the database lacks. Migrate it with: "
             f'cleancut move --dir {shlex.quote(str(folder.path))} --to "${VARIABLE}". '
-            "To begin without it, move the folder away. To go on from it, unset the variable",
+            "To start without it, move the folder away. To keep using it, unset the variable",
         )
     log.info("%s is set, so the folder %s is not used", VARIABLE, folder.path)
     return Moved(described["cluster"], described["moved_to"]) if described else None
 
 
 def mint_id(name: str = "") -> str:
-    """A name or the machine's, for people, and digits that no other process has."""
+    """Generate a unique worker id: `name` or the host name, plus a random suffix."""
     machine = re.sub(r"[^a-z0-9]+", "-", (name or os.uname().nodename.partition(".")[0]).lower())[-40:].strip("-")
     return f"{machine or 'worker'}-{secrets.token_hex(4)}"

@@ -1,1 +1,1 @@
-"""``Participant(folder=)``: the settings that a folder stands for, and a program that runs alone in one."""
+"""``Participant(folder=)``: settings read from a folder, and single-process programs with an embedded coordinator."""

@@ -1,4 +1,4 @@
-"""Takes a folder for this process, and sets it up if it is new."""
+"""Locks a program's data folder for this process, and initializes it if it is new."""
 
 from __future__ import annotations
 
@@ -39,22 +39,23 @@ async def lock(folder: NamedFolder) -> FolderLock:
         if wanted.acquire():
             return wanted
         await asyncio.sleep(_LOOK_SECONDS)
-    way = how_to_grow(folder.path) if folder.alone else "give each further participant a name of its own with id="
-    raise FolderInUse("folder", f"{folder.path} is in use by {wanted.holder}; {way}. {_WEB_WORKERS}")
+    advice = how_to_grow(folder.path) if folder.alone else "give each further participant a name of its own with id="
+    raise FolderInUse("folder", f"{folder.path} is in use by {wanted.holder}; {advice}. {_WEB_WORKERS}")
 
 
 def set_up(folder: NamedFolder, config: ParticipantConfig, program: Program) -> None:
-    """Make what a program that runs alone needs. Each step is safe to repeat after a crash. Blocks.
+    """Create the files of a single-process program. Safe to repeat after a crash. Blocks.
 
     Raises:
         ConfigError: The folder is not this program's.
         OSError: The folder cannot be used.
     """
-    path, described = folder.path, folder.read()
+    path = folder.path
+    described = folder.read()
     if "grown_into" in described:
         raise ConfigError(
             "folder",
-            f"{path} has grown into a cluster; go on with folder={described['grown_into']!r}, or steps happen twice",
+            f"{path} has grown into a cluster; use folder={described['grown_into']!r}, or steps would run twice",
         )
     for setting, key, value in (("cluster", "cluster", config.cluster), ("id", "participant", config.id)):
         if described and described.get(key) != value:
@@ -70,7 +71,7 @@ def set_up(folder: NamedFolder, config: ParticipantConfig, program: Program) -> 
 
 
 def describe_program(program: Program, participant: str) -> LastProgram:
-    """What commands need to know while it does not run."""
+    """Describe the program's code and agents for CLI commands that run while it is stopped."""
     codes = tuple(cls.__cleancut_code__() for cls in program.classes)
     history = {cls.kind: True for cls in program.classes}
     for cls in program.classes:  # several classes may have one kind

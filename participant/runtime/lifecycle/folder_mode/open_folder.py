@@ -1,4 +1,4 @@
-"""What a participant has open for its ``folder=``: the lock, and the coordinator if it runs alone."""
+"""Opens a participant's ``folder=``. A program that runs *alone*, without a cluster, also embeds a coordinator."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ log = logging.getLogger("cleancut.participant")
 _COORDINATOR: Final = "coordinator.runtime.embedded.folder"
 """Loaded by name when it is needed, because the two packages do not import each other."""
 FIRST_EPOCH_SECONDS: Final = 1.0
-"""An epoch follows so soon after each start. A program that never runs for a whole interval gets epochs, too."""
+"""The delay of the first epoch, so that a program that never runs for a full interval still gets epochs."""
 
 
 class OpenFolder:
-    """See the module.
+    """Holds the folder's lock and the embedded coordinator.
 
     Args:
-        folder: What the program has named.
+        folder: The configured folder.
         named: The program has given an id, so others may share a cluster's folder with it.
         port: Where a program that runs alone offers the API; None: only in its folder.
     """
@@ -55,7 +55,7 @@ class OpenFolder:
     async def open(self, config: ParticipantConfig, program: Program, given_up: Callable[[], bool]) -> None:
         """Take the folder. Call `close` after an error, too.
 
-        While its disk is full, the folder is free between the attempts, so that `cleancut store gc` can make room.
+        If the disk is full, the lock is released between attempts, so that `cleancut store gc` can free space.
 
         Raises:
             SnapshotError: It is in use, or cannot be used.
@@ -82,7 +82,8 @@ class OpenFolder:
                 demand_package("coordinator", "certificate_ends")
                 coordinator = await import_quickly(_COORDINATOR).start(folder.path, config.durability, self._port)
                 self._opened.push_async_callback(coordinator.close)
-                self._coordinator, self.http_address = coordinator, coordinator.http_address
+                self._coordinator = coordinator
+                self.http_address = coordinator.http_address
         except OSError as error:
             why = "it is a file" if isinstance(error, FileExistsError) else error.strerror
             raise ConfigError("folder", f"{error.filename or folder.path} cannot be used: {why}") from None
@@ -99,7 +100,7 @@ class OpenFolder:
         return None if self._coordinator is None else self._coordinator.declared_before
 
     async def started(self, driver: Driver, *, wait: bool) -> None:
-        """The driver has started. With `wait`, return when the agents of a program that runs alone have their state.
+        """Schedule the first epoch if running alone. With `wait`, also wait until the agents are loaded.
 
         Raises:
             SnapshotError: The participant has ended instead.
@@ -114,13 +115,13 @@ class OpenFolder:
             driver.lifetime.check()
 
     async def leave(self, driver: Driver, seconds: float) -> None:
-        """Let a program that runs alone end with an epoch, so that other code can go on from there."""
+        """Take a final epoch if running alone, so that changed code can resume from it."""
         if self._coordinator is None or driver.lifetime.ended.is_set() or driver.machine.topology is None:
             return
         try:
             await driver.departure.hand_over(seconds=seconds, drain=False)
         except TimeoutError:
-            log.warning("%s has no last epoch; the next start is as after a crash", self._folder.path)
+            log.warning("%s has no final epoch; the next start will run crash recovery", self._folder.path)
 
     async def close(self) -> None:
         """End the coordinator, then free the folder."""
@@ -134,7 +135,7 @@ async def _first_epoch(driver: Driver) -> None:
 
 
 async def _wait_for_agents(driver: Driver) -> None:
-    """Agents that had left in order come with a later topology than the first."""
+    """Wait for the declared agents. After a graceful shutdown they arrive with a later topology than the first."""
     declared = set(driver.program.declared)
     async with aclosing(driver.events.listen()) as events:
         while not (driver.lifetime.member.is_set() and declared <= driver.roster.by_id.keys()):

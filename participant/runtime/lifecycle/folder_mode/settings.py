@@ -1,4 +1,4 @@
-"""The settings that ``folder=`` stands for."""
+"""Derives a participant's settings from the description file in its ``folder=``."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class NamedFolder:
         alone: The coordinator runs in this process.
 
     Raises:
-        ConfigError: It is no folder, its description is damaged, or it has moved to a database, unless `also_moved`.
+        ConfigError: It is not a folder, its description is corrupt, or it moved to a database (unless `also_moved`).
     """
 
     def __init__(self, folder: str | os.PathLike[str], *, also_moved: bool = False) -> None:
@@ -44,8 +44,8 @@ class NamedFolder:
 
     def read(self) -> dict[str, Any]:
         """The folder's description as it is now; empty: it has none yet."""
-        is_there = os.path.exists(self.path / DESCRIPTION_NAME)
-        return read_description("folder", self.path, also_moved=self._also_moved) if is_there else {}
+        exists = os.path.exists(self.path / DESCRIPTION_NAME)
+        return read_description("folder", self.path, also_moved=self._also_moved) if exists else {}
 
     def complete(self, given: dict[str, Any]) -> dict[str, Any]:
         """The participant's settings: those that the program has given, and the folder's for the rest."""
@@ -53,7 +53,7 @@ class NamedFolder:
         if self.alone:
             self._refuse_what_needs_a_cluster(given)
             given = {**given, "transport": "memory"}
-        own = {
+        defaults = {
             "id": given["id"] or self._id(),
             "cluster": described.get("cluster") or self._cluster_name(),
             "coordinators": tuple(described.get("coordinators") or ()),
@@ -63,11 +63,11 @@ class NamedFolder:
             "ca_file": described.get("ca"),
         }
         if given["secret"] is None:
-            own["secret_file"] = described.get("secret_file", str(self.path / SECRET_NAME))
-        return given | {name: value for name, value in own.items() if not given[name]}
+            defaults["secret_file"] = described.get("secret_file", str(self.path / SECRET_NAME))
+        return given | {name: value for name, value in defaults.items() if not given[name]}
 
     def _id(self) -> str:
-        """With a key for a pattern it is the machine's name, as a pod has one."""
+        """Return the default participant id. If the key is for a wildcard pattern, that is the host (pod) name."""
         name: str = self._described.get("participant", DEFAULT_ID)
         if "*" not in name:
             return name
@@ -91,5 +91,5 @@ class NamedFolder:
         if given["listen"] not in {"", "127.0.0.1:0"}:
             wrong.append("listen")
         if wrong:
-            way = how_to_grow(self.path) if self._described else "`cleancut keys init` makes the folder of a cluster"
-            raise ConfigError(wrong[0], f"is for a cluster, and {self.path} has all that one process needs; {way}")
+            advice = how_to_grow(self.path) if self._described else "`cleancut keys init` makes the folder of a cluster"
+            raise ConfigError(wrong[0], f"is for a cluster, but {self.path} is a single-process folder; {advice}")

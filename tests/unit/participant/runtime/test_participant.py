@@ -70,11 +70,11 @@ def test_each_setting_reaches_the_configuration() -> None:
 @pytest.mark.parametrize(
     ("wrong", "answer"),
     [
-        ({"listne": "127.0.0.1:0"}, "listne: is no setting of a participant; listen is one"),
-        ({"sink": ()}, "sink: is no setting of a participant; sinks is one"),
-        ({"colour": "red"}, "colour: is no setting of a participant$"),
-        ({"coordinators": "c1:7400"}, r"coordinators: 'c1:7400' is one text where a list is wanted: \['c1:7400'\]"),
-        ({"targets": "two"}, "targets: 'two' is one text"),
+        ({"listne": "127.0.0.1:0"}, "listne: is not a setting of a participant; did you mean listen"),
+        ({"sink": ()}, "sink: is not a setting of a participant; did you mean sinks"),
+        ({"colour": "red"}, "colour: is not a setting of a participant$"),
+        ({"coordinators": "c1:7400"}, r"coordinators: expected a list, got the string 'c1:7400'; use \['c1:7400'\]"),
+        ({"targets": "two"}, "targets: expected a list, got the string 'two'"),
     ],
 )
 def test_a_setting_that_is_none_or_misspelt_is_refused_by_name(wrong: dict[str, object], answer: str) -> None:
