@@ -1,1 +1,1 @@
-"""Rules: what must hold over all agents, and the cut that they read."""
+"""Rules: user-defined invariants over all agents, checked against committed epochs."""

@@ -1,6 +1,6 @@
-"""The cut that rules, tests and invariants read.
+"""A read-only view of a cut (the consistent global state in a committed epoch), for rules and tests.
 
-`Sums` keeps each agent's part of a rule's sums from one epoch to the next, so that a sum costs what has changed.
+`Sums` caches each agent's contribution to a rule's sums across epochs, so only changed agents are read again.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 _NS_PER_SECOND: Final = 1_000_000_000
 _AGENTS_AT_ONCE: Final = 256
-"""A distant store is asked for the chunks of so many agents side by side."""
+"""Number of agents whose chunks are prefetched concurrently from a remote store."""
 
 _FIXED: Final = (type(None), str, bytes, Number, date, timedelta, Enum, type, ModuleType)
 
@@ -47,7 +47,7 @@ class Reads:
     """The part of a cut that a rule reads."""
 
     fields: dict[str, frozenset[str]] | None
-    """By kind; None: all."""
+    """Field names by agent kind, or None for all agents and fields."""
     registry: MessageRegistry
     """Types of messages that the rule has named."""
     only_known: bool = False
@@ -63,7 +63,7 @@ class Reads:
         return self.has(change.agent) and (fields is None or change.kind != "state" or change.path[0] in fields)
 
     def of(self, cut: EpochView) -> EpochView:
-        """This part of a cut."""
+        """Return a view of `cut` that is restricted to this part."""
         part = copy(cut)
         part._reads = self  # noqa: SLF001 - of this module
         return part
@@ -73,7 +73,7 @@ class EpochView:
     """A committed epoch, read back from the store. In a rule it has only what the rule `reads`.
 
     Attributes:
-        number: The epoch's.
+        number: The epoch number.
     """
 
     def __init__(
@@ -93,7 +93,7 @@ class EpochView:
 
     @property
     def manifest(self) -> Manifest:
-        """Its manifest."""
+        """The epoch's manifest."""
         return self._reader.manifest
 
     def agents(self) -> tuple[str, ...]:
@@ -103,7 +103,7 @@ class EpochView:
     def state(self, agent: str) -> dict[str, Any]:
         """Fields of an agent at the cut, as plain Python."""
         fields = self._fields(self._reader.agent_snapshot(self._named(agent)))
-        return {each.name: with_arrays(self._reader.field(agent, each)) for each in fields}
+        return {field.name: with_arrays(self._reader.field(agent, field)) for field in fields}
 
     def mailbox(self, agent: str) -> list[Any]:
         """Messages that the agent had not handled, the next one first."""
@@ -139,9 +139,14 @@ class EpochView:
     def in_flight(self) -> list[Any]:
         """Messages on all channels, and messages to agents that no participant hosts."""
         reader = self._reader
-        channels = [(each.source, name) for name in reader.members for each in reader.incoming(name) if each.messages]
-        found = [envelope for channel in sorted(channels) for envelope in reader.channel(*channel)]
-        return self._decoded(found + [envelope for name in reader.members for envelope in reader.unrouted(name)])
+        channels = [
+            (incoming.source, name)
+            for name in reader.members
+            for incoming in reader.incoming(name)
+            if incoming.messages
+        ]
+        envelopes = [envelope for channel in sorted(channels) for envelope in reader.channel(*channel)]
+        return self._decoded(envelopes + [envelope for name in reader.members for envelope in reader.unrouted(name)])
 
     def messages(self) -> list[Any]:
         """All messages of the epoch: in flight, in mailboxes, in timers."""
@@ -153,8 +158,9 @@ class EpochView:
         """A sum over the whole cut. If your agents only move something, such as money, each epoch has the same sum.
 
         Args:
-            state: (agent id, its fields) -> what it holds. Or the name of a field; of a keyed one, all values count.
-            message: Message -> what it carries. Without this, messages do not count.
+            state: A function of (agent id, fields) that returns the agent's amount, or the name of a field to sum.
+                For a keyed field, all values are summed.
+            message: A function that returns a message's amount. If omitted, messages are not counted.
         """
         if isinstance(state, str):
             return self._field_total(state, message)
@@ -167,34 +173,34 @@ class EpochView:
     def _field_total(self, field: str, message: Callable[[Any], Any] | None) -> Any:  # noqa: ANN401 - what is summed
         def part(agent: str) -> Any:  # noqa: ANN401 - what is summed
             fields = self._fields(self._reader.agent_snapshot(agent), unset=True)
-            found = next((each for each in fields if each.name == field), None)
-            if found is None:
+            field_ref = next((ref for ref in fields if ref.name == field), None)
+            if field_ref is None:
                 return None
-            value = self._reader.field(agent, found) if found.segments else 0
+            value = self._reader.field(agent, field_ref) if field_ref.segments else 0
             return added(value.values()) if isinstance(value, dict) else value or 0
 
         parts = self._parts(field, part)
-        found = [each for each in parts if each is not None]
-        if parts and not found:
+        amounts = [amount for amount in parts if amount is not None]
+        if parts and not amounts:
             raise ConfigError("total", f"no agent that is read has a field {field!r}")
-        return added(found) + self._carried(message)
+        return added(amounts) + self._carried(message)
 
     def _carried(self, message: Callable[[Any], Any] | None) -> Any:  # noqa: ANN401 - what is summed
         if message is None:
             return 0
         waiting = self._parts([message], lambda agent: sum(map(message, self._waiting(agent))))
-        return added(waiting) + added([message(each) for each in self.in_flight()])
+        return added(waiting) + added([message(pending) for pending in self.in_flight()])
 
-    def _parts(self, what: object, part: Callable[[str], Any]) -> Collection[Any]:
+    def _parts(self, summand: object, part: Callable[[str], Any]) -> Collection[Any]:
         """Each agent's part of a sum."""
 
         def read(agents: list[str]) -> Iterator[Any]:
-            for at in range(0, len(agents), _AGENTS_AT_ONCE):
-                some = agents[at : at + _AGENTS_AT_ONCE]
-                self._reader.expect(ref for agent in some for ref in self._chunks(agent))
-                yield from map(part, some)
+            for start in range(0, len(agents), _AGENTS_AT_ONCE):
+                batch = agents[start : start + _AGENTS_AT_ONCE]
+                self._reader.expect(ref for agent in batch for ref in self._chunks(agent))
+                yield from map(part, batch)
 
-        return [part(agent) for agent in self.agents()] if self._sums is None else self._sums.parts(what, read)
+        return [part(agent) for agent in self.agents()] if self._sums is None else self._sums.parts(summand, read)
 
     def _chunks(self, agent: str) -> list[ChunkRef]:
         record = self._reader.agent_snapshot(agent)
@@ -203,8 +209,10 @@ class EpochView:
 
     def _fields(self, record: AgentSnapshot, *, unset: bool = False) -> list[FieldRef]:
         names = None if self._reads.fields is None else self._reads.fields[record.id.partition("/")[0]]
-        read = [each for each in record.fields if (each.name != UNDO_FIELD if names is None else each.name in names)]
-        return [each for each in read if unset or each.segments or each.shape == "keyed"]
+        read = [
+            field for field in record.fields if (field.name != UNDO_FIELD if names is None else field.name in names)
+        ]
+        return [field for field in read if unset or field.segments or field.shape == "keyed"]
 
     def _waiting(self, agent: str) -> list[Any]:
         record = self._reader.agent_snapshot(agent)
@@ -213,38 +221,43 @@ class EpochView:
 
     def _named(self, agent: str) -> str:
         if not self._reads.has(agent):
-            raise ConfigError("reads", f"the rule looks at {agent!a}, and does not name its kind")
+            raise ConfigError("reads", f"the rule reads agent {agent!a}, but its kind is not listed in reads=")
         return agent
 
     def _decoded(self, envelopes: Iterable[Envelope]) -> list[Any]:
-        found, reads = [], self._reads
+        messages = []
+        reads = self._reads
         for envelope in envelopes:
-            name, version = envelope.type, abs(envelope.version)
-            # A hook or a migration that had not ended is in the mailbox, too. It is no message of the user's.
+            name = envelope.type
+            version = abs(envelope.version)
+            # Unfinished lifecycle hooks and migrations are in the mailbox too, but are not user messages.
             if name.startswith((RESERVED_PREFIX, UNDO_PREFIX)) or not reads.has(envelope.target):
                 continue
             if reads.registry.find(name, version) is not None:
-                found.append(reads.registry.decode(name, version, envelope.body))
-            elif not reads.only_known or any(named(each)[0] == name for each in reads.registry.types()):
-                found.append(self._registry.decode(name, version, envelope.body))
-        return found
+                messages.append(reads.registry.decode(name, version, envelope.body))
+            elif not reads.only_known or any(named(known_type)[0] == name for known_type in reads.registry.types()):
+                messages.append(self._registry.decode(name, version, envelope.body))
+        return messages
 
 
 class Series:
-    """The cuts of one epoch after another, for one rule. Their sums cost what has changed. Not thread safe."""
+    """Provides one rule with the cuts of successive epochs, updating its sums incrementally. Not thread-safe."""
 
     def __init__(self, store: ObjectStore, registry: MessageRegistry, reads: Reads) -> None:
-        self._store, self._registry, self._reads = store, registry, reads
+        self._store = store
+        self._registry = registry
+        self._reads = reads
         self._kept: tuple[Follower, Sums] | None = None
 
     @property
     def slow(self) -> str:
+        """Why a sum cannot be computed incrementally, or "" if all can."""
         return "" if self._kept is None else self._kept[1].not_kept
 
     def cut(self, outline: Manifest) -> EpochView:
-        """The cut of an epoch. Earlier ones are void."""
+        """Return the cut of an epoch. This invalidates all earlier cuts."""
         follower, sums = self._kept or (Follower(self._store, self._reads.has), Sums())
-        self._kept = None  # after an error it begins anew
+        self._kept = None  # After an error, the next call starts with an empty cache.
         reader = follower.read(outline)
         sums.move_to(reader)
         self._kept = follower, sums
@@ -252,26 +265,30 @@ class Series:
 
 
 class Sums:
-    """The sums of one rule."""
+    """Caches each agent's contribution to the sums of one rule."""
 
     def __init__(self) -> None:
         self._kept: dict[Hashable, tuple[dict[str, Any], set[str]]] = {}
         """What is summed -> each agent's part, and the agents that have changed since."""
         self._used: set[Hashable] = set()
         self.not_kept = ""
-        """Why a sum reads all agents each time; "": none does."""
+        """Why a sum cannot be cached and must read all agents each time, or "" if all are cached."""
 
     def move_to(self, epoch: FollowedEpoch) -> None:
-        """The next sums are over this epoch. Those that the rule did not take in the last one are forgotten."""
+        """Advance to `epoch`, evicting the sums that the rule did not use in the previous one."""
         self._epoch = epoch
-        self._kept, self._used = {key: kept for key, kept in self._kept.items() if key in self._used}, set()
+        self._kept = {key: kept for key, kept in self._kept.items() if key in self._used}
+        self._used = set()
         for _, stale in self._kept.values():
             stale.update(epoch.changed)
 
-    def parts(self, what: object, read: Callable[[list[str]], Iterable[Any]]) -> Collection[Any]:
-        """The parts of all agents. `read` gives those of some, and must depend only on `what` and on these agents."""
+    def parts(self, summand: object, read: Callable[[list[str]], Iterable[Any]]) -> Collection[Any]:
+        """Return every agent's contribution to a sum.
+
+        `read` computes the contributions of the given agents. It must depend only on them and on `summand`.
+        """
         try:
-            key = _value_of(what, ())
+            key = _value_of(summand, ())
         except (TypeError, ValueError, RecursionError) as error:
             self.not_kept = str(error)
             return list(read(list(self._epoch.agents())))
@@ -281,36 +298,43 @@ class Sums:
         parts, stale = self._kept[key]
         for agent in stale:
             parts.pop(agent, None)
-        there = sorted(agent for agent in stale if agent in self._epoch)
-        parts.update(zip(there, read(there), strict=True))
+        present = sorted(agent for agent in stale if agent in self._epoch)
+        parts.update(zip(present, read(present), strict=True))
         stale.clear()
         return parts.values()
 
 
 def added(parts: Collection[Any]) -> Any:  # noqa: ANN401 - what is summed
-    """The sum. That of floats does not depend on their order, so tests and production get the same."""
-    found = sum(parts)
-    return math.fsum(parts) if isinstance(found, float) else found
+    """Return the sum. Floats are summed independently of their order, so tests and production agree."""
+    total = sum(parts)
+    return math.fsum(parts) if isinstance(total, float) else total
 
 
-def _value_of(thing: object, above: tuple[object, ...]) -> Hashable:
-    """Equal for two functions that have the same code and see the same values. A lambda is made anew for each epoch.
+def _value_of(value: object, ancestors: tuple[object, ...]) -> Hashable:
+    """Return a cache key that is equal for functions with the same code and the same captured values.
+
+    Identity would not work, because a rule creates its lambdas again for each epoch.
 
     Raises:
-        TypeError: It sees an object that may change unnoticed, such as the cut.
+        TypeError: The function refers to an object that may change unnoticed, such as the cut.
     """
-    if isinstance(thing, _FIXED) or (isinstance(thing, BuiltinFunctionType) and isinstance(thing.__self__, _FIXED)):
-        return type(thing), thing
-    if isinstance(thing, tuple | list | set | frozenset | dict):
-        return type(thing), *(_value_of(each, above) for each in (thing.items() if isinstance(thing, dict) else thing))
-    if not isinstance(thing, FunctionType):
-        raise TypeError(f"its function uses an object of the type {type(thing).__name__}")
-    if thing in above:
-        return thing.__code__
-    cells = [cell.cell_contents for cell in thing.__closure__ or ()]
-    named = [thing.__globals__.get(name) for name in _names(thing.__code__)]
-    return thing.__code__, _value_of((cells, named, thing.__defaults__, thing.__kwdefaults__), (*above, thing))
+    if isinstance(value, _FIXED) or (isinstance(value, BuiltinFunctionType) and isinstance(value.__self__, _FIXED)):
+        return type(value), value
+    if isinstance(value, tuple | list | set | frozenset | dict):
+        return type(value), *(
+            _value_of(item, ancestors) for item in (value.items() if isinstance(value, dict) else value)
+        )
+    if not isinstance(value, FunctionType):
+        raise TypeError(f"its function uses an object of the type {type(value).__name__}")
+    if value in ancestors:
+        return value.__code__
+    cells = [cell.cell_contents for cell in value.__closure__ or ()]
+    named = [value.__globals__.get(name) for name in _names(value.__code__)]
+    return value.__code__, _value_of((cells, named, value.__defaults__, value.__kwdefaults__), (*ancestors, value))
 
 
 def _names(code: CodeType) -> list[str]:
-    return [*code.co_names, *(name for each in code.co_consts if isinstance(each, CodeType) for name in _names(each))]
+    return [
+        *code.co_names,
+        *(name for const in code.co_consts if isinstance(const, CodeType) for name in _names(const)),
+    ]

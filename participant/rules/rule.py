@@ -1,4 +1,4 @@
-"""`rule`: a function that says whether something holds over all agents."""
+"""The `rule` decorator, which declares an invariant over all agents, and the evaluation of rules."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ Check: TypeAlias = Callable[[EpochView], bool | str]
 
 @dataclass(frozen=True)
 class Verdict:
-    """What a rule says of one epoch. It is true only if the rule has held.
+    """The result of checking a rule against one epoch. Truthy only if the rule held.
 
     Attributes:
-        rule: Its name.
-        epoch: The epoch's number.
+        rule: The rule's name.
+        epoch: The epoch number.
         state: ``held``, ``broken`` or ``unknown``.
-        says: What the rule says of the breach, or why nothing is known.
+        says: The rule's description of the violation, or why the result is unknown.
     """
 
     rule: str
@@ -43,7 +43,7 @@ class Verdict:
 
 
 class Rule:
-    """What `rule` makes. Call it with a cut to get its `Verdict`."""
+    """A function decorated with `rule`. Call it with a cut to get a `Verdict`."""
 
     def __init__(self, check: Check, name: str, reads: Reads, otherwise: str, timeout_ns: int) -> None:
         self.check = check
@@ -57,36 +57,40 @@ class Rule:
         return f"<rule {self.name}>"
 
     def __call__(self, cut: EpochView) -> Verdict:
-        """Ask the rule. What it raises is raised."""
+        """Evaluate the rule. Its exceptions propagate."""
         answer: object = self.check(self.reads.of(cut))
         if isinstance(answer, str):
             return Verdict(self.name, cut.number, "broken", answer)
         if type(answer).__name__ not in {"bool", "bool_"}:  # NumPy has its own
-            raise TypeError(f"rule {self.name} returned {answer!r:.80}; return True, False, or a text for a breach")
+            raise TypeError(
+                f"rule {self.name} returned {answer!r:.80}; return True, False, or a string describing the violation"
+            )
         return Verdict(self.name, cut.number, "held" if answer else "broken")
 
 
 class Judge:
-    """Asks a rule about one epoch after another. Not thread safe.
+    """Evaluates one rule against successive epochs. Not thread-safe.
 
     Attributes:
-        error: Why the last verdict is not known, if something was raised.
+        error: The exception that made the last verdict ``unknown``, if any.
     """
 
     def __init__(self, rule: Rule, store: ObjectStore, registry: MessageRegistry) -> None:
-        self._rule, self._store = rule, store
+        self._rule = rule
+        self._store = store
         self.series = Series(store, registry, rule.reads)
         self.error: BaseException | None = None
 
     def verdict(self, epoch: int, manifest: str | None = None) -> Verdict:
-        """The verdict on an epoch, whose manifest must have this digest. Blocks."""
+        """Evaluate the rule against an epoch. `manifest` is the expected manifest digest. Blocking."""
         self.error = None
         try:
             return self._rule(self.series.cut(read_outline(self._store, epoch, expected=manifest)))
         except BaseException as error:
             if isinstance(error, KeyboardInterrupt):
                 raise
-            self.error, file = error, getattr(getattr(self._rule.check, "__code__", None), "co_filename", "")
+            self.error = error
+            file = getattr(getattr(self._rule.check, "__code__", None), "co_filename", "")
             lines = [line for frame, line in walk_tb(error.__traceback__) if frame.f_code.co_filename == file]
             where = f" in line {lines[-1]}" if lines else ""
             return Verdict(self._rule.name, epoch, "unknown", f"{type(error).__name__}{where}: {error}")
@@ -113,22 +117,22 @@ def rule(
     name: str = "",
     timeout: float | str = 30,
 ) -> Rule | Callable[[Check], Rule]:
-    """Make a rule of a function that gets a cut. It returns True, or for a breach False or a text that describes it.
+    """Declare a rule: a function that takes a cut and returns True, or False or a description if it is violated.
 
     Args:
         check: The function, if the decorator has no arguments.
-        reads: Kind, or class of agents -> the fields that the rule reads. The cut has only these, and the messages to
-            these kinds. Default: everything.
+        reads: Maps a kind or agent class to the fields that the rule reads. The cut contains only these fields, and
+            the messages to these kinds. Default: everything.
         messages: The cut has only messages of these types. Default: all, and the process must know their types.
-        otherwise: ``hold`` keeps outputs back while the rule is not known to hold.
-        name: Default: the function's.
-        timeout: If the rule takes longer for an epoch, its verdict is not known.
+        otherwise: ``hold`` withholds outputs while the rule is not known to hold.
+        name: The rule's name. Default: the function's name.
+        timeout: Time limit per epoch. If it is exceeded, the verdict is ``unknown``.
 
     Raises:
         ConfigError: An argument is not valid, or a class has no such field.
     """
     if otherwise not in {"alert", "hold"}:
-        raise ConfigError("otherwise", f"there is no {otherwise!r}; there are alert and hold")
+        raise ConfigError("otherwise", f"must be 'alert' or 'hold', got {otherwise!r}")
     read = Reads(None if reads is None else {}, MessageRegistry(messages or ()), only_known=messages is not None)
     for kind, given in (reads or {}).items():
         fields = frozenset([given] if isinstance(given, str) else given)
@@ -143,36 +147,40 @@ def rule(
         read.fields[kind if isinstance(kind, str) else kind.kind] = fields
 
     def make(check: Check) -> Rule:
-        called = name or getattr(check, "__name__", "").lower().lstrip("_")
-        if not RULE_PATTERN.fullmatch(called):
-            raise ConfigError("name", f"{called!r} cannot name a rule: give name=, of up to 58 of a-z, 0-9 and . _ -")
+        rule_name = name or getattr(check, "__name__", "").lower().lstrip("_")
+        if not RULE_PATTERN.fullmatch(rule_name):
+            raise ConfigError(
+                "name", f"invalid rule name {rule_name!r}: pass name= with up to 58 characters from a-z, 0-9 and . _ -"
+            )
         if iscoroutinefunction(check):
-            raise ConfigError("rules", f"{called} is async; a rule is a plain function, and runs on a thread")
-        return Rule(check, called, read, otherwise, duration_ns("timeout", timeout))
+            raise ConfigError("rules", f"{rule_name} is async; a rule is a plain function, and runs on a thread")
+        return Rule(check, rule_name, read, otherwise, duration_ns("timeout", timeout))
 
     return make if check is None else make(check)
 
 
 def listed_rules(given: Rule | Iterable[Rule]) -> tuple[Rule, ...]:
-    """The rules of a program.
+    """Validate and deduplicate a program's rules.
 
     Raises:
-        ConfigError: One is no rule, two have the same name, or they are too many.
+        ConfigError: An item is not a rule, two rules share a name, or there are too many.
     """
-    found: dict[str, Rule] = {}
+    by_name: dict[str, Rule] = {}
     listed: Iterable[object] = [given] if callable(given) else given
-    for each in listed:
-        if not isinstance(each, Rule):
-            raise ConfigError("rules", f"{getattr(each, '__name__', each)!r} is no rule: put @rule above the function")
-        if found.setdefault(each.name, each) is not each:
-            raise ConfigError("rules", f"two of them have the name {each.name}")
-    if len(found) > RULES_MAX:
-        raise ConfigError("rules", f"{len(found)} rules; a cluster has at most {RULES_MAX}")
-    return tuple(found.values())
+    for item in listed:
+        if not isinstance(item, Rule):
+            raise ConfigError(
+                "rules", f"{getattr(item, '__name__', item)!r} is not a rule: put @rule above the function"
+            )
+        if by_name.setdefault(item.name, item) is not item:
+            raise ConfigError("rules", f"two rules have the name {item.name}")
+    if len(by_name) > RULES_MAX:
+        raise ConfigError("rules", f"too many rules: got {len(by_name)}, but at most {RULES_MAX} are allowed")
+    return tuple(by_name.values())
 
 
 def judges_in(module: ModuleType, given: Rule | Iterable[Rule], store: ObjectStore) -> dict[Rule, Judge]:
-    """For ``cleancut rules check``: a module's rules. They know the messages of the module's agents."""
-    agents = [each for each in vars(module).values() if isinstance(each, type) and issubclass(each, Agent)]
+    """Create evaluators for ``cleancut rules check`` that can decode the messages of the module's agents."""
+    agents = [value for value in vars(module).values() if isinstance(value, type) and issubclass(value, Agent)]
     registry = MessageRegistry.of_agents(agents)
-    return {each: Judge(each, store, registry) for each in listed_rules(given)}
+    return {listed: Judge(listed, store, registry) for listed in listed_rules(given)}

@@ -1,7 +1,7 @@
-"""Sinks: places outside of the cluster that take each output once, such as files, tables and HTTP services.
+"""Sinks: external destinations that receive each output once, such as files, tables and HTTP services.
 
-This package has the sinks and what they are made of. They do I/O, and know nothing of the driver. The rules for when an
-output may leave are in `participant.machine.outbox`.
+Sinks perform the I/O and are independent of the runtime. `participant.machine.outbox` decides when an output may be
+delivered.
 """
 
 from __future__ import annotations

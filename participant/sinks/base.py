@@ -1,9 +1,9 @@
-"""What a sink is: a place outside of the cluster that takes each output once.
+"""The `Sink` interface: an external destination that receives each output once.
 
-A sink of your own implements `Sink`. It has two duties:
-    * It stores an output and its token in one atomic step, or has the other side do so (an idempotency key).
-    * It refuses writers that are older than the newest that it has seen. Otherwise a process that was declared dead, and
-      still runs, could write (T13).
+A custom sink has two duties:
+    * Store an output and its token (an idempotency key) atomically, or have the remote service do so.
+    * Refuse writers with an older fencing token than the newest seen. Otherwise a zombie, a process that was declared
+      dead but is still running, could write.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ __all__ = [
 
 _decode: Final = msgspec.msgpack.Decoder(ext_hook=moments.read_anywhere).decode
 IN_DOUBT: Final = "in doubt: "
-"""Begins the reason of a refusal if the output may have had its effect. That raises an alert."""
+"""Prefix of a refusal's reason when the output may have taken effect. Such a refusal raises an alert."""
 PAYLOAD_DIGEST_BYTES: Final = 16
 
 
 class SinkError(SnapshotError):
-    """A sink did not take what it was given. The same outputs are delivered again.
+    """A delivery failed, and will be retried with the same outputs.
 
     Attributes:
-        sink: Its name.
+        sink: The sink's name.
     """
 
     definite = False
@@ -55,9 +55,9 @@ class SinkOutput(NamedTuple):
     """One output as a sink sees it."""
 
     token: str
-    """32 hex digits; the same whenever this output is made again."""
+    """The idempotency key: 32 hex digits that are the same whenever this output is emitted again."""
     agent: str
-    """Who emitted it."""
+    """The id of the agent that emitted it."""
     payload: bytes
     """msgpack of plain data."""
     after: int = 0
@@ -76,7 +76,7 @@ class SinkOutput(NamedTuple):
 
 @runtime_checkable
 class Sink(Protocol):
-    """Takes outputs. Called from one event loop, one call at a time; only `raise_fence` may run beside another call."""
+    """Receives outputs. Called from one event loop, one call at a time; only `raise_fence` may run concurrently."""
 
     @property
     def name(self) -> str:
@@ -84,24 +84,24 @@ class Sink(Protocol):
         ...
 
     async def open(self, writer: FencingToken) -> None:
-        """Get ready, and refuse writers older than this one from now on.
+        """Open the sink, and refuse writers older than this one from now on.
 
         Raises:
             FencedError: The sink has already seen a newer writer.
-            SinkError: It does not work now.
+            SinkError: The sink is currently unavailable.
         """
         ...
 
     async def deliver(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
-        """Take a batch. It is durable when this returns.
+        """Write a batch, which must be durable when this returns.
 
         Returns:
             One receipt per output, in order.
 
         Raises:
-            OlderIncarnation: A newer incarnation has begun; nothing was taken.
-            FencedError: The writer is a zombie for another reason; nothing was taken.
-            SinkError: The batch may or may not have been taken; the same batch comes again.
+            OlderIncarnation: A newer incarnation has started; nothing was written.
+            FencedError: The writer is fenced for another reason; nothing was written.
+            SinkError: The batch may or may not have been written, and will be retried.
         """
         ...
 
@@ -114,7 +114,7 @@ class Sink(Protocol):
         ...
 
     async def close(self) -> None:
-        """Let go of files and connections; safe to call twice."""
+        """Release files and connections. Idempotent."""
         ...
 
 

@@ -1,13 +1,13 @@
-"""Dry run: a participant of a fork does no steps, and writes outputs down in place of delivering them.
+"""Dry run: a participant in a forked cluster executes no steps, and records outputs instead of delivering them.
 
-The store says whether a cluster is a fork in dry-run (`protocol.restore.forks`), so nobody can forget a setting: the same
-program, started on the fork's store, charges nobody.
+Dry-run mode is recorded in the fork's store (`protocol.restore.forks`), so there is no setting to forget: the same
+program, started on that store, has no external side effects.
 
     * A step whose result is known returns it. The result comes from the epoch (finished steps of turns that were
       running), or from the effect ledger of the fork or of the original cluster, at the same position. Every other step
       is refused with `DryRun`, before its claim. A handler may catch it and go on; else the agent's failure policy
       applies.
-    * A fork that was made with ``--do-repeatable`` does `repeatable` steps without a known result, such as a model's calls.
+    * A fork created with ``--do-repeatable`` does run `repeatable` steps without a known result, such as model calls.
     * Questions are asked and answered as in any cluster.
     * Outputs go into ``<local>/<participant>/dry-run/<sink>.jsonl``, each once. Without a folder for local files, the
       newest are kept in memory. The sinks themselves are not opened.
@@ -42,18 +42,18 @@ if TYPE_CHECKING:
 
 DRY_RUN_FOLDER: Final = "dry-run"
 NOTED_MAX: Final = 1_000
-"""So many outputs are kept in memory when there is no folder for local files."""
+"""Number of outputs kept in memory when there is no folder for local files."""
 
 
 class KnownEffects(Protocol):
     """An effect ledger that is only read."""
 
     async def entry(self, token: str) -> Entry | None:
-        """What is known of a step."""
+        """Return the ledger entry with this step id, if any."""
         ...
 
     async def aclose(self) -> None:
-        """Let go of it."""
+        """Close the ledger."""
         ...
 
 
@@ -106,16 +106,16 @@ class DryRunEffects:
         """
         if entry.kind is not Kind.STEP:
             return await self._inner.claim(entry, fence)
-        found = await self._inner.entry(entry.token)
-        if found is None or not found.ended:
-            found = await self._known.entry(self.original_token(entry))
-        if found is not None and found.ended:
-            return Known(found)
+        recorded = await self._inner.entry(entry.token)
+        if recorded is None or not recorded.ended:
+            recorded = await self._known.entry(self.original_token(entry))
+        if recorded is not None and recorded.ended:
+            return Known(recorded)
         if self._is_done(entry):
             return await self._inner.claim(entry, fence)
         raise DryRun(
-            f"step {entry.name} of {entry.agent} was not done: this cluster is a fork of {self._origin} in dry-run, and no result "
-            "of it is known"
+            f"step {entry.name} of {entry.agent} was not done: this cluster is a fork of {self._origin} in dry-run, "
+            "and no result of it is known"
         )
 
     async def take(self, token: str, fence: FencingToken, claim_id: bytes, *, before: bytes) -> Claimed | Known:
@@ -126,7 +126,7 @@ class DryRunEffects:
         """
         if self._do_repeatable and self._is_done(await self._inner.entry(token)):
             return await self._inner.take(token, fence, claim_id, before=before)
-        raise DryRun(f"step {token[:64]!a} is not gone on with: this cluster is a fork of {self._origin} in dry-run")
+        raise DryRun(f"step {token[:64]!a} cannot be resumed: this cluster is a fork of {self._origin} in dry-run")
 
     async def end(
         self, token: str, fence: FencingToken, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = ""
@@ -136,8 +136,8 @@ class DryRunEffects:
     async def settle(
         self, token: str, fence: FencingToken, state: State, *, result: bytes = b"", reason: str = ""
     ) -> Claimed | Known:
-        noted = {"reason": reason} if "reason" in inspect.signature(self._inner.settle).parameters else {}
-        return await self._inner.settle(token, fence, state, result=result, **noted)
+        keywords = {"reason": reason} if "reason" in inspect.signature(self._inner.settle).parameters else {}
+        return await self._inner.settle(token, fence, state, result=result, **keywords)
 
     async def accept(self, token: str, fence: FencingToken, intent: bytes) -> Known:
         return await self._inner.accept(token, fence, intent)
@@ -202,12 +202,12 @@ def dry_run_sinks(sinks: Sequence[Sink], folder: Path | None) -> tuple[Sink, ...
     """
     if folder is None:
         return tuple(NotedSink(sink.name) for sink in sinks)
-    place = folder / DRY_RUN_FOLDER
+    directory = folder / DRY_RUN_FOLDER
     if sinks:
-        place.mkdir(parents=True, exist_ok=True)
-    return tuple(FileSink(sink.name, place / f"{sink.name}.jsonl", encode=_line) for sink in sinks)
+        directory.mkdir(parents=True, exist_ok=True)
+    return tuple(FileSink(sink.name, directory / f"{sink.name}.jsonl", encode=_line) for sink in sinks)
 
 
 def _line(output: SinkOutput) -> bytes:
-    noted = {"token": output.token, "agent": output.agent, "value": output.value}
-    return msgspec.json.encode(noted, order="sorted") + b"\n"
+    record = {"token": output.token, "agent": output.agent, "value": output.value}
+    return msgspec.json.encode(record, order="sorted") + b"\n"

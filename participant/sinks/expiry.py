@@ -1,8 +1,9 @@
-"""Deletes tokens of outputs that no kept epoch can bring back.
+"""Deletes a sink's deduplication tokens once no retained epoch could emit their outputs again.
 
-An output is *settled* by the first committed epoch that was cut after its receipt. That epoch does not hold it and never emits it
-again, nor does any epoch that comes from it. A third table notes this, so the note outlives the process. The token goes when all
-kept epochs come from that epoch. If a rollback gives the epoch up, only the note goes: the output may come again.
+An output is *settled* by the first committed epoch whose cut follows its delivery. Neither that epoch nor its
+descendants emit it again. This is recorded in a table of its own, so that it survives restarts. The token is deleted
+when all retained epochs descend from that epoch. If a rollback abandons the epoch, only the record is deleted, because
+the output may be emitted again.
 """
 
 from __future__ import annotations
@@ -24,20 +25,25 @@ _ROWS_AT_ONCE: Final = 20
 
 
 class Expiry(NamedTuple):
-    """What a sink is told from time to time."""
+    """A periodic request to expire a sink's tokens."""
 
     cluster: str
     epoch: int
     tokens: Sequence[str]
-    """That this epoch has settled."""
+    """The tokens that `epoch` has settled."""
     horizon: int
-    """See `protocol.control.messages.EpochCommitted.horizon`."""
+    """The epoch from which all retained epochs descend."""
     ancestry: Ancestry
 
 
 def expire(cursor: Cursor, tables: Tables, sink: str, expiry: Expiry) -> bool:
-    """Within a transaction: note settled tokens, and delete some old ones. Safe to repeat. Returns whether more can go."""
-    table, mark, ancestry = tables.settled, tables.mark, expiry.ancestry
+    """In a transaction, record settled tokens and delete some expired ones. Returns whether more may remain.
+
+    Safe to repeat.
+    """
+    table = tables.settled
+    mark = tables.mark
+    ancestry = expiry.ancestry
     cursor.execute(
         f"CREATE TABLE IF NOT EXISTS {table} (cluster_id VARCHAR(64) NOT NULL, sink VARCHAR(64) NOT NULL, "
         "epoch BIGINT NOT NULL, first_token VARCHAR(64) NOT NULL, incarnation BIGINT NOT NULL, tokens TEXT NOT NULL, "
@@ -46,10 +52,10 @@ def expire(cursor: Cursor, tables: Tables, sink: str, expiry: Expiry) -> bool:
     tables.lock(cursor, sink, ancestry.identity)
     ours = f"FROM {table} WHERE cluster_id = {mark} AND sink = {mark}"
     delete_note = f"DELETE {ours} AND epoch = {mark} AND first_token = {mark}"
-    for at in range(0, len(expiry.tokens), _TOKENS_PER_ROW):
-        key = (expiry.cluster, sink, expiry.epoch, expiry.tokens[at])
+    for start in range(0, len(expiry.tokens), _TOKENS_PER_ROW):
+        key = (expiry.cluster, sink, expiry.epoch, expiry.tokens[start])
         cursor.execute(delete_note, key)
-        row = (*key, ancestry.incarnation, " ".join(expiry.tokens[at : at + _TOKENS_PER_ROW]))
+        row = (*key, ancestry.incarnation, " ".join(expiry.tokens[start : start + _TOKENS_PER_ROW]))
         cursor.execute(f"INSERT INTO {table} VALUES ({', '.join([mark] * len(row))})", row)  # noqa: S608 - checked prefix
     cursor.execute(
         f"SELECT epoch, incarnation, tokens {ours} AND epoch <= {mark} LIMIT {_ROWS_AT_ONCE}",

@@ -1,14 +1,13 @@
-"""Outputs as lines of a file that only grows: each once, in order, through crashes. A zombie cannot write to it.
+"""A sink that appends outputs to a file, exactly once and in order despite crashes. Stale writers are fenced.
 
-Beside ``out.jsonl`` lies its index, ``out.jsonl.cleancut``. This is a SQLite database with the tokens, the fence, and
-the file's *end*: the number of bytes that count. A batch is one transaction of the index: take the lock, compare the
-fence, write the lines behind the end, make them durable, record the tokens and the new end, commit.
+The index of ``out.jsonl`` is ``out.jsonl.cleancut``, a SQLite database with the deduplication tokens, the fence, and
+the file's *end* (its committed length). A batch is one index transaction: take the lock, check the fence, write the
+lines after the end, sync them, record the tokens and the new end, commit.
 
-    * A crash before the commit leaves a torn tail behind the end. The next writer cuts it off, and the batch comes again.
-    * After a crash behind the commit the batch comes again, too, and its tokens are found.
-    * Two processes never write at once: the lock is held during the whole transaction. A process that is stopped
-      (SIGSTOP) in these milliseconds keeps the lock. Then whoever raises the fence or writes next waits, and says for
-      what.
+    * A crash before the commit leaves a torn tail. The next writer truncates it, and the batch is redelivered.
+    * After a crash following the commit, the batch is also redelivered, and its tokens identify it as a duplicate.
+    * The lock is held for the whole transaction, so two processes never write at once. A process that is stopped
+      (SIGSTOP) in those milliseconds keeps the lock. The next writer or fence update then waits, and reports why.
     * A file that is shorter than its end has lost outputs. That is an error, and nothing is written.
 
 Readers that must not see a torn tail read up to `end_of`.
@@ -53,11 +52,11 @@ def json_line(output: SinkOutput) -> bytes:
 
 
 class FileSink:
-    """See the module.
+    """Appends each output to a file exactly once, using a SQLite index beside the file.
 
     Args:
-        name: As of every sink.
-        path: The file; its folder exists.
+        name: The sink's name, unique in the cluster.
+        path: The file. Its folder must exist.
         encode: Output -> the bytes to append; default: a line of JSON.
         adopt: Take over a file that has content and no index. Without this setting that is an error: the index may have
             been lost, and then nobody knows which outputs are in the file.
@@ -101,19 +100,19 @@ class FileSink:
         )
 
     async def count_outputs_after(self, epoch: int) -> int:
-        """How many outputs are no part of this epoch."""
+        """Count the outputs emitted after this epoch's cut."""
         return await self._thread.run(
             lambda: self._transact(lambda cursor: self._tables.count_after(cursor, self.name, epoch))
         )
 
     async def outputs_after(self, epoch: int, limit: int = 0) -> list[tuple[str, str, int]]:
-        """Outputs that are no part of this epoch: token, agent and newest epoch before it, of each."""
+        """List the outputs emitted after this epoch's cut, as (token, agent, preceding epoch)."""
         return await self._thread.run(
             lambda: self._transact(lambda cursor: self._tables.outputs_after(cursor, self.name, epoch, limit))
         )
 
     async def expire_tokens(self, expiry: Expiry) -> bool:
-        """Delete tokens that no kept epoch can bring back. Returns whether more can go."""
+        """Delete some tokens that no retained epoch needs. Returns whether more may remain."""
         return await self._thread.run(
             lambda: self._transact(lambda cursor: expire(cursor, self._tables, self.name, expiry))
         )
@@ -134,14 +133,16 @@ class FileSink:
         offset = end
         while data:
             written = os.pwrite(self._file, data, offset)
-            data, offset = data[written:], offset + written
+            data = data[written:]
+            offset = offset + written
             fp("sink.file_written")
+        # Sync before the index commits, so that the recorded end never exceeds the durable data.
         sync_file(self._file)
         fp("sink.file_synced")
         cursor.execute("UPDATE cleancut_file SET end_at = ? WHERE sink = ?", (offset, self.name))
 
     def _cut_torn_tail(self, cursor: Cursor) -> int:
-        """Cut off what lies behind the end, and return the end. Needs a transaction that has the lock.
+        """Truncate the file to its committed length, and return that. The transaction must hold the lock.
 
         Raises:
             SinkError: The file is shorter than its end.
@@ -153,7 +154,7 @@ class FileSink:
             if size and not self._adopt:
                 raise SinkError(
                     self.name,
-                    f"{self.path} has {size} bytes and no index says what they are; move it away, or adopt it",
+                    f"{self.path} has {size} bytes and no index; move it away, or pass adopt=True",
                 )
             cursor.execute("INSERT INTO cleancut_file (sink, end_at) VALUES (?, ?)", (self.name, size))
             return size
@@ -184,8 +185,7 @@ class FileSink:
                 raise SinkError(self.name, reason) from error
             raise SinkError(self.name, f"{self.path}{INDEX_SUFFIX}: {error}") from error
         except (OSError, sqlite3.Error) as error:
-            # After a failed fsync nobody knows what is on the disk. So file and index are opened anew, and the tail is
-            # cut.
+            # After a failed fsync the disk contents are unknown, so reopen both files and truncate the tail.
             self._drop()
             raise SinkError(self.name, f"{self.path}: {error}") from error
         except Exception as error:
@@ -218,10 +218,12 @@ class FileSink:
         return index
 
     def _drop(self) -> None:
-        index, self._index = self._index, None
+        index = self._index
+        self._index = None
         if index is not None:
             index.close()
-        file, self._file = self._file, -1
+        file = self._file
+        self._file = -1
         if file >= 0:
             os.close(file)
 
@@ -237,7 +239,7 @@ def _use_rollback_journal(index: sqlite3.Connection) -> None:
 
 
 def end_of(path: str | Path, name: str) -> int:
-    """How many bytes of a sink's file count. Everything up to there was acknowledged and stays.
+    """Return the committed length of a sink's file. Everything before that offset is permanent.
 
     Args:
         path: The file.

@@ -4,17 +4,17 @@ Each output is one request with these headers::
 
     Idempotency-Key: <token>                              the service answers a repeated key without doing it again
     Cleancut-Fence: <incarnation>/<session>/<participant> the service refuses what is older than the newest it has seen
-    Cleancut-Cluster: <identity>                          fences are compared within one cluster: several may use the service
+    Cleancut-Cluster: <identity>                          fences are per cluster, since several may use the service
 
-Answers:
+Responses:
 
 ======================================  =========================================================================
-2xx                                     taken; with ``Idempotent-Replayed: true`` or 208: taken before
+2xx                                     delivered; with ``Idempotent-Replayed: true`` or 208: a duplicate
 412, or 409 with ``Cleancut-Fenced: 1`` we are fenced: nothing more is sent by this incarnation
 422 with ``Cleancut-Diverged: 1``       the key came before with another payload, which the service keeps
-400, 413, 415, 422                      refused for good: the output is put aside
-5xx with ``Idempotent-Replayed: true``  in doubt: the service repeats a stored failure; the output is put aside
-anything else, or none                  tried again, without a limit: somebody will mend a 401, 403 or 404
+400, 413, 415, 422                      permanently refused: the output is set aside
+5xx with ``Idempotent-Replayed: true``  in doubt: the service repeats a stored failure; the output is set aside
+anything else, or none                  retried indefinitely, since an operator can fix a 401, 403 or 404
 ======================================  =========================================================================
 
 `outcomes` changes the meaning of a status. A service that does not know these headers gets outputs at least once.
@@ -53,7 +53,7 @@ REQUEST_SECONDS: Final = 30.0
 _OUTCOMES: Final = ("delivered", "duplicate", "diverged", "refused", "in-doubt", "retry")
 _DEFAULT_OUTCOMES: Final = {208: "duplicate", 412: "fenced", **dict.fromkeys((400, 413, 415, 422), "refused")}
 _SHOWN_BYTES: Final = 500
-"""So much of an answer's body is shown in an error."""
+"""Maximum length of a response body quoted in an error."""
 
 
 def json_body(output: SinkOutput) -> bytes:
@@ -62,10 +62,10 @@ def json_body(output: SinkOutput) -> bytes:
 
 
 class HttpSink:
-    """See the module.
+    """Sends each output as an HTTP request with an idempotency key and a fencing token.
 
     Args:
-        name: As of every sink.
+        name: The sink's name, unique in the cluster.
         url: Where outputs are sent.
         method: HTTP method of these requests.
         fence_url: Where ``{"incarnation": k}`` is sent with PUT when a new incarnation begins, before its first output.
@@ -108,7 +108,7 @@ class HttpSink:
         if "{token}" not in self._key_format:
             raise ConfigError("key_format", f"{key_format!a} has no {{token}}, so all outputs would have one key")
         if key_seconds is not None and not key_seconds > 0:
-            raise ConfigError("key_seconds", f"{key_seconds!a} is not above 0")
+            raise ConfigError("key_seconds", f"must be positive, got {key_seconds!a}")
         for setting, header in (("key_header", key_header), ("replayed", replayed)):
             if type(header) is not str or not re.fullmatch(r"[\w-]+", header):
                 raise ConfigError(setting, f"{header!a} is not the name of a header")
@@ -116,7 +116,8 @@ class HttpSink:
         for status, outcome in self._outcomes.items():
             if status not in range(200, 600) or outcome not in _OUTCOMES:
                 raise ConfigError(
-                    "outcomes", f"{status!a}: {outcome!a} is no status with one of {', '.join(_OUTCOMES)}"
+                    "outcomes",
+                    f"invalid entry {status!a}: {outcome!a}; map an HTTP status to one of {', '.join(_OUTCOMES)}",
                 )
         self._key_header = key_header
         self._key_seconds = key_seconds
@@ -124,7 +125,7 @@ class HttpSink:
         self._first_sent: dict[str, float] = {}
         """Token -> wall clock of the first request that may have reached the service, until there is a receipt."""
         self._receipts: dict[tuple[str, bytes], Receipt] = {}
-        """Of a batch that has failed in its middle. Its first outputs are not sent again, since their keys may expire."""
+        """Receipts of a partly delivered batch. These outputs are not resent, since their keys may expire."""
         self.name = sink_name(name)
         self._url = url
         self._method = method
@@ -140,7 +141,8 @@ class HttpSink:
 
     async def deliver(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
         """See `Sink`. One request after the other, so that their order is kept."""
-        before, receipts = dict(self._receipts), []
+        before = dict(self._receipts)
+        receipts = []
         for output in outputs:
             key = output.token, output.digest
             self._receipts[key] = before.get(key) or await self._send(writer, output)
@@ -163,7 +165,8 @@ class HttpSink:
             raise SinkError(self.name, f"{self._fence_url}: {str(error) or type(error).__name__}") from error
 
     async def close(self) -> None:
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is not None:
             await session.close()
 
@@ -171,8 +174,9 @@ class HttpSink:
         try:
             body = self._encode(output)
         except Exception as error:  # noqa: BLE001 - the user's code
-            return Receipt(Outcome.REFUSED, f"no body can be made of it: {type(error).__name__}: {error}")
-        key, now = self._key_format.replace("{token}", output.token), time.time()
+            return Receipt(Outcome.REFUSED, f"cannot encode the request body: {type(error).__name__}: {error}")
+        key = self._key_format.replace("{token}", output.token)
+        now = time.time()
         first = output.token not in self._first_sent
         age = now - self._first_sent.setdefault(output.token, now)
         if self._key_seconds is not None and age >= self._key_seconds:
@@ -244,6 +248,6 @@ async def _text(answer: aiohttp.ClientResponse) -> str:
 
 
 def _private_socket(address: aiohttp.AddrInfoType) -> socket.socket:
-    made = socket.socket(*address[:3])
-    keep_from_children(made.fileno())
-    return made
+    sock = socket.socket(*address[:3])
+    keep_from_children(sock.fileno())
+    return sock

@@ -12,11 +12,11 @@ from protocol.outputs.output import FenceState, FencingToken
 
 
 class MemorySink:
-    """Keeps what it took in a list.
+    """Collects delivered outputs in a list.
 
     Args:
-        name: As of every sink.
-        refuse: Called with an output's value; returns why the sink refuses it for good, or "" to take it.
+        name: The sink's name, unique in the cluster.
+        refuse: Called with an output's value. Returns a reason to refuse it permanently, or "" to accept it.
     """
 
     def __init__(self, name: str, *, refuse: Callable[[Any], str] | None = None) -> None:
@@ -25,9 +25,9 @@ class MemorySink:
         """Outputs that were taken, in order."""
         self.fence = FenceState()
         self.failures = 0
-        """So many of the next deliveries fail before anything is taken."""
+        """Number of upcoming deliveries that fail before anything is stored."""
         self.failures_after = 0
-        """So many of the next deliveries fail after everything was taken, as if the answer were lost."""
+        """Number of upcoming deliveries that fail after storing everything, as if the response were lost."""
         self.deliveries = 0
         self._refuse = refuse
         self._digests: dict[str, bytes] = {}
@@ -68,8 +68,8 @@ class MemorySink:
         self.fence.raise_fence(incarnation)
 
     async def outputs_after(self, epoch: int) -> list[tuple[str, str, int]]:
-        """Outputs that are no part of this epoch: token, agent and newest epoch before it, of each."""
-        return [(each.token, each.agent, each.after) for each in self.outputs if each.after >= epoch]
+        """List the outputs emitted after this epoch's cut, as (token, agent, preceding epoch)."""
+        return [(output.token, output.agent, output.after) for output in self.outputs if output.after >= epoch]
 
     async def close(self) -> None:
         pass

@@ -9,8 +9,8 @@
         row=lambda value: (value["order"], value["cents"]),
     )
 
-The database must have real transactions (SQLite, PostgreSQL, MariaDB, ...). Then a crash at any point leaves both row and token,
-or neither. The sink makes two tables of its own beside the user's (`participant.sinks.tables`).
+The database must support transactions (SQLite, PostgreSQL, MariaDB, ...), so that a crash leaves either both the row
+and its deduplication token, or neither. The sink creates its own bookkeeping tables (`participant.sinks.tables`).
 """
 
 from __future__ import annotations
@@ -38,15 +38,16 @@ _T = TypeVar("_T")
 _ROWS_FAULT: Final = frozenset({"IntegrityError", "DataError"})
 """Names of DB-API's errors that mean a wrong row, not a failing database."""
 _MYSQL_ROWS_FAULT: Final = ((1241,), (1292,), (1644,), (1690,), (3819,), (4025,), (4078,))
-"""Codes that drivers of MySQL and MariaDB raise as `OperationalError`: a list for one value (the first and the last), a wrong date,
-a trigger's SIGNAL, a number out of range, a failed CHECK."""
+"""Row errors that MySQL and MariaDB drivers raise as `OperationalError`: a list given for a scalar (first and last
+code), an invalid date, a trigger's SIGNAL, a number out of range, a failed CHECK."""
 _SQLSTATE_ROWS_FAULT: Final = frozenset({"42804", "44000", "54000", "P0001"})
-"""PostgreSQL's for a value of another type, a view's CHECK OPTION, a value too large for an index, and a trigger's RAISE."""
+"""PostgreSQL's row errors: type mismatch, a view's CHECK OPTION, a value too large for an index, a trigger's RAISE."""
 _UNFIT_VALUE: Final = re.compile(
-    r"Error binding parameter|malformed JSON|can(not|'t) (adapt type|dump lists)|cannot contain NUL|can not be used (as parameter|with MySQL)"
+    r"Error binding parameter|malformed JSON|can(not|'t) (adapt type|dump lists)|cannot contain NUL"
+    r"|can not be used (as parameter|with MySQL)"
 )
-"""What sqlite3, psycopg and PyMySQL say of a value that they cannot take. A wrong statement raises the same classes, and must
-lose no output, so only the words tell them apart."""
+"""Messages of sqlite3, psycopg and PyMySQL for an unsupported value. An invalid statement raises the same exception
+classes but must not discard outputs, so the text has to be matched."""
 
 
 class RowRefused(Exception):
@@ -55,7 +56,7 @@ class RowRefused(Exception):
 
 @contextlib.contextmanager
 def _refusing_wrong_rows() -> Iterator[None]:
-    """Raise `RowRefused` for an error that comes from a row's values. All others may pass, or can be mended."""
+    """Convert errors caused by a row's values to `RowRefused`. Other errors may be transient or fixable."""
     try:
         yield
     except Exception as error:
@@ -71,16 +72,16 @@ def _refusing_wrong_rows() -> Iterator[None]:
 
 
 class SqlSink:
-    """See the module.
+    """Inserts each output into a SQL table exactly once, through a DB-API 2.0 connection.
 
     Args:
-        name: As of every sink.
+        name: The sink's name, unique in the cluster.
         connect: Opens a connection; called in the sink's own thread, again after each failure. Not in autocommit mode.
         statement: Inserts one output.
         row: An output's value -> the statement's parameters.
         setup: Statements that run on each new connection: ``CREATE TABLE IF NOT EXISTS ...``.
         paramstyle: The database driver's: ``qmark``, ``format`` or ``pyformat``.
-        prefix: Begins the names of the sink's own tables.
+        prefix: Name prefix of the sink's own tables.
     """
 
     def __init__(
@@ -121,19 +122,19 @@ class SqlSink:
         )
 
     async def count_outputs_after(self, epoch: int) -> int:
-        """How many outputs are no part of this epoch."""
+        """Count the outputs emitted after this epoch's cut."""
         return await self._thread.run(
             lambda: self._transact(lambda cursor: self._tables.count_after(cursor, self.name, epoch))
         )
 
     async def outputs_after(self, epoch: int, limit: int = 0) -> list[tuple[str, str, int]]:
-        """Outputs that are no part of this epoch: token, agent and newest epoch before it, of each."""
+        """List the outputs emitted after this epoch's cut, as (token, agent, preceding epoch)."""
         return await self._thread.run(
             lambda: self._transact(lambda cursor: self._tables.outputs_after(cursor, self.name, epoch, limit))
         )
 
     async def expire_tokens(self, expiry: Expiry) -> bool:
-        """Delete tokens that no kept epoch can bring back. Returns whether more can go."""
+        """Delete some tokens that no retained epoch needs. Returns whether more may remain."""
         return await self._thread.run(
             lambda: self._transact(lambda cursor: expire(cursor, self._tables, self.name, expiry))
         )
@@ -169,7 +170,7 @@ class SqlSink:
         try:
             rows = [tuple(self._row(output.value)) for output in outputs]
         except Exception as error:
-            raise RowRefused(f"no row can be made of it: {type(error).__name__}: {error}") from error
+            raise RowRefused(f"cannot convert the output to a row: {type(error).__name__}: {error}") from error
         with _refusing_wrong_rows():
             cursor.executemany(self._statement, rows)
 
@@ -220,7 +221,8 @@ class SqlSink:
             self._drop()
 
     def _drop(self) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             with contextlib.suppress(Exception):
                 connection.close()

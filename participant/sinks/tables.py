@@ -28,11 +28,11 @@ log = logging.getLogger("cleancut.participant.outputs")
 _LOOKED_UP_AT_ONCE: Final = 100
 _AGENT_CHARS: Final = 64 + AGENT_NAME_BYTES_MAX
 _NARROW_CHARS: Final = 160
-"""The column for the agent in tables that an earlier version has made."""
+"""Width of the agent column in tables created by earlier versions."""
 
 
 class Tables(FenceTable):
-    """The two tables. Arguments and errors are those of `FenceTable`."""
+    """The fence table and the table of delivered outputs. Arguments and errors are those of `FenceTable`."""
 
     def __init__(self, prefix: str = DEFAULT_PREFIX, *, paramstyle: str = "qmark") -> None:
         super().__init__(prefix, paramstyle=paramstyle)
@@ -53,11 +53,12 @@ class Tables(FenceTable):
 
     def make_room(self, connection: Connection, outputs: Sequence[SinkOutput]) -> None:
         """Widen the agent's column of an older table, if these outputs need that. Call it outside of a transaction."""
-        if self._narrow is not None or all(each.agent == _shortened(each.agent) for each in outputs):
+        if self._narrow is not None or all(output.agent == _shortened(output.agent) for output in outputs):
             return
-        table, kind = f"ALTER TABLE {self.outputs}", f"VARCHAR({_AGENT_CHARS})"
+        table = f"ALTER TABLE {self.outputs}"
+        kind = f"VARCHAR({_AGENT_CHARS})"
         errors = []
-        # As it is; in the words of PostgreSQL; in those of MySQL.
+        # Try the table unchanged, then PostgreSQL's syntax, then MySQL's.
         for change in (
             "",
             f"{table} ALTER agent TYPE {kind}",
@@ -128,25 +129,25 @@ class Tables(FenceTable):
                 receipts.append(Receipt(Outcome.DIVERGED))
         if new:
             write(cursor, new)
-            # The agent is noted for people only. Its id must not make the database refuse the output.
+            # The agent id is only informational, and must not make the database refuse the output.
             shown = _shortened if self._narrow else str
             self._insert(
                 cursor,
                 [
-                    (each.token, sink, shown(each.agent), each.digest.hex(), each.after, writer.incarnation)
-                    for each in new
+                    (added.token, sink, shown(added.agent), added.digest.hex(), added.after, writer.incarnation)
+                    for added in new
                 ],
             )
         return receipts
 
     def count_after(self, cursor: Cursor, sink: str, epoch: int) -> int:
-        """How many outputs are no part of this epoch."""
+        """Count the outputs emitted after this epoch's cut."""
         where = f"sink = {self.mark} AND after_epoch >= {self.mark}"
         cursor.execute(f"SELECT COUNT(*) FROM {self.outputs} WHERE {where}", (sink, epoch))  # noqa: S608 - checked prefix
         return int(cursor.fetchone()[0])
 
     def outputs_after(self, cursor: Cursor, sink: str, epoch: int, limit: int = 0) -> list[tuple[str, str, int]]:
-        """Outputs that are no part of this epoch: token, agent and newest epoch before it, of each."""
+        """List the outputs emitted after this epoch's cut, as (token, agent, preceding epoch)."""
         cursor.execute(
             f"SELECT token, agent, after_epoch FROM {self.outputs} "  # noqa: S608 - checked prefix
             f"WHERE sink = {self.mark} AND after_epoch >= {self.mark} ORDER BY after_epoch, token"
@@ -156,13 +157,13 @@ class Tables(FenceTable):
         return [(str(token), str(agent), int(after)) for token, agent, after in cursor.fetchall()]
 
     def _known(self, cursor: Cursor, tokens: list[str]) -> dict[str, str]:
-        found: dict[str, str] = {}
+        digests: dict[str, str] = {}
         for start in range(0, len(tokens), _LOOKED_UP_AT_ONCE):
-            some = tokens[start : start + _LOOKED_UP_AT_ONCE]
-            marks = ", ".join([self.mark] * len(some))
-            cursor.execute(f"SELECT token, digest FROM {self.outputs} WHERE token IN ({marks})", tuple(some))  # noqa: S608 - checked prefix
-            found.update((str(token), str(digest)) for token, digest in cursor.fetchall())
-        return found
+            batch = tokens[start : start + _LOOKED_UP_AT_ONCE]
+            marks = ", ".join([self.mark] * len(batch))
+            cursor.execute(f"SELECT token, digest FROM {self.outputs} WHERE token IN ({marks})", tuple(batch))  # noqa: S608 - checked prefix
+            digests.update((str(token), str(digest)) for token, digest in cursor.fetchall())
+        return digests
 
 
 def _shortened(agent: str) -> str:

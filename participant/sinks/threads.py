@@ -21,7 +21,7 @@ class OwnThread:
         self._closed: ThreadPoolExecutor | None = None
 
     async def run(self, work: Callable[[], _T]) -> _T:
-        """Return or raise what `work` does. If the caller is cancelled, `work` still finishes before the next call starts."""
+        """Run `work` in the thread. If the caller is cancelled, `work` still finishes before the next call starts."""
         if self._pool is None:
             # Participants may share a sink. If one has closed it, the old thread may still have a call of another.
             self._pool = ThreadPoolExecutor(1, self._name, initializer=self._closed.shutdown if self._closed else None)
@@ -31,4 +31,5 @@ class OwnThread:
         """Take no more work. A call that runs still finishes."""
         if self._pool is not None:
             self._pool.shutdown(wait=False)
-            self._closed, self._pool = self._pool, None
+            self._closed = self._pool
+            self._pool = None

@@ -50,8 +50,8 @@ def test_a_shell_that_outlives_its_killed_parent_is_ended_before_the_files_are_p
     first.kill()
     second = rig.start(CHAT, "deepagents", texts)
     second.result()
-    assert f"process {mark.read_text().split()[0]} ('sh') works on" in second.output
-    assert "it is ended" in second.output
+    assert f"process {mark.read_text().split()[0]} ('sh') is still using" in second.output
+    assert "killing it" in second.output
     assert read(rig.folder / "projects") == {"ann/notes": b"one\ntwo\n"}
 
 

@@ -74,5 +74,5 @@ def test_a_line_with_many_stars_ends():
 
 @pytest.mark.parametrize("line", ["build\\", "[z-a]", 7])
 def test_a_wrong_line_of_the_program_is_refused(line):
-    with pytest.raises(ConfigError, match=r"ignore: .* is no line"):
+    with pytest.raises(ConfigError, match=r"ignore: .* is not a valid .gitignore line"):
         Rules.of([line])

@@ -1,4 +1,7 @@
-"""Finds in a participant's folder to which cluster it belongs. All functions block, and return no owner if the folder names none."""
+"""Reads the identity of the cluster that owns a participant's folder.
+
+Both functions block, and return an empty set if the folder records no owner.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +15,13 @@ if TYPE_CHECKING:
 
 
 def owners_of(folder: LocalFolder) -> set[str]:
-    """For a folder on a disk. Raises as `LocalFolder.owned`."""
+    """Return the owners of a folder on disk. Raises like `LocalFolder.owned`."""
     owned = folder.owned()
     return {owned.cluster} if owned is not None and owned.cluster else earlier_owners(folder)
 
 
 def earlier_owners(folder: LocalFolder) -> set[str]:
-    """Format 1 names no owner. But its effect ledger and its log of turns each say whose they are."""
+    """Infer the owner of a format 1 folder, whose owner file has no identity, from its effect ledger or turn log."""
     if named := folder.get(CLUSTER_FILE):
         return {named.decode("ascii", "replace")}
     if not folder.has("turns.json"):
@@ -28,5 +31,5 @@ def earlier_owners(folder: LocalFolder) -> set[str]:
     try:
         base = read_base(folder)
     except CorruptLog:
-        return set()  # the start names the damage
+        return set()  # Startup reports the corruption later.
     return {base.identity} if base is not None and base.identity else set()

@@ -1,1 +1,1 @@
-"""Keeps the folders of workspaces in line with turns, the log and epochs. Only a program with a workspace loads this."""
+"""Workspaces: folders whose content is part of an agent's state. Imported only by programs that declare one."""

@@ -1,6 +1,7 @@
 """Opens the workspaces of one agent, and runs work on them in threads.
 
-Work is done in the order in which it was submitted, and to its end, even if nobody waits for it any more.
+A workspace is a folder whose content is part of the agent's state; each saved version is a content-addressed *tree*.
+Work runs in submission order and always to completion, even if its caller is cancelled.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ _NO_LINKED_WORKTREE: Final = ("/.git", "!/.git/")
 
 
 class AgentFolders:
-    """It outlasts a rollback, as running steps do."""
+    """The workspace folders of one agent. Survives a rollback, because running steps do too."""
 
     def __init__(self, site: Site, files: AgentFiles) -> None:
         self.site = site
@@ -62,7 +63,7 @@ class AgentFolders:
 
     @property
     def generation(self) -> object:
-        """Differs whenever the agent's state has been loaded."""
+        """A value that changes each time the agent's state is loaded."""
         return self.files, self.files.loads
 
     def field(self, name: str) -> WorkspaceField:
@@ -173,7 +174,7 @@ class AgentFolders:
         return ChangeTracker(copy, self.site.last_restore)
 
     def release(self) -> None:
-        """Give the folders up."""
+        """Release the locks on the folders."""
         self._released = True
         for tracker in self.trackers.values():
             tracker.copy.release()

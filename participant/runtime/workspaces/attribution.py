@@ -1,7 +1,8 @@
-"""Finds the differences between two saves that must not count as the agent's, although its code was running.
+"""Finds the differences between two workspace saves that must not be attributed to the agent, though its code ran.
 
-A tree lacks ignored and oversized files. When one of them is renamed, or the rules change, it looks as if the agent
-had created it, and a revert would delete the only copy. Such differences are recorded as outside edits.
+A saved tree omits ignored and oversized files. If one of them is renamed, or the ignore rules change, the agent appears
+to have created it, and a revert would delete the only copy. Such differences are recorded as *outside edits*: changes
+by someone other than the agent, which rollbacks preserve.
 """
 
 from __future__ import annotations
@@ -54,16 +55,16 @@ def not_by_agent(get: Get, folder: Path, before: Save, after: Save) -> set[bytes
     if vanished:
         vanished -= {crc32(path) for path, _ in walk(get, Digest(after.tree))}
         vanished -= {crc32(path) for path in _still_there(get, folder, before, is_unsaved)}
-    found = hidden(get, before.tree, after)
+    exempt = hidden(get, before.tree, after)
     for path, old, new in changed_entries(get, before.tree, after.tree):
         if new is not None and _lies_in(path, was_unsaved):
-            found.add(path)
+            exempt.add(path)
         elif new is not None and (new.kind != "folder" or (new.name == GIT and old is None)):
             # `gzip .env` leaves no trace of where the content went, so any new file may have it.
             suspect = (vanished and old is None) or _was_moved_in(folder / os.fsdecode(path), before.at)
             if suspect and new.digest not in saved_content():
-                found.add(path)
-    return found
+                exempt.add(path)
+    return exempt
 
 
 def hidden(get: Get, before: str, after: Save) -> set[bytes]:
@@ -86,7 +87,7 @@ def _lies_in(path: bytes, unsaved: set[int]) -> bool:
 
 
 def _was_moved_in(path: Path, saved_at: int) -> bool:
-    """Whether a file is older than the save that lacks it. ``tar`` and ``cp -p`` set old times too, but on new files."""
+    """Whether a file predates the save that lacks it. Birth time rules out new files from ``tar`` or ``cp -p``."""
     try:
         status = path.lstat()
     except OSError:
@@ -95,7 +96,7 @@ def _was_moved_in(path: Path, saved_at: int) -> bool:
 
 
 def _birth_time(path: Path) -> int:
-    """In nanoseconds; 0 if the system does not tell."""
+    """Return a file's creation time in nanoseconds, or 0 if it is unavailable."""
     result = ctypes.create_string_buffer(256)
     if _statx is None or _statx(_AT_FDCWD, bytes(path), _AT_SYMLINK_NOFOLLOW, _STATX_BTIME, result):
         return 0

@@ -1,13 +1,13 @@
-"""Makes a folder that has just been saved equal to a tree.
+"""Checks out a saved tree (a content-addressed folder snapshot) into a workspace folder that was just saved.
 
 Rules:
-    * Only what was saved is replaced or deleted. So what is ignored now stays, and so does a file that was written since.
-    * What the tree's own ``.gitignore`` files ignore is not deleted: the tree says nothing about it.
-    * A folder that must stay for its ignored files keeps its ``.gitignore``. Otherwise the next save would take them in.
-    * A file is written under another name, and then renamed. A kill leaves it old or new, and a hard link carries no write
-      out of the folder.
+    * Only saved content is replaced or deleted. Ignored files stay, as do files written since the save.
+    * Paths ignored by the target tree's own ``.gitignore`` files are not deleted, since the tree does not cover them.
+    * A folder that must stay for its ignored files keeps its ``.gitignore``, or the next save would include them.
+    * A file is written under a temporary name and then renamed. So a kill leaves either version intact, and no write
+      escapes the folder through a hard link.
     * Git's lock files are not written. Their process is gone, and they would block every later command.
-    * Every name is reached from the descriptor of its folder, and never through a link.
+    * Every name is opened relative to its folder's descriptor, and never through a symlink.
 """
 
 from __future__ import annotations
@@ -56,11 +56,11 @@ class Checkout:
         self._rules = rules
         self._syncs = 0
         self.in_the_way: list[str] = []
-        """Paths of the tree at which something else stays."""
+        """Paths that could not be checked out because of unsaved or concurrently changed content."""
 
     def run(self, folder: int, seen: SeenFolder, tree: Digest, earlier: Sequence[Digest]) -> None:
-        """Put `tree` back, durably. What the `earlier` trees ignore stays too: passes that were cut off began from them."""
-        self._fill(folder, seen, [self._view(each, self._rules, "") for each in (tree, *earlier)])
+        """Durably check out `tree`. `earlier` are the sources of interrupted checkouts; what they ignore stays too."""
+        self._fill(folder, seen, [self._view(digest, self._rules, "") for digest in (tree, *earlier)])
         if earlier or self._syncs > _SINGLE_SYNCS_MAX:
             sync_file_system(folder)
 
@@ -72,13 +72,17 @@ class Checkout:
         return _View(prefix, entries, rules)
 
     def _fill(self, folder: int, seen: SeenFolder, views: list[_View], *, goes: bool = False) -> None:
-        """Make one folder as the first of `views` has it."""
+        """Make one folder match the first of `views`. `goes` means that the folder is to be deleted."""
         prefix, wanted, _ = views[0]
         files = {
-            name: each for name, each in seen.files.items() if not any(v.ignores(name, folder=False) for v in views)
+            name: file
+            for name, file in seen.files.items()
+            if not any(view.ignores(name, folder=False) for view in views)
         }
         folders = {
-            name: each for name, each in seen.folders.items() if not any(v.ignores(name, folder=True) for v in views)
+            name: subfolder
+            for name, subfolder in seen.folders.items()
+            if not any(view.ignores(name, folder=True) for view in views)
         }
         with _writable(folder):
             # Deleting comes first: on some file systems `readme` is in the way of `README`.
@@ -100,14 +104,14 @@ class Checkout:
                     continue
                 if name.endswith(".lock") and is_in_git(prefix):
                     continue
-                there = _status(folder, name)
+                existing = _status(folder, name)
                 with self._unless_changed():
-                    if is_folder and (there is None or stat.S_ISDIR(there.st_mode)) and name not in seen.skipped:
-                        if there is None:
+                    if is_folder and (existing is None or stat.S_ISDIR(existing.st_mode)) and name not in seen.skipped:
+                        if existing is None:
                             os.mkdir(name, (entry.mode or usual_mode("folder")) | stat.S_IRWXU, dir_fd=folder)
                         self._enter(folder, name, folders.get(name) or SeenFolder(), views, entry)
-                    elif not is_folder and (there is None or name in files):
-                        self._replace(folder, prefix, entry, files.get(name), there)
+                    elif not is_folder and (existing is None or name in files):
+                        self._replace(folder, prefix, entry, files.get(name), existing)
                     else:
                         self.in_the_way.append(prefix + name)
         self._sync(folder)
@@ -185,11 +189,11 @@ def _status(folder: int, name: str) -> os.stat_result | None:
 
 def _check(folder: int, prefix: str, name: str, saved: SeenFile | None) -> None:
     """Raises `_ChangedMeanwhile` unless the name is as it was saved."""
-    there = _status(folder, name)
-    marks = mark_of(there) if there else None, saved.mark if saved else None
-    # The inode's time does not count here: it moves when this pass deletes another hard link to the file.
-    now, then = (mark and (*mark[:3], mark[4]) for mark in marks)
-    if now != then:
+    status = _status(folder, name)
+    marks = mark_of(status) if status else None, saved.mark if saved else None
+    # Ignore ctime, which changes when this checkout deletes another hard link to the file.
+    current, expected = (mark and (*mark[:3], mark[4]) for mark in marks)
+    if current != expected:
         raise _ChangedMeanwhile(prefix + name)
 
 
@@ -203,16 +207,16 @@ def _remove_if_empty(folder: int, name: str) -> None:
 
 @contextmanager
 def _writable(folder: int) -> Iterator[None]:
-    """Some tools take the permission to write from the folders that they make."""
-    found = os.fstat(folder)
-    closed = found.st_uid == os.geteuid() and not found.st_mode & stat.S_IWUSR
-    if closed:
-        os.fchmod(folder, stat.S_IMODE(found.st_mode) | stat.S_IWUSR)
+    """Temporarily make a folder writable, since some tools create read-only folders."""
+    status = os.fstat(folder)
+    read_only = status.st_uid == os.geteuid() and not status.st_mode & stat.S_IWUSR
+    if read_only:
+        os.fchmod(folder, stat.S_IMODE(status.st_mode) | stat.S_IWUSR)
     try:
         yield
     finally:
-        if closed:
-            os.fchmod(folder, stat.S_IMODE(found.st_mode))
+        if read_only:
+            os.fchmod(folder, stat.S_IMODE(status.st_mode))
 
 
 def sync_file_system(folder: int) -> None:

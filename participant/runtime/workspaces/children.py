@@ -1,7 +1,8 @@
-"""Finds the programs that a step has started, and that work on in its folder after the step was cut off. Needs Linux's ``/proc``.
+"""Finds child processes that keep using a workspace after their step was interrupted. Requires Linux's ``/proc``.
 
-Such a program has begun after the step, and has the folder as its directory, in an argument or in an open file. It is ended only
-if it certainly comes from the step's process, and the step may be repeated. For any other the agent waits, for a while.
+Such a process started after the step did, and refers to the folder in its working directory, arguments or open files.
+It is killed only if it certainly descends from the step's process and the step is repeatable. Otherwise the agent waits
+for it, up to a timeout.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ def _process(pid: int | str) -> _Process | None:
 
 
 def this_process() -> str:
-    """Names this process, also in the environment that its children inherit. "": the system cannot tell."""
+    """Return a unique id for this process ("" if unavailable), and export it for child processes to inherit."""
     with suppress(OSError):
         if own := _process("self"):
             name = f"{Path('/proc/sys/kernel/random/boot_id').read_text()[:8]}/{os.getpid()}/{own.began}"
@@ -48,55 +49,60 @@ def this_process() -> str:
 
 
 def ticks() -> int:
-    """The time, as the system notes it when a process begins."""
+    """Return the clock ticks since boot, the unit of process start times in ``/proc``."""
     return int(time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) * os.sysconf("SC_CLK_TCK"))
 
 
 def outlast(folder: Path, process: str, since: int, *, end: bool) -> None:
-    """Return when the programs are gone that a process has started for a folder since some `ticks`. `end`: they may be killed."""
+    """Wait for the children that `process` started in `folder` since the given `ticks`. `end` allows killing them."""
     if not process or process.partition("/")[0] != this_process().partition("/")[0]:
         return
-    until, told = time.monotonic() + LEFT_PROGRAMS_SECONDS, set[int]()
+    deadline = time.monotonic() + LEFT_PROGRAMS_SECONDS
+    logged = set[int]()
     while left := _left(folder, process, since):
         for pid, name, certain in left:
             if end and certain:
                 with suppress(OSError):
                     os.kill(pid, signal.SIGKILL)
-            if pid not in told:
-                told.add(pid)
-                what = "it is ended" if end and certain else f"the agent waits {LEFT_PROGRAMS_SECONDS:g} s for its end"
-                log.warning("process %d (%a) works on in %s after a step was cut off: %s", pid, name, folder, what)
-        if time.monotonic() > until:
+            if pid not in logged:
+                logged.add(pid)
+                action = (
+                    "killing it" if end and certain else f"the agent waits up to {LEFT_PROGRAMS_SECONDS:g} s for it"
+                )
+                log.warning(
+                    "process %d (%a) is still using %s after a step was interrupted: %s", pid, name, folder, action
+                )
+        if time.monotonic() > deadline:
             log.warning("process %d has not ended. What it writes to %s from now on is saved", left[0][0], folder)
             return
         time.sleep(0.02)
 
 
 def _left(folder: Path, process: str, since: int) -> list[tuple[int, str, bool]]:
-    """Id and name of each, and whether it certainly comes from that process. Parents come before their children."""
-    running = {int(pid): each for pid in os.listdir("/proc") if pid.isdecimal() and (each := _process(pid))}
-    young = {pid: each for pid, each in running.items() if each.began >= since}
-    ours, pid, is_here = set[int](), os.getpid(), process == this_process()
+    """Return (pid, name, certainly descends from `process`) for each leftover process, parents first."""
+    running = {int(pid): info for pid in os.listdir("/proc") if pid.isdecimal() and (info := _process(pid))}
+    young = {pid: info for pid, info in running.items() if info.began >= since}
+    ours = set[int]()
+    pid = os.getpid()
+    is_here = process == this_process()
     while pid in running and pid not in ours:
         ours.add(pid)
         pid = running[pid].parent
-    found: dict[int, bool] = {}
-    orphans, own = (
-        {1, *(pid for pid, each in running.items() if each.name == "systemd")},
-        {os.getpid()} if is_here else set(),
-    )
-    for pid, each in sorted(young.items(), key=lambda item: (item[1].began, item[0])):
+    leftovers: dict[int, bool] = {}
+    orphans = {1, *(pid for pid, info in running.items() if info.name == "systemd")}
+    own = {os.getpid()} if is_here else set()
+    for pid, info in sorted(young.items(), key=lambda item: (item[1].began, item[0])):
         if pid in ours:
             continue
         for family in (orphans, own):
-            if each.parent in family:
+            if info.parent in family:
                 family.add(pid)
         with suppress(OSError):
             mark = f"{STARTED_BY}={process}".encode()
             certain = pid in own or mark in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
-            if (certain or pid in orphans) and (each.parent in found or _works_in(pid, folder)):
-                found[pid] = certain
-    return [(pid, young[pid].name, certain) for pid, certain in found.items()]
+            if (certain or pid in orphans) and (info.parent in leftovers or _works_in(pid, folder)):
+                leftovers[pid] = certain
+    return [(pid, young[pid].name, certain) for pid, certain in leftovers.items()]
 
 
 def _works_in(pid: int, folder: Path) -> bool:

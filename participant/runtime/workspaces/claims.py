@@ -1,7 +1,7 @@
-"""Where an agent's workspace is, and which folders cannot be one.
+"""Resolves an agent's workspace path, rejects unsafe folders, and locks the folder.
 
-An agent holds an exclusive lock on its folder, and shared locks on the folders above it. So no two workspaces lie within each other,
-also across processes, and a process that dies leaves nothing behind. With ``shared=True`` the lock on the folder is shared too.
+An agent holds an exclusive ``flock`` on its folder, and shared locks on all parent folders. So workspaces cannot be
+nested, even across processes, and a crash leaves no stale lock. With ``shared=True`` the folder's lock is shared too.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def _split(pattern: str | os.PathLike[str]) -> tuple[Path, tuple[str, ...]]:
     parts = read_path(_SETTING, pattern).parts
     if re.search("[{}]", _PLACEHOLDER.sub("", os.fspath(pattern))):
         raise ConfigError(_SETTING, f"{os.fspath(pattern)!r} may have only {{name}} and {{kind}} in braces")
-    fixed = next((at for at, part in enumerate(parts) if _PLACEHOLDER.search(part)), len(parts))
+    fixed = next((index for index, part in enumerate(parts) if _PLACEHOLDER.search(part)), len(parts))
     if ".." in parts[fixed:]:
         raise ConfigError(_SETTING, f"{os.fspath(pattern)!r} leaves the agent's folder again with '..': {_ADVICE}")
     return Path(*parts[:fixed]), parts[fixed:]
@@ -55,16 +55,16 @@ def folder_of(pattern: str | os.PathLike[str], agent: str) -> Path:
     kind, _, name = agent_id(agent).partition("/")
     # Callers choose names, and must not get `.ssh` or `.git` by that.
     name = re.sub(r"^\.", "%2E", name.replace("%", "%25"))
-    if len(whole := name.encode()) > _NAME_BYTES_MAX:
-        name = f"{whole[: _NAME_BYTES_MAX - 34].decode(errors='ignore')}%-{digest(whole)[-32:]}"
-    words = {"kind": kind, "name": os.fsdecode(name.encode())}  # the same bytes in any locale
-    path = Path(os.path.realpath(base), *(_PLACEHOLDER.sub(lambda found: words[found[1]], part) for part in rest))
+    if len(encoded := name.encode()) > _NAME_BYTES_MAX:
+        name = f"{encoded[: _NAME_BYTES_MAX - 34].decode(errors='ignore')}%-{digest(encoded)[-32:]}"
+    values = {"kind": kind, "name": os.fsdecode(name.encode())}  # the same bytes in any locale
+    path = Path(os.path.realpath(base), *(_PLACEHOLDER.sub(lambda match: values[match[1]], part) for part in rest))
     refuse_links(path)
     return path
 
 
 def refuse_links(path: Path) -> None:
-    """Raises `ConfigError` if the way to a workspace has a link."""
+    """Raise `ConfigError` if a workspace's path contains a symlink."""
     if (real := os.path.realpath(path)) != str(path):
         raise ConfigError(_SETTING, f"a link leads from {str(path)!r} to {real!r}: put a folder in the link's place")
 
@@ -72,8 +72,8 @@ def refuse_links(path: Path) -> None:
 @cache
 def _homes() -> tuple[Path, ...]:
     # Accounts of services have homes such as /app or /var/www/site, which are no person's.
-    people = (user for user in pwd.getpwall() if user.pw_uid == 0 or user.pw_uid >= 1000)
-    return tuple(Path(os.path.realpath(user.pw_dir)) for user in people if user.pw_dir)
+    users = (user for user in pwd.getpwall() if user.pw_uid == 0 or user.pw_uid >= 1000)
+    return tuple(Path(os.path.realpath(user.pw_dir)) for user in users if user.pw_dir)
 
 
 def _never(path: Path) -> str:
@@ -84,7 +84,7 @@ def _never(path: Path) -> str:
         if home.is_relative_to(path):
             return "is a home folder" if home == path else f"contains the home folder {str(home)!r}"
     if Path(tempfile.gettempdir()).resolve().is_relative_to(path):
-        return "has the temporary files of all programs"
+        return "contains the temporary files of all programs"
     return ""
 
 
@@ -102,7 +102,7 @@ class _Lock:
             self.close()
             raise
         except OSError as error:
-            # A folder above may be closed to us, and NFS locks no folders. The table of this process still holds then.
+            # A parent may be unreadable, and NFS cannot lock folders. The in-process lock table still applies.
             if self._descriptor is None and (exclusive or not isinstance(error, PermissionError)):
                 raise
 
@@ -159,51 +159,56 @@ def claim(path: Path, owner: str, own: Iterable[Path] = (), *, shared: bool = Fa
         path: The workspace.
         owner: Names the agent.
         own: The folders in which Cleancut keeps its data.
-        shared: Other agents may hold it too, if they say the same.
+        shared: Allow other agents that also pass ``shared=True`` to hold it.
 
     Raises:
         ConfigError: It cannot be this agent's workspace.
     """
-    made = Claim(Path(os.path.realpath(path)), owner, shared=shared)
+    new_claim = Claim(Path(os.path.realpath(path)), owner, shared=shared)
     with _guard:
-        if why := _never(made.path) or _overlap(made.path, own) or _take(made):
-            made.release()
-            raise ConfigError(_SETTING, f"{owner} cannot have {str(made.path)!r}, which {why}: {_ADVICE}")
-    return made
+        why = _never(new_claim.path) or _overlap(new_claim.path, own) or _take(new_claim)
+        if why:
+            new_claim.release()
+            raise ConfigError(_SETTING, f"{owner} cannot have {str(new_claim.path)!r}, which {why}: {_ADVICE}")
+    return new_claim
 
 
 def _overlap(path: Path, own: Iterable[Path]) -> str:
-    for folder in (Path(os.path.realpath(each)) for each in own):
+    for folder in (Path(os.path.realpath(own_path)) for own_path in own):
         if path.is_relative_to(folder) or folder.is_relative_to(path):
             return f"{_relation(path, folder)} Cleancut's own folder {str(folder)!r}"
     return ""
 
 
 def _relation(path: Path, other: Path) -> str:
-    return "is" if path == other else "lies in" if path.is_relative_to(other) else "contains"
+    if path == other:
+        return "is"
+    return "is inside" if path.is_relative_to(other) else "contains"
 
 
-def _take(made: Claim) -> str:
-    """Lock from the top down, so that nothing is made in another agent's folder. Returns what is in the way."""
-    for folder in (*reversed(made.path.parents), made.path):
-        is_own = folder == made.path
+def _take(new_claim: Claim) -> str:
+    """Lock from the top down, so that nothing is created in another agent's folder. Returns the conflict, or ""."""
+    for folder in (*reversed(new_claim.path.parents), new_claim.path):
+        is_own = folder == new_claim.path
         lock = _locks.get(folder)
         if lock is not None:
             other = next(iter(lock.claims))
-            compatible = other.path == made.path and (other.owner == made.owner or (other.shared and made.shared))
+            compatible = other.path == new_claim.path and (
+                other.owner == new_claim.owner or (other.shared and new_claim.shared)
+            )
             if (is_own or other.path == folder) and not compatible:
-                return f"{_relation(made.path, other.path)} the workspace of {other.owner}"
+                return f"{_relation(new_claim.path, other.path)} the workspace of {other.owner}"
         try:
             if not folder.is_dir():
                 with suppress(FileExistsError):
                     folder.mkdir()
             if lock is None and not _never(folder):
-                lock = _locks[folder] = _Lock(folder, exclusive=is_own and not made.shared)
+                lock = _locks[folder] = _Lock(folder, exclusive=is_own and not new_claim.shared)
         except BlockingIOError:
-            return f"{'is or contains' if is_own else 'lies in'} the workspace of an agent in another process"
+            return f"{'is or contains' if is_own else 'is inside'} the workspace of an agent in another process"
         except OSError as error:
             return f"cannot be made or opened ({str(folder)!r}: {error.strerror})"
         if lock is not None:
-            lock.claims[made] = None
-            made.mutex = lock.mutex
+            lock.claims[new_claim] = None
+            new_claim.mutex = lock.mutex
     return ""

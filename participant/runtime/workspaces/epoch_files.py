@@ -1,4 +1,9 @@
-"""Writes the new blobs of workspaces into an epoch's packs. It blocks, and locks no agent's store during an upload."""
+"""Writes the new blobs of workspaces into an epoch's pack files.
+
+A workspace is saved as a *tree* of content-addressed blobs. In an epoch, blobs are grouped into *shelves*: an index
+chunk and its data chunks, which later epochs and other agents can reuse. All calls block. No agent's store is locked
+during an upload.
+"""
 
 from __future__ import annotations
 
@@ -38,11 +43,11 @@ class EpochFiles:
         self._pool = pool
 
     def write(self, cuts: list[FilesAtCut]) -> None:
-        """Give these their records.
+        """Upload the new blobs of these workspaces, and update each `FilesAtCut.record`.
 
         Raises:
-            RecoveryError: A part of a committed tree is nowhere.
-            StoreError: The store or the log's home does not work.
+            RecoveryError: Part of a committed tree is lost.
+            StoreError: The store or the log's backend failed.
         """
         written = [self._write_or_heal(cast("WorkspaceManager", cut.owner.manager), cut) for cut in cuts]
         self._writer.finish_pack()
@@ -71,13 +76,13 @@ class EpochFiles:
     def _write(self, manager: WorkspaceManager, cut: FilesAtCut) -> tuple[Files, list[list[Chunk]]]:
         folders = manager.folders
         record, new, size = folders.with_store(partial(self._plan, manager, cut))
-        coming = shelve(((name, folders.store.get(name)) for name in new), self._writer)
+        pending = shelve(((name, folders.store.get(name)) for name in new), self._writer)
         shelves = []
-        while new and (shelf := folders.with_store(lambda: next(coming, None))):
+        while new and (shelf := folders.with_store(lambda: next(pending, None))):
             shelves.append(shelf)
             self._upload()
         if size >= SHARED_BYTES_MIN:
-            # The next agent can name these shelves only when their pack has its name.
+            # The next agent can reuse these shelves only once their pack is finished and has a digest.
             self._writer.finish_pack()
             self._upload()
             self._pool.shelves += map(_shelf, shelves)

@@ -1,4 +1,4 @@
-"""A folder whose content can be saved as a tree, and changed into another tree."""
+"""A folder that can be saved as a *tree* of content-addressed blobs, and checked out from one."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
     from protocol.trees.merge import Blobs
 
 _SYNCED_MAX: Final = 256
-"""More files are synced sooner with the whole file system than one by one."""
+"""With this many changed paths, syncing the whole file system is faster than syncing each."""
 
 
 class Save(NamedTuple):
-    """What one save has seen."""
+    """The result of one save. `tree` is the digest of the folder's content."""
 
     tree: str
     at: int = 0

@@ -1,4 +1,4 @@
-"""Which paths are no part of a workspace.
+"""Decides which paths are excluded from a workspace.
 
 The lines of ``ignore=`` decide first. Otherwise ``.git`` and the files that git tracks are kept, and for the rest the
 ``.gitignore`` files decide, from the nearest one upwards. Within each source, the last line that matches counts.
@@ -46,7 +46,7 @@ class _Line(NamedTuple):
 
 
 def _line(text: str) -> _Line | None:
-    """None for a comment or an empty line. Raises `ValueError` or `re.error` for what is no pattern."""
+    """Parse one line. Returns None for a comment or blank; raises `ValueError` or `re.error` if it is invalid."""
     bare = text.rstrip(" ")
     if bare != text and (len(bare) - len(bare.rstrip("\\"))) % 2:
         bare += " "
@@ -54,7 +54,7 @@ def _line(text: str) -> _Line | None:
     if not glob or text.startswith("#"):
         return None
     anchored = "/" in glob
-    glob = re.sub(r"\[:(\w+):\]", lambda found: _CLASSES.get(found[1], found[0]), "/" + glob.removeprefix("/"))
+    glob = re.sub(r"\[:(\w+):\]", lambda match: _CLASSES.get(match[1], match[0]), "/" + glob.removeprefix("/"))
     regex = getattr(lookup_pattern("gitignore")(glob + ("/*" if glob.endswith("/**") else "") + _END), "regex", None)
     if regex is None:
         raise ValueError(text)
@@ -63,19 +63,19 @@ def _line(text: str) -> _Line | None:
 
 
 def _without_backtracking(regex: str) -> str:
-    """Between two stars of one name, the first fit is as good as any. To try all of them for ``*a*a*a*a*a*b`` takes hours."""
+    """Make the stars within a name atomic. The first match suffices, and backtracking in ``*a*a*a*a*b`` can hang."""
     first, *rest = regex.split(_STAR)
     return first + "".join(_STAR + part if "/" in part.replace("[^/]", "") else f"(?>{_STAR}?{part})" for part in rest)
 
 
 class _Lines:
-    """The lines of one file. Most paths match none, which two searches tell."""
+    """The patterns of one file. Two combined regexes quickly reject the many paths that match none."""
 
     def __init__(self, lines: Iterable[_Line | None]) -> None:
         self._lines = [line for line in lines if line][::-1]
         self._any_name, self._any_path = (
             re.compile(
-                "|".join(each.regex.pattern for each in self._lines if each.anchored == anchored) or "(?!)", re.DOTALL
+                "|".join(line.regex.pattern for line in self._lines if line.anchored == anchored) or "(?!)", re.DOTALL
             )
             for anchored in (False, True)
         )
@@ -123,7 +123,7 @@ class Rules(NamedTuple):
                 lines.append(_line(os.fsdecode(line)))  # as names come from the disk, in any locale
             except (TypeError, ValueError, re.error):
                 raise ConfigError(
-                    "ignore", f"{text!r} is no line of a .gitignore, such as 'build/' or '!.env'"
+                    "ignore", f"{text!r} is not a valid .gitignore line, such as 'build/' or '!.env'"
                 ) from None
             if ".git/" in text:
                 for_git.append(lines[-1])

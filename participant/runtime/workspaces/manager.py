@@ -1,4 +1,8 @@
-"""Saves and restores an agent's workspaces before and after each handler and commit. File I/O runs in threads."""
+"""Saves and restores an agent's workspaces before and after each handler and commit. File I/O runs in threads.
+
+A workspace is a folder whose content is part of the agent's state: the state field holds the digest of a saved *tree*.
+An *outside edit* is a change made by anyone but the agent. A folder *rests* while none of the agent's code runs.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,7 @@ _Saved: TypeAlias = dict[str, tuple[str, list[ChangeSet]]]
 
 
 class WorkspaceManager:
-    """Of one agent. It outlasts a rollback, as running steps do."""
+    """Manages the workspaces of one agent. Survives a rollback, because running steps do too."""
 
     def __init__(self, site: Site, files: AgentFiles) -> None:
         self.folders = AgentFolders(site, files)
@@ -48,23 +52,23 @@ class WorkspaceManager:
         self.undo = FileUndo(self.folders)
         self._agent = files.host.id
         self._in_line: object = None
-        """The `AgentFolders.generation` with whose state the folders are in line."""
+        """The `AgentFolders.generation` of the state that the folders were last synchronized with."""
         self._cleanup: asyncio.Task[None] | None = None
         self._saved: tuple[object, _Saved] = None, {}
         self._left_clean = True
         self._context: Context | None = None
-        """Of the newest turn that uses the folders."""
+        """The context of the newest turn that uses the folders."""
         self.serve(files)
 
     def serve(self, files: AgentFiles) -> None:
-        """This is the agent's host now."""
+        """Attach to the agent's current host, which a restore may have replaced."""
         self.files = self.folders.files = files
         files.manager = self
         for name, cell in files.cells.items():
             cell.folder = partial(self._path_for_code, name)
 
     def release(self) -> None:
-        """Give the folders up."""
+        """Release the locks on the folders."""
         self.folders.release()
 
     @property
@@ -115,7 +119,7 @@ class WorkspaceManager:
         return any(note and not (note.rests and note.tree == tree) for note, tree in notes)
 
     async def fetch(self) -> None:
-        """Bring the folders into line with the state, unless a turn does that."""
+        """Synchronize the folders with the agent's state, unless a running turn already does so."""
         if not (self._in_turn or self._is_in_line or self.steps.tasks or self.files.host.migrating):
             await self._begin(b"", b"")
 
@@ -184,12 +188,12 @@ class WorkspaceManager:
     def _start_handler(self, context: Context) -> None:
         self.files.at_start = {name: tracker.copy.tree for name, tracker in self.folders.trackers.items()}
         self.files.change_sets = {}
-        order = run_of(context).order
-        order.paused = False
-        order.changed()
+        cancellation = run_of(context).order
+        cancellation.paused = False
+        cancellation.changed()
 
     async def _command(self, context: Context, handle: Callable[[], Awaitable[None]]) -> None:
-        """Run an undo, a redo or a copy. File errors must not fail its turn, which would be retried after newer ones."""
+        """Run an undo, redo or copy. File errors must not fail its turn, which would be retried after newer ones."""
         self.undo.unavailable = None
         try:
             await self._begin(context.turn_id, bytes(context.message_id))
@@ -205,7 +209,7 @@ class WorkspaceManager:
 
     async def _turn(self, context: Context, handle: Callable[[], Awaitable[None]]) -> None:
         files = self.files
-        order = run_of(context).order
+        cancellation = run_of(context).order
         task = cast("asyncio.Task[None]", asyncio.current_task())
         await self._begin(context.turn_id, bytes(context.message_id), rests=False)
         self.steps.new_turn(enabled=True)
@@ -215,11 +219,11 @@ class WorkspaceManager:
             context.check_open()
             if context.calls is not None and context.calls.parking is not None:
                 raise context.calls.parking  # noqa: TRY301 - the handler has swallowed it
-            order.paused = True
+            cancellation.paused = True
             saved = await self._save(last=True)
         except (Exception, SystemExit, asyncio.CancelledError) as error:
             if not context.closed:
-                order.paused = True
+                cancellation.paused = True
                 parks = isinstance(error, Parking) or (context.calls is not None and context.calls.parking is not None)
                 # The caller learns of the end when the files are reverted, unless a step is still running.
                 step_runs = not all(step.done() or step.cancelling() for step in self.steps.tasks)

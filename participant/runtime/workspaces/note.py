@@ -1,7 +1,10 @@
-"""The note that stays with a workspace's folder: whose it is, and what was running there. All functions block.
+"""Metadata attached to a workspace folder: its owner, its last save, and what was running in it. All functions block.
 
-The note is an extended attribute of the folder. So it is gone when the folder is, and every process that gets the
-agent finds it. Where the system has no such attributes, it is a hidden file beside the folder.
+This *note* is an extended attribute, so it is deleted with the folder, and any process that takes the agent over finds
+it. Without extended attribute support, it is a hidden file beside the folder.
+
+A *tree* is the digest of a saved folder. The *journal* is the agent's numbered list of changes between trees. An
+*outside edit* is a change by anyone but the agent. A *place* is a hash of the position of a step or wait in its turn.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ _HEARTBEAT_SLACK_NS: Final = 1_000_000_000
 
 
 class Gap(NamedTuple):
-    """Journal numbers that a shared folder lacks. An agent whose last save is among them made it on another disk."""
+    """An exclusive range of journal numbers that a shared folder lacks, because those saves were on another disk."""
 
     base: str
     """The newest tree from before the gap; empty if the folder was adopted."""
@@ -40,17 +43,17 @@ class Gap(NamedTuple):
 
 
 def newest_gap(*gaps: Gap | None) -> Gap | None:
-    """The one that begins last."""
+    """Return the gap that starts last, if any."""
     return max(filter(None, gaps), key=lambda gap: gap.after, default=None)
 
 
 class Note(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A shared folder has the note of the agent that has used it last."""
+    """A workspace folder's metadata. A shared folder has that of the agent that used it last."""
 
     cluster: str
     agent: str
     first: str
-    """The tree that Cleancut found in the folder."""
+    """The folder's tree when Cleancut first used it."""
     tree: str
     """The tree at the last save."""
     rests: bool = False
@@ -67,13 +70,13 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     number: int = 0
     """The newest journal entry that the folder has."""
     last_edit: int = 0
-    """The number of the newest outside edit among them."""
+    """The journal number of the newest outside edit that the folder has."""
     since: tuple[int, ...] = ()
-    """`FileChange.since` for each of the `steps`."""
+    """For each of `steps`, the journal number after which its changes start."""
     saved_at: int = 0
-    """`Save.at` of the last save; 0 in a note of data format 4."""
+    """When the last save started, in nanoseconds since 1970. 0 in data format 4."""
     unsaved: tuple[int, ...] = ()
-    """The beginning of its `Save.unsaved`."""
+    """Checksums of the first `UNSAVED_MAX` paths that the last save ignored or skipped."""
     fetched: Gap | None = None
     """Only if shared: from the newest tree that came from another worker to the first number given here."""
     resumed: Gap | None = None
@@ -96,7 +99,7 @@ def read_note(folder: Path) -> Note | None:
         return msgspec.msgpack.decode(os.getxattr(folder, _ATTRIBUTE), type=Note)
     with suppress(OSError, ValueError, msgspec.MsgspecError):
         inode, note = msgspec.msgpack.decode(_beside(folder).read_bytes(), type=tuple[int, Note])
-        # A folder that was deleted and made again may have its old number.
+        # A folder that was deleted and recreated may reuse its inode number.
         if inode == folder.stat().st_ino and any(folder.iterdir()):
             return note
     return None
@@ -116,7 +119,7 @@ def write_note(folder: Path, note: Note, *, durably: bool) -> None:
 
 
 def remove_note(folder: Path) -> None:
-    """Make it a folder like any other."""
+    """Remove all workspace metadata from a folder."""
     for attribute in (_ATTRIBUTE, _HEARTBEAT_ATTRIBUTE):
         with suppress(AttributeError, OSError):
             os.removexattr(folder, attribute)
@@ -150,7 +153,7 @@ class Heartbeat:
                 self._running = True
 
     def stop(self, folder: Path) -> None:
-        """The thread ends when no folder is left."""
+        """Stop stamping a folder. The thread exits when no folder is left."""
         with self._lock:
             self._folders.discard(folder)
 

@@ -18,10 +18,12 @@ if TYPE_CHECKING:
 
 
 def edited_agents(site: Site, fields: Mapping[str, list[WorkspaceField]], awake: Iterable[str]) -> Iterator[str]:
-    """Those among the `awake` agents, and those whom folders on this disk name, that may have outside edits.
+    """Yield the agents whose workspaces someone else may have edited.
+
+    The candidates are the `awake` agents, and the owners recorded in workspace folders on this disk.
 
     Args:
-        site: Of the participant.
+        site: The participant's workspace environment.
         fields: The workspaces of each kind.
         awake: The agents in memory.
     """

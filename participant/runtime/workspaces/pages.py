@@ -1,7 +1,8 @@
-"""The files beside a participant's log that have what its workspaces have saved. A *page* never changes.
+"""Stores workspace saves between epochs, in immutable files (*pages*) beside the participant's log.
 
-Its name is ``<hash of the agent>-<epoch>-<incarnation>-<session>-<number>``, with the newest epoch that had begun. Its bytes are the
-size of the head in 4 bytes, the `Head`, and the blobs joined. Both are zstd frames with a checksum, encrypted if the store is.
+A page is named ``<hash of the agent>-<epoch>-<incarnation>-<session>-<number>``, using the newest started epoch. It
+contains the header size (4 bytes), the `Head`, and the concatenated blobs. The last two are checksummed zstd frames,
+encrypted if the store is.
 
 Bulk content is in *content pages*, which belong to no agent, so that several can use them. An agent does so by a
 *link*: an empty page of its own, whose name ends with the content page's. A content page goes with its last link.
@@ -44,7 +45,7 @@ _NO_OWNER: Final = "0" * 32
 _SHARED_BYTES_MIN: Final = 64 * KIB
 """Less content is not worth the extra file of a link."""
 _INDEXED_AT_START: Final = 256
-"""A new process looks for equal content in so many of the newest content pages."""
+"""Number of recent content pages that a new process indexes for deduplication."""
 _OPTIONS: Final[dict[int, int]] = {
     zstd.CompressionParameter.compression_level: 1,
     zstd.CompressionParameter.checksum_flag: 1,
@@ -52,7 +53,7 @@ _OPTIONS: Final[dict[int, int]] = {
 
 
 class Page(NamedTuple):
-    """The parts of a name."""
+    """The parsed name of a page."""
 
     owner: str
     epoch: int
@@ -80,7 +81,7 @@ class Page(NamedTuple):
 
 
 class Head(msgspec.Struct, omit_defaults=True):
-    """What a page holds."""
+    """A page's header: its blob index and journal entries."""
 
     agent: str
     blobs: list[tuple[bytes, int]] = []
@@ -96,13 +97,14 @@ class Pages:
     """All pages of one participant. Any thread may call it. It blocks, and raises `StoreError`.
 
     Args:
-        files: Opens their folder.
-        store: Says whether they are encrypted.
-        now: The newest epoch, the incarnation and the session. It raises if this process may not write any more.
+        files: Opens the folder that holds the pages.
+        store: The cluster's store. If it is encrypted, pages use its keys.
+        now: Returns the newest epoch, the incarnation and the session. Raises if this process may no longer write.
     """
 
     def __init__(self, files: Callable[[], Files], store: ObjectStore, now: Callable[[], tuple[int, int, int]]) -> None:
-        self._files, self._now = files, now
+        self._files = files
+        self._now = now
         self._cipher = cast("EncryptedStore", store) if getattr(store, "encrypted", False) else None
         self._lock = threading.RLock()
         self._owned: dict[str, set[Page]] | None = None
@@ -113,12 +115,12 @@ class Pages:
         """The content page of each recent blob, by its hash."""
 
     def of(self, agent: str) -> list[Page]:
-        """Those of one agent, the oldest first."""
+        """Return an agent's pages, oldest first."""
         with self._lock:
             return sorted(self._listed().get(_owner(agent), ()))
 
     def all(self) -> list[Page]:
-        """Those of all agents."""
+        """Return the pages of all agents, excluding content pages."""
         with self._lock:
             return sorted(page for pages in self._listed().values() for page in pages if page.owner != _NO_OWNER)
 
@@ -175,9 +177,9 @@ class Pages:
         with self._lock:
             owned = self._listed()
         page = Page(owner, *self._now(), next(self._numbers), target)
-        first = self._sealed(f"{page}.head", msgspec.msgpack.encode(head))
+        header = self._sealed(f"{page}.head", msgspec.msgpack.encode(head))
         with self._opened("put", page) as files:
-            files.create(str(page), b"".join((len(first).to_bytes(4), first, self._sealed(str(page), blobs))))
+            files.create(str(page), b"".join((len(header).to_bytes(4), header, self._sealed(str(page), blobs))))
         with self._lock:
             owned.setdefault(page.owner, set()).add(page)
         return page
@@ -194,15 +196,15 @@ class Pages:
         return head
 
     def blobs(self, page: Page) -> bytes:
-        """Read the rest."""
+        """Read a page's concatenated blobs, following a link."""
         page = page.content
         with self._opened("get", page) as files:
             data = files.read(str(page))
             return self._plain(str(page), data[4 + int.from_bytes(data[:4]) :])
 
     def remove(self, pages: Iterable[Page]) -> None:
-        """Delete some, and the content pages that have no link left."""
-        self._now()
+        """Delete these pages, and any content page that is left without a link."""
+        self._now()  # Raises if this process may no longer write.
         self._delete(list(pages))
         with self._sharing:
             with self._lock:
@@ -224,9 +226,10 @@ class Pages:
     def _listed(self) -> dict[str, set[Page]]:
         if self._owned is None:
             with self._opened("list", "") as files:
-                found = [page for page in map(Page.parse, files.names()) if page]
-            self._numbers, self._owned = itertools.count(max((page.number for page in found), default=0) + 1), {}
-            for page in found:
+                pages = [page for page in map(Page.parse, files.names()) if page]
+            self._numbers = itertools.count(max((page.number for page in pages), default=0) + 1)
+            self._owned = {}
+            for page in pages:
                 self._owned.setdefault(page.owner, set()).add(page)
         return self._owned
 
@@ -250,7 +253,7 @@ class Pages:
             stored if self._cipher is None else self._cipher.plain(name, stored), DECOMPRESSED_BYTES_MAX
         )
         if not frame.eof:
-            raise zstd.ZstdError("it is cut short, or too large")
+            raise zstd.ZstdError("the page is truncated or too large")
         return data
 
 

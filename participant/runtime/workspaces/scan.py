@@ -1,13 +1,13 @@
-"""Finds what has changed in a folder, and stores it.
+"""Detects changes in a workspace folder, and stores the new content as blobs.
 
-`look` takes the *mark* of every file: its mode, size, times and inode. It reads only ``.gitignore`` files and git's index,
-so what is too large is skipped before it is read. `keep` then reads the files whose marks are new.
+`look` collects each file's *mark*: its mode, size, mtime, ctime and inode. It reads only ``.gitignore`` files and git's
+index, so oversized files are skipped unread. `keep` then reads the files whose marks have changed.
 
-Two writes within one tick of the file system's clock leave the same mark. So a mark stands for a content only if the file was read
-at least one tick after that mark was first seen. Until then the file is read each time. This compares no clock with another one,
-and so it holds for a file server whose clock is wrong.
+Two writes within one tick of the file system's clock leave the same mark. So a mark is trusted (*settled*) only if the
+file was read at least one tick after the mark was first seen. Until then the file is read on every save. No two clocks
+are compared, so this also works on a file server whose clock is wrong.
 
-Every name is opened from the descriptor of its folder, and never through a link.
+Every name is opened relative to its folder's descriptor, and never through a symlink.
 """
 
 from __future__ import annotations
@@ -34,15 +34,15 @@ Mark: TypeAlias = tuple[int, int, int, int, int]
 mark_of: Final = attrgetter("st_mode", "st_size", "st_mtime_ns", "st_ctime_ns", "st_ino")
 
 HALF_WRITTEN: Final = ".cleancut-half-written"
-"""A file that is put back has this name until it is whole. What a kill leaves of it is deleted at the next look."""
+"""Temporary name of a file during checkout. If a kill leaves one behind, the next scan deletes it."""
 AS_FOLDER: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 _AS_FILE: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
 REPLACED: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO})
-"""A name is no longer what it was a moment ago."""
+"""Errors that mean that a path was concurrently deleted or replaced."""
 _TICK_SECONDS: Final = 0.02
 """Kernels move the clock of files at least every 10 ms, and servers with Windows every 16 ms."""
 _COARSE_TICK_SECONDS: Final = 2.0
-"""Where times have no fraction of a second."""
+"""The tick of file systems without sub-second timestamps."""
 _WORTH_A_TICK_BYTES: Final = 16 * MIB
 """To read such a file a second time takes longer than to wait for a tick."""
 OVER_LIMIT: Final = "not saved, because "
@@ -69,7 +69,7 @@ class SeenFolder(msgspec.Struct):
     tracked: Tracked = Tracked()
     only_tracked: bool = False
     mode: int = 0
-    """As in its entry."""
+    """Permission bits, or 0 for the default ones."""
     files: dict[str, SeenFile] = {}
     folders: dict[str, SeenFolder] = {}
     skipped: dict[str, str] = {}
@@ -79,7 +79,7 @@ class SeenFolder(msgspec.Struct):
     count: int = 0
     """Files, links and folders in it, at any depth."""
     whole: bool = True
-    """Nothing is passed over in it, at any depth."""
+    """Whether nothing in it was skipped, at any depth."""
     entry: TreeEntry | None = None
     settled: bool = False
 
@@ -112,7 +112,8 @@ def look(folder: int, seen: SeenFolder, rules: Rules, prefix: str = "") -> None:
             with suppress(OSError):
                 os.unlink(HALF_WRITTEN, dir_fd=folder)
         _sort_out(seen, marks, rules, prefix)
-    seen.size, seen.count = seen.file_bytes, len(seen.files)
+    seen.size = seen.file_bytes
+    seen.count = len(seen.files)
     for name, inner in list(seen.folders.items()):
         if prefix.count("/") == WORKSPACE_DEPTH_MAX:
             _skip(seen, name, f"{OVER_LIMIT}it is nested in {WORKSPACE_DEPTH_MAX} folders")
@@ -145,8 +146,11 @@ def _ignore_file(folder: int, prefix: str) -> bytes:
 
 
 def _sort_out(seen: SeenFolder, marks: dict[str, Mark], rules: Rules, prefix: str) -> None:
-    files, folders, skipped = {}, {}, {}
-    now, same_rules = time.monotonic(), rules == seen.rules
+    files = {}
+    folders = {}
+    skipped = {}
+    now = time.monotonic()
+    same_rules = rules == seen.rules
     for name, mark in marks.items():
         mode, _, _, changed_ns, _ = mark
         known = seen.files.get(name)
@@ -163,11 +167,17 @@ def _sort_out(seen: SeenFolder, marks: dict[str, Mark], rules: Rules, prefix: st
             files[name] = known
         elif stat.S_ISREG(mode) or stat.S_ISLNK(mode):
             files[name] = SeenFile(mark, now + (_TICK_SECONDS if changed_ns % 10**9 else _COARSE_TICK_SECONDS))
+        elif stat.S_ISSOCK(mode):
+            skipped[name] = "it is a socket"
+        elif stat.S_ISFIFO(mode):
+            skipped[name] = "it is a pipe"
         else:
-            skipped[name] = (
-                f"it is a {'socket' if stat.S_ISSOCK(mode) else 'pipe' if stat.S_ISFIFO(mode) else 'device'}"
-            )
-    seen.marks, seen.rules, seen.files, seen.folders, seen.skipped = marks, rules, files, folders, skipped
+            skipped[name] = "it is a device"
+    seen.marks = marks
+    seen.rules = rules
+    seen.files = files
+    seen.folders = folders
+    seen.skipped = skipped
     seen.file_bytes = sum(file.mark[1] for file in files.values())
     seen.settled = False
 
@@ -177,7 +187,7 @@ def _stored_mode(mode: int, kind: Kind) -> int:
 
 
 def _leave_out(seen: SeenFolder, name: str, error: OSError) -> None:
-    """A name cannot be read."""
+    """Skip a name that is unreadable or was replaced. Other errors are re-raised."""
     if isinstance(error, PermissionError):
         _skip(seen, name, _NOT_READABLE)
     elif error.errno in REPLACED:
@@ -207,9 +217,9 @@ def skip_largest(seen: SeenFolder, limit: int, unit: Literal["bytes", "files"]) 
         weights += [(total(inner), name) for name, inner in folder.folders.items()]
         return sorted(weights, reverse=True)
 
-    def shrink(folder: SeenFolder, room: int) -> None:
+    def shrink(folder: SeenFolder, capacity: int) -> None:
         for weight, name in largest_first(folder):
-            excess = total(folder) - room
+            excess = total(folder) - capacity
             if excess <= 0:
                 return
             inner = folder.folders.get(name)
@@ -230,23 +240,23 @@ def skip_largest(seen: SeenFolder, limit: int, unit: Literal["bytes", "files"]) 
 
 def keep(folder: int, seen: SeenFolder, put: Put, own_name: str = "") -> TreeEntry:
     """Store what `look` has found to be new, and return the folder's entry."""
-    for name, file in [each for each in seen.files.items() if not each[1].settled]:
+    for name, file in [item for item in seen.files.items() if not item[1].settled]:
         if file.mark[1] >= _WORTH_A_TICK_BYTES:
             time.sleep(min(_TICK_SECONDS, max(0, file.tick_ends - time.monotonic())))
         settled = time.monotonic() >= file.tick_ends
         file.entry = (_keep_link if stat.S_ISLNK(file.mark[0]) else _keep_file)(folder, seen, name, put)
         file.settled = settled and file.entry is not None
-    for name, inner in [each for each in seen.folders.items() if not each[1].settled]:
+    for name, inner in [item for item in seen.folders.items() if not item[1].settled]:
         if (opened := _open(folder, seen, name, AS_FOLDER)) is not None:
             try:
                 keep(opened, inner, put, name)
             finally:
                 os.close(opened)
     within: list[SeenFile | SeenFolder] = [*seen.files.values(), *seen.folders.values()]
-    entries = sorted((each.entry for each in within if each.entry), key=attrgetter("name"))
+    entries = sorted((child.entry for child in within if child.entry), key=attrgetter("name"))
     seen.entry = replace(write_list(put, os.fsencode(own_name), "folder", entries), mode=seen.mode)
     seen.whole = not seen.skipped and all(inner.whole for inner in seen.folders.values())
-    seen.settled = all(each.settled for each in within)
+    seen.settled = all(child.settled for child in within)
     return seen.entry
 
 
@@ -272,16 +282,17 @@ def _keep_file(folder: int, seen: SeenFolder, name: str, put: Put) -> TreeEntry 
     if (file := _open(folder, seen, name, _AS_FILE)) is None:
         return None
     try:
-        found = os.fstat(file)
-        if not stat.S_ISREG(found.st_mode):
+        status = os.fstat(file)
+        if not stat.S_ISREG(status.st_mode):
             return None
-        kind: Kind = "executable" if found.st_mode & stat.S_IXUSR else "file"
-        mode = _stored_mode(found.st_mode, kind)
-        data = _read(file, min(found.st_size, 4 * PIECE_BYTES_MAX))
+        kind: Kind = "executable" if status.st_mode & stat.S_IXUSR else "file"
+        mode = _stored_mode(status.st_mode, kind)
+        data = _read(file, min(status.st_size, 4 * PIECE_BYTES_MAX))
         if len(data) <= PIECE_BYTES_MAX:
             return TreeEntry(os.fsencode(name), kind, len(data), write_bytes(put, data), mode)
         pieces = [
-            TreeEntry(b"", "piece", len(each), write_bytes(put, each)) for each in _pieces(file, data, found.st_size)
+            TreeEntry(b"", "piece", len(piece), write_bytes(put, piece))
+            for piece in _pieces(file, data, status.st_size)
         ]
         return replace(write_list(put, os.fsencode(name), kind, pieces), mode=mode)
     finally:
@@ -296,7 +307,7 @@ def _read(file: int, size: int) -> bytes:
 
 
 def _pieces(file: int, data: bytes, size: int) -> Iterator[memoryview]:
-    """Cut a file that begins with `data` where its content says, so that an insertion moves no later cut.
+    """Split a file that starts with `data` at content-defined boundaries, so an insertion shifts no later piece.
 
     It ends after `size` bytes, because a program may write faster than this reads.
     """
@@ -310,7 +321,8 @@ def _pieces(file: int, data: bytes, size: int) -> Iterator[memoryview]:
         if not (more := _read(file, min(left, 4 * PIECE_BYTES_MAX))):
             yield last
             return
-        data, left = bytes(last) + more, left - len(more)
+        data = bytes(last) + more
+        left = left - len(more)
 
 
 def skipped(seen: SeenFolder, prefix: str = "") -> Iterator[tuple[str, str]]:

@@ -1,4 +1,9 @@
-"""The part of a driver that manages the workspaces of its agents: their epochs, alerts and old pages."""
+"""The participant's workspace service: owns each agent's `WorkspaceManager`, and handles epochs, alerts and cleanup.
+
+A workspace is a folder whose content is part of an agent's state. Saves go first to *pages*, immutable files beside the
+log. Each epoch copies the blobs that it needs into *shelves*, indexed groups of blobs in the store. Pages are deleted
+once they are older than the *horizon*, the oldest epoch that can be restored.
+"""
 
 from __future__ import annotations
 
@@ -82,29 +87,33 @@ class WorkspaceService(Site, Part):
         simulated: bool,
     ) -> None:
         super().__init__(resources.store)
-        self._core, self._config, self._resources = core, config, resources
-        self._writer, self._sleepers, self._retention = epoch_writer, sleepers, retention
+        self._core = core
+        self._config = config
+        self._resources = resources
+        self._writer = epoch_writer
+        self._sleepers = sleepers
+        self._retention = retention
         self.is_trial = simulated or program.hooks.instead is not None
         fork = resources.fork
         self.repeats = fork is None or not fork.dry_run or fork.do_repeatable is True
         if self.root() is None:
             own = config.local, config.secret_file, folder_of(resources.store.url)
-            paths = (Path(each).absolute() for each in own if each)
-            self.own = tuple(each.parent if (each.parent / LOCK_NAME).exists() else each for each in paths)
+            paths = (Path(path).absolute() for path in own if path)
+            self.own = tuple(path.parent if (path.parent / LOCK_NAME).exists() else path for path in paths)
         elif not self.is_trial:
             log.warning("%s is a fork, and has its own copies of the workspaces in %s", core.cluster, self.root())
         self._stands_in = bool(program.stands_in)
         self._make = program.make
         self._fields: dict[str, list[WorkspaceField]] = {}
         for cls in program.classes:
-            fields = [each for each in cls.__cleancut_fields__.values() if isinstance(each, WorkspaceField)]
+            fields = [spec for spec in cls.__cleancut_fields__.values() if isinstance(spec, WorkspaceField)]
             self._fields |= dict.fromkeys(cls.__cleancut_kinds__, fields)
             for field in fields:
                 check_pattern(field.pattern)
                 Rules.of(field.ignore)
         self._managers: dict[str, WorkspaceManager] = {}
         self._alerts: dict[str, Alert] = {}
-        """Of agents that have fallen asleep."""
+        """Alerts by agent, kept here so that they remain after the agent falls asleep."""
         self._recent: list[str] | None = None
         """The agents that have stored files lately, the newest last."""
         self._pool = Shelves(ChunkReader(self.store), ())
@@ -224,7 +233,7 @@ class WorkspaceService(Site, Part):
         await self._managers[agent].save_outside_edits()
 
     def forgotten(self, agent: str) -> None:
-        """An agent has ended. Its folders stay, as folders of nobody."""
+        """Clean up after a deleted agent. Its folders stay on disk, without an owner."""
         fields = self._fields.get(agent.partition("/")[0], [])
         if (manager := self._managers.pop(agent, None)) is not None:
             manager.release()
@@ -244,7 +253,7 @@ class WorkspaceService(Site, Part):
             self._core.tasks.spawn(self._wake_undone(self._incarnation, self._retention.base), name="put files back")
 
     async def _wake_undone(self, incarnation: int, base: int) -> None:
-        """Wake the agents whose folders have what a rollback has undone."""
+        """Wake the agents whose folders contain rolled-back changes, so that they revert them."""
 
         def undone() -> list[str]:
             last = {page.owner: page for page in self.pages.all() if page.epoch >= base}
@@ -255,12 +264,15 @@ class WorkspaceService(Site, Part):
                 if incarnation == self._incarnation and agent in self._sleepers.asleep:
                     self._sleepers.wake(agent)
             ancestry = self._core.machine.ancestry
-            if ancestry is not None and any(each.epoch >= base for each in ancestry.left_out):
-                for agent in sorted(agents, key=lambda each: each in self._managers):
+            if ancestry is not None and any(skipped.epoch >= base for skipped in ancestry.left_out):
+                for agent in sorted(agents, key=lambda agent_id: agent_id in self._managers):
                     await self._undo_unbegun(agent, incarnation)
 
     async def _undo_unbegun(self, agent: str, incarnation: int) -> None:
-        """Put back the folders of an agent that the epoch lacks. If what began it is left out, it has no turn for that."""
+        """Revert the folders of an agent created after the restored epoch.
+
+        If the restore skipped the input that created it, the agent never runs a turn that would do this.
+        """
 
         def is_unbegun() -> bool:
             here = incarnation == self._incarnation and agent in self._core.machine.router.shards
@@ -275,7 +287,9 @@ class WorkspaceService(Site, Part):
 
     def halt(self) -> None:
         self.unused.difference_update(*(pages for _, pages in self._forgotten))
-        self._forgotten, self._cuts, self._incarnation = [], {}, 0
+        self._forgotten = []
+        self._cuts = {}
+        self._incarnation = 0
 
     def stop(self) -> None:
         self.stopped = True
@@ -292,16 +306,19 @@ class WorkspaceService(Site, Part):
     # --- epochs -------------------------------------------------------------------------------------------------------
 
     def cut(self, epoch: int) -> None:
-        self._cut, damaged = epoch, self._writer.capturer.damaged_packs
+        self._cut = epoch
+        damaged = self._writer.capturer.damaged_packs
         self.unused |= damaged
         for manager in self._managers.values():
-            names = damaged and any(ref.pack in damaged for shelf in manager.files.stored.shelves for ref in shelf.refs)
-            if manager.folders.tasks or manager.undo.loans or names:
+            uses_damaged_pack = damaged and any(
+                ref.pack in damaged for shelf in manager.files.stored.shelves for ref in shelf.refs
+            )
+            if manager.folders.tasks or manager.undo.loans or uses_damaged_pack:
                 manager.files.committed = None
                 manager.files.host.touch()
 
     async def write(self, epoch: int, cuts: list[FilesAtCut], put: Callable[[Pack], None]) -> None:
-        """Give these their records. `put` makes a pack durable, in a thread."""
+        """Write these workspaces into the epoch. `put` makes a pack durable, and is called in a thread."""
         self._cuts[epoch] = cuts
         if new := [cut for cut in cuts if cut.record.behind]:
             pool = await self._shelf_pool([cut.owner.host.id for cut in new])
@@ -333,9 +350,11 @@ class WorkspaceService(Site, Part):
         self._cuts.pop(epoch, None)
 
     def committed(self, epoch: int) -> None:
-        cuts, self._committed = self._cuts.pop(epoch, []), max(epoch, self._committed)
+        cuts = self._cuts.pop(epoch, [])
+        self._committed = max(epoch, self._committed)
         for cut in cuts if epoch == self._committed else ():
-            files, manager = cut.owner, cast("WorkspaceManager", cut.owner.manager)
+            files = cut.owner
+            manager = cast("WorkspaceManager", cut.owner.manager)
             files.committed = cut
             files.stored = manager.folders.store.stored = cut.record
             for loan in [loan for loan in manager.undo.loans if loan.epoch < epoch]:
@@ -343,14 +362,14 @@ class WorkspaceService(Site, Part):
                 if not loan.stored.done():
                     loan.stored.set_result(cut.record)
         horizon = self.horizon()
-        gone = [each for each in self._forgotten if each[0] < epoch]
+        gone = [entry for entry in self._forgotten if entry[0] < epoch]
         if (gone or horizon > self._swept) and (self._sweeping is None or self._sweeping.done()):
             self._forgotten = self._forgotten[len(gone) :]
             sweep = self._sweep(horizon, {page for _, pages in gone for page in pages})
             self._sweeping = self._core.tasks.spawn(sweep, name="delete pages of workspaces")
 
     async def _sweep(self, horizon: int, forgotten: set[Page]) -> None:
-        """No restore can bring back a turn from before the horizon."""
+        """Delete the pages of deleted agents, and those before the horizon, which no restore can need."""
         stores = [manager.folders.store for manager in self._managers.values()]
 
         def sweep() -> None:
@@ -362,7 +381,7 @@ class WorkspaceService(Site, Part):
         try:
             await in_thread(sweep)
         except SnapshotError as error:
-            log.info("old pages of workspaces stay until the next epoch: %s", error)
+            log.info("cannot delete old workspace pages; retrying after the next epoch: %s", error)
             self._forgotten.insert(0, (0, [*forgotten]))
         else:
             self._swept = horizon

@@ -1,4 +1,4 @@
-"""What the managers of one participant share: where their folders, pages and shelves are."""
+"""The environment shared by a participant's workspace managers: folder locations, storage and the current epoch."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ if TYPE_CHECKING:
 
 
 class Site:
-    """This one is for a trial of code: all is in a temporary folder, and the real folders are never opened."""
+    """The base environment, for trial runs: it uses a temporary folder and never opens the real workspaces.
+
+    `WorkspaceService` overrides it for a running participant.
+    """
 
     is_trial = True
     repeats = False
@@ -32,7 +35,8 @@ class Site:
     """Cleancut's own folders."""
 
     def __init__(self, store: ObjectStore) -> None:
-        self.store, self._directory = store, Path.cwd()
+        self.store = store
+        self._directory = Path.cwd()
         self.pages = Pages(self.page_files, store, self.now)
         self.unused: set[object] = set()
         """Packs that are damaged, and pages of forgotten agents."""
@@ -40,7 +44,7 @@ class Site:
 
     @cached_property
     def temporary(self) -> Path:
-        """A folder that ends with this."""
+        """A temporary folder that is deleted with this object."""
         path = Path(tempfile.mkdtemp(prefix="cleancut-"))
         weakref.finalize(self, shutil.rmtree, path, ignore_errors=True)
         return path
@@ -56,22 +60,23 @@ class Site:
         return folder_of(self.pattern(field), agent)
 
     def pattern(self, field: WorkspaceField) -> Path:
-        """A field's, from the directory that the process had at the start. A tool may change that."""
+        """Resolve a field's path pattern against the initial working directory, which a tool may have changed since."""
         return self._directory / Path(field.pattern).expanduser()
 
     def page_files(self) -> Files:
-        """See `Pages`."""
+        """Open the folder for *pages*, the files that hold workspace saves between epochs."""
         return FolderFiles.made(self.temporary / WORKSPACES_NAME)
 
     def original_pages(self) -> Pages | None:
-        """In a fork: those of the original's participant, to be read; None: they are not at hand."""
+        """In a fork, return the original participant's pages for reading, or None if they are unavailable."""
         return None
 
     def now(self) -> tuple[int, int, int]:
+        """Return the current epoch, incarnation and session."""
         return 0, 0, 0
 
     def epoch(self) -> int:
-        """The newest that has begun."""
+        """Return the newest epoch that has started."""
         return 0
 
     def horizon(self) -> int:
@@ -83,7 +88,7 @@ class Site:
         return 0
 
     def cluster(self) -> str:
-        """Its identity."""
+        """Return the cluster's identity."""
         return ""
 
     def want_epoch(self, reason: str) -> None:

@@ -1,4 +1,8 @@
-"""Saves an agent's workspaces around its steps and waits, and replays the changes of recorded steps."""
+"""Saves an agent's workspaces around its steps and waits, and replays the file changes of recorded steps.
+
+A *place* is a hash of the position of a step or wait in its turn, and is the same in every replay. A *token* is a step
+id. While the turn only waits, its folders *rest*: any change is then an *outside edit*, which rollbacks preserve.
+"""
 
 from __future__ import annotations
 
@@ -40,31 +44,31 @@ log = logging.getLogger("cleancut.participant.files")
 T = TypeVar("T")
 
 _SAVED: Final = "files "
-"""Begins the note of a step's result: the workspaces that it has changed, in brackets."""
+"""Prefix of the annotation on a step's result that lists the workspaces it changed, in brackets."""
 
 
 class StepHooks:
-    """Of one agent. It outlasts a rollback, as running steps do."""
+    """The workspace hooks for one agent's steps. Survives a rollback, because running steps do too."""
 
     def __init__(self, folders: AgentFolders) -> None:
         self._folders = folders
         self._agent = folders.agent
         self.tasks: dict[asyncio.Task[Any], None] = {}
-        """Those of the steps that may write."""
+        """The tasks of running steps that may write files."""
         self.enabled = False
         """False in turns that do not use the folders, such as a migration."""
         self._threads: set[threading.Event] = set()
         self._calling: dict[Step, str] = {}
         """Steps whose functions run, each with its `StepCall.inside`."""
         self._overlapped: set[Step] = set()
-        """Those among them beside which another step has run."""
+        """The running steps that have overlapped with another step."""
         self._waits: dict[bytes, tuple[bytes, ...]] = {}
-        """By place, each with the steps around it."""
+        """Maps the place of each active wait to the places of its enclosing steps."""
         self._suspended: list[bytes] = []
         """The places of the steps that a drain holds back, oldest first. They are among the waits."""
 
     def new_turn(self, *, enabled: bool) -> None:
-        """A run of a turn begins."""
+        """Reset for a new run of a turn."""
         self.enabled = enabled
         self._waits.clear()
 
@@ -116,7 +120,7 @@ class StepHooks:
         if top_of(context).closed or self._folders.site.stopped or is_collected:
             return
         self._waits.pop(place, None)
-        with suppress(SnapshotError, OSError):  # the commit meets it again
+        with suppress(SnapshotError, OSError):  # A persistent error is raised again at commit.
             await self._folders.for_all(lambda tracker: tracker.wake(place))
         await self._rest_if_waiting(context)
 
@@ -127,13 +131,13 @@ class StepHooks:
             suspended = wait in self._suspended
             if suspended:
                 wait = self._suspended[0]  # the next run starts this step first
-            with suppress(SnapshotError, OSError):  # the commit meets it again
+            with suppress(SnapshotError, OSError):  # A persistent error is raised again at commit.
                 await self._folders.for_all(lambda tracker: tracker.rest(wait, suspended=suspended))
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
     async def enter(self, context: Context, call: StepCall) -> None:
-        """The turn has come to a step. A model request is a wait, including the pauses between its attempts."""
+        """Called when the turn reaches a step. A model request counts as a wait, including its retry delays."""
         if not self.enabled:
             return
         if not self._may_write(call):
@@ -164,7 +168,7 @@ class StepHooks:
         return not (asks_a_model or self._folders.files.host.migrating)
 
     def claims(self, call: StepCall) -> None:
-        """The running task executes this step."""
+        """Register the current task as the one that executes this step."""
         if self._may_write(call):
             task = cast("asyncio.Task[Any]", asyncio.current_task())
             self.tasks[task] = None
@@ -195,15 +199,15 @@ class StepHooks:
         function: Callable[..., Any],
         make: Callable[..., Awaitable[T]],
     ) -> T:
-        """Have `make` call a step's function, and save what that has changed. `StepCall.files` says so afterwards."""
+        """Call a step's function through `make`, save its file changes, and record them in `StepCall.files`."""
         if not self._may_write(call):
             return await make(function)
         step = self._step(context, call, token)
         has_retries = call.repeatable and call.retry.attempts > 1
         call.files_in_doubt = False
-        beside = [other for other in self._calling if other.place not in step.around]
-        if beside:
-            self._overlapped.update([step, *beside])
+        concurrent = [other for other in self._calling if other.place not in step.around]
+        if concurrent:
+            self._overlapped.update([step, *concurrent])
         self._calling[step] = call.inside
         before: dict[str, str] = {}
         try:
@@ -231,7 +235,7 @@ class StepHooks:
         return value
 
     async def _note_written(self, call: StepCall, step: Step, before: dict[str, str]) -> None:
-        """Note what the function itself has written, for `write_again`. Its change set also has the handler's writes."""
+        """Record the function's own writes for `write_again`. The step's change set also includes the handler's."""
         after = await self._folders.for_all(lambda tracker: tracker.copy.tree)
         written = {name: (before[name], tree) for name, tree in after.items() if tree != before[name]}
         if written:
@@ -289,7 +293,9 @@ class StepHooks:
         call.files = f"{_SAVED}[{' '.join(name for name, has_changes in changed.items() if has_changes)}]"
 
     async def recorded(self, context: Context, call: StepCall, token: str, result: FinishedStep | None) -> bool:
-        """A step gets its recorded result; None: its error. Returns False if it must be called again for its files.
+        """Replay a recorded step's file changes. Returns False if it must run again to recreate them.
+
+        `result` is None if the step failed.
 
         Raises:
             RecoveryError: Its files are not here, and it must not be repeated.
@@ -336,7 +342,7 @@ class StepHooks:
         return replayed
 
     def _changes_in_original(self, field: str, token: str) -> list[FileChange]:
-        """A fork has the result of a step that its original has finished after the epoch. Copy its change set."""
+        """In a fork, copy the changes of a step that the original cluster finished after the forked epoch."""
         folders = self._folders
         if (pages := folders.site.original_pages()) is None:
             return []

@@ -21,7 +21,7 @@ class Tracked(NamedTuple):
 
 
 def read_tracked(folder: int, known: Tracked) -> Tracked:
-    """Read the index of the repository in the open `folder`, unless it is as `known`."""
+    """Read the git index of the open `folder`, or return `known` if the index is unchanged."""
     # In a submodule or a linked worktree, `.git` is a file that names the repository.
     pointer = _read(folder, b".git")
     repository = pointer.removeprefix(_POINTER).strip() if pointer.startswith(_POINTER) else b".git"

@@ -3,6 +3,13 @@
 A save costs one ``lstat`` for each file, so a private folder is not saved before a step: what the handler has written
 since the last save belongs to that step's change set. A replay discards the handler's repeated writes, and applies
 the change set. In a shared folder nothing may be discarded, so it is also saved before each step.
+
+Terms:
+    * A *tree* is the digest of a saved folder, and a *change set* is a (before, after) pair of trees.
+    * The *journal* is the workspace's numbered list of changes. The *note* is the metadata attached to the folder.
+    * An *outside edit* is a change by anyone but the agent. A folder *rests* while none of the agent's code runs.
+    * A *place* is a hash of the position of a step or wait in its turn, and is the same in every replay.
+    * Steps are *entangled* if they overlapped with an interrupted step, so that their changes cannot be separated.
 """
 
 from __future__ import annotations
@@ -35,14 +42,14 @@ _UNDO: Final = b"undo"
 
 
 class Step(msgspec.Struct, frozen=True):
-    """A step, as far as files go."""
+    """Identifies a step for file tracking. `token` is its step id."""
 
     message: bytes
     place: bytes
     token: str
     repeatable: bool
     around: tuple[bytes, ...] = ()
-    """The places of the steps inside which it was taken."""
+    """The places of its enclosing steps."""
 
 
 class _Run(msgspec.Struct):
@@ -68,7 +75,7 @@ class _Run(msgspec.Struct):
 
 
 class ChangeTracker:
-    """One field of one agent. For `last_restore`, see `Ancestry.last_restore`."""
+    """Tracks one workspace field of one agent. For `last_restore`, see `Ancestry.last_restore`."""
 
     def __init__(self, copy: WorkingCopy, last_restore: Callable[[], int]) -> None:
         self.copy = copy
@@ -86,7 +93,7 @@ class ChangeTracker:
     # --- turns --------------------------------------------------------------------------------------------------------
 
     def begin(self, committed: str, turn: bytes, message: bytes, open_turns: Container[bytes], *, rests: bool) -> None:
-        """Bring the folder into line with the state, for a run of a turn or, without `turn`, for a read.
+        """Synchronize the folder with the agent's state, for a run of a turn or, without `turn`, for a read.
 
         With `rests`, none of the agent's own code will run.
         """
@@ -102,7 +109,7 @@ class ChangeTracker:
         is_restore = was_requested or any(change.kind == IN_LINE or change.turn != turn for change in checkpoints)
         is_open = copy.note.turn in open_turns and (copy.note.wait or any(map(journal.by_agent, changes)))
         if is_open and not turn and not is_restore:
-            # The turn waits, perhaps for a decision about a step, and people must see what it has left.
+            # The turn is waiting, perhaps for a decision about a step, so operators must be able to see its files.
             copy.write_note(rests=True, wait=copy.note.wait or PARKED, durably=True)
             return
         resumes = copy.note.turn == turn and copy.note.rests and copy.note.wait != PARKED
@@ -174,7 +181,7 @@ class ChangeTracker:
         self.copy.write_note(turn=next_turn)
 
     def abort(self) -> None:
-        """The turn has ended without a commit."""
+        """Save the folder after a turn that did not commit, and revert the turn's changes where that is safe."""
         copy = self.copy
         copy.wait_for_programs()
         self._end_section(b"")  # if this fails, the note still names the steps whose changes are not saved
@@ -187,7 +194,7 @@ class ChangeTracker:
     # --- waits --------------------------------------------------------------------------------------------------------
 
     def rest(self, wait: bytes, *, suspended: bool = False) -> None:
-        """The turn only waits from now on. If a drain has `suspended` it, `wait` is the place of its next step."""
+        """Record that the turn is now only waiting. If a drain `suspended` it, `wait` is its next step's place."""
         if not self.copy.note.rests:
             self._save_handler_writes(wait)
             # A replay does not repeat a suspension, so the handler's writes must stay in the step's change set.
@@ -196,7 +203,7 @@ class ChangeTracker:
         self.copy.write_note(rests=True, wait=wait)
 
     def wake(self, ended: bytes = b"") -> None:
-        """The agent's code continues, perhaps because a wait has `ended`."""
+        """Save outside edits before the agent's code continues. `ended` is the place of a finished wait, if any."""
         copy = self.copy
         self._run.passed.add(ended)
         if copy.note.rests and copy.note.wait:
@@ -215,7 +222,7 @@ class ChangeTracker:
         self._run.section = self._store.count
 
     def _save_handler_writes(self, place: bytes) -> None:
-        """Save what the handler has written, and take back what only repeats an earlier run over newer content."""
+        """Save the handler's writes, and revert those that only repeat an earlier run over newer content."""
         copy = self.copy
         self.wake()
         if copy.note.rests:
@@ -264,7 +271,7 @@ class ChangeTracker:
         return [other for place, other in self._running.items() if place != step.place and place not in step.around]
 
     def call(self, step: Step, *, has_retries: bool) -> None:
-        """The function of a step is about to be called."""
+        """Prepare the folder just before a step's function is called."""
         copy = self.copy
         run = self._run
         self.wake()
@@ -343,7 +350,7 @@ class ChangeTracker:
         self.copy.write_note(steps=tuple(steps), since=since)
 
     def _revert_failed_attempts(self, step: Step) -> None:
-        """Let a retry find what the first attempt has found, unless the work of other steps is mixed in."""
+        """Restore the files that the first attempt saw, unless other steps' changes are mixed in."""
         copy = self.copy
         start = self._run.first_attempt[step.place]
         others = (change for change in copy.journal.after(start) if change.place != step.place)
@@ -364,7 +371,7 @@ class ChangeTracker:
         self.copy.checkout(merge.revert(self._store, change_sets, self.copy.tree).tree, why)
 
     def returned(self, step: Step, error: Exception | None, waiting: Container[bytes]) -> bool:
-        """The function has returned or raised. Returns whether the step has a change set.
+        """Record that a step's function has returned or raised. Returns whether the step has a change set.
 
         Args:
             step: The step.
@@ -389,7 +396,7 @@ class ChangeTracker:
         return has_changes
 
     def given_up(self, step: Step) -> None:
-        """The wait for the function was cancelled."""
+        """Record a step as interrupted, after the wait for its function was cancelled."""
         if step.place in self._running:
             self._stop(step)
             self.copy.wait_for_programs()
@@ -447,14 +454,14 @@ class ChangeTracker:
             return False
         entangled = self._entangled(step, recorded)
         in_doubt = step.place in entangled.in_doubt
-        with suppress(*LOST):  # the steps of these changes meet it again
-            # What has ended beside its earlier call comes first, whichever step the replay reaches first.
+        with suppress(*LOST):  # The error recurs when the steps that made these changes are replayed.
+            # First apply the steps that finished while this one originally ran, regardless of replay order.
             for other in copy.journal.step_ends(step.message):
                 if step.place in other.beside and other.place in recorded and other.place not in entangled.repeat:
                     self._apply(step, copy.journal.changes_of("", other.place), force=False)
             changes = self.changes_of(step)
             if changes and (in_doubt or not may_repeat):
-                # Resolvers and people decide by what the step has left.
+                # Resolvers and operators need to see the files that the step left.
                 section = self._run.section
                 self._apply(step, changes, force=True)
                 for change in copy.journal.after(section):
@@ -475,7 +482,7 @@ class ChangeTracker:
         return self._apply(step, changes, force=force)
 
     def pass_step(self, step: Step) -> None:
-        """A step has got its recorded result or error."""
+        """Record that the replay has delivered a step's result or error."""
         self._run.passed.add(step.place)
         if step.place in self._run.unfinished:
             self._end_rewind()

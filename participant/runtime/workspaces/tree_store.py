@@ -1,9 +1,12 @@
-"""All that one agent's workspaces have saved: in its pages beside the log, and on the shelves of its last epoch.
+"""The content-addressed blob store and change journals of one agent's workspaces.
 
-Pages and epochs are deleted as time goes on. So a new tree relies only on *safe* blobs: those that the newest epoch to be written
-needs, and those that were put since. Any other blob is written again, even if an old page has it.
+A saved folder is a *tree* of blobs. New blobs go to *pages*, immutable files beside the log. Older ones are read from
+*shelves*, the indexed groups of blobs in the agent's last epoch.
 
-It blocks. Use it inside `opened`.
+Old pages and epochs get deleted, so a new tree may rely only on *safe* blobs: those needed by the most recently planned
+epoch, and those added since. Any other blob is written again, even if an old page has it.
+
+All methods block, and must be called inside `opened`.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.files")
 
 LOST: Final = (ObjectCorrupt, ObjectMissing)
-"""A blob is not there, and no retry brings it."""
+"""The errors that mean that a blob is permanently lost."""
 _NUMBER_BITS: Final = 24
 """Journal numbers begin with the epoch, so they also grow on a worker that lacks the newest entries."""
 _PAGE_BYTES: Final = 4 * MIB
@@ -52,9 +55,9 @@ class TreeStore:
     """The blobs and journals of one agent.
 
     Args:
-        agent: Its id.
-        site: Of the participant.
-        pages: Of the participant, or of the original of a fork.
+        agent: The agent's id.
+        site: The participant's workspace environment.
+        pages: The participant's pages or, in a fork, those of the original.
         writing: Called before each page is written.
     """
 
@@ -81,11 +84,13 @@ class TreeStore:
         self._nodes: dict[Digest, bytes] = {}
         self._safe: set[Digest] | None = None
         self._replaced: dict[tuple[str, str], Replaced] = {}
-        self._next, self._new, self._new_bytes = Head(agent), dict[Digest, bytes](), 0
+        self._next = Head(agent)
+        self._new = dict[Digest, bytes]()
+        self._new_bytes = 0
 
     @contextmanager
     def opened(self) -> Iterator[None]:
-        """Keep other threads out. What is put inside is durable when the block has ended."""
+        """Lock the store. Everything added inside the block is durable once it exits normally."""
         with self._lock:
             if self._heads is None:
                 self._read()
@@ -97,13 +102,13 @@ class TreeStore:
                 self._shelves.free(ChunkReader(self._store))
 
     def reload(self) -> None:
-        """`stored` is of an epoch that was loaded, or some of it has turned out to be damaged."""
+        """Reset cached state, after `stored` was replaced by a restore or found to be damaged."""
         self._safe = None
         self._has_copied = False
         self._list_changes()
 
     def drop(self, pages: Iterable[Page]) -> None:
-        """These are about to be deleted. It needs no `opened`."""
+        """Forget pages that are about to be deleted. May be called outside `opened`."""
         with self._lock:
             if (heads := self._heads) is not None:
                 for page in pages:
@@ -118,7 +123,7 @@ class TreeStore:
                 if page not in self._unused:
                     heads[page] = self._placed(page, self._pages.head(page))
             except ObjectCorrupt as error:
-                log.warning("agent %s goes on without a part of what its workspace has saved: %s", self.agent, error)
+                log.warning("agent %s continues without part of its saved workspace data: %s", self.agent, error)
         self._heads = heads
         self._list_changes()
 
@@ -129,8 +134,8 @@ class TreeStore:
     def _list_changes(self) -> None:
         sources: list[Files | Head] = [self.stored, *(self._heads or {}).values(), self._next]
         self._journals = {}
-        found = dict.fromkeys(change for each in sources for change in each.changes)
-        for change in sorted(found, key=lambda change: change.number):
+        changes = dict.fromkeys(change for source in sources for change in source.changes)
+        for change in sorted(changes, key=lambda change: change.number):
             self._know(change)
         self.edits = newest_edits([*self.edits, *(edit for source in sources for edit in source.edits)])
         for replaced in sorted((old for source in sources for old in source.replaced), key=lambda old: old.at):
@@ -153,9 +158,11 @@ class TreeStore:
     # --- blobs --------------------------------------------------------------------------------------------------------
 
     def _shelves_of(self, files: Files) -> Shelves:
-        sound = tuple(each for each in files.shelves if not any(ref.pack in self._unused for ref in each.refs))
+        intact = tuple(shelf for shelf in files.shelves if not any(ref.pack in self._unused for ref in shelf.refs))
         return (
-            self._shelves if sound == self._shelves.shelves else Shelves(ChunkReader(self._store), sound, self._shelves)
+            self._shelves
+            if intact == self._shelves.shelves
+            else Shelves(ChunkReader(self._store), intact, self._shelves)
         )
 
     def _stored(self) -> Shelves:
@@ -175,7 +182,7 @@ class TreeStore:
             try:
                 data = self._page(page)[start:end]
             except ObjectCorrupt:
-                self._places = {each: place for each, place in self._places.items() if place[0] != page}
+                self._places = {digest: place for digest, place in self._places.items() if place[0] != page}
                 if name not in self._stored().places:
                     raise
         if data is None:
@@ -188,7 +195,7 @@ class TreeStore:
         return data
 
     def put(self, name: Digest, data: bytes) -> None:
-        """Keep a blob."""
+        """Add a blob, unless it is already safe."""
         if name in (safe := self._safe_blobs()):
             return
         safe.add(name)
@@ -204,7 +211,8 @@ class TreeStore:
 
     def secure(self, tree: str, get: Get | None = None) -> None:
         """Make all blobs of a tree safe. Raises as `get`."""
-        safe, get = self._safe_blobs(), get or self.get
+        safe = self._safe_blobs()
+        get = get or self.get
         for name in blobs(get, Digest(tree), set()):
             if name not in safe:
                 self.put(name, get(name))
@@ -236,7 +244,7 @@ class TreeStore:
         return [edit for edit in self.edits if edit.number >> _NUMBER_BITS >= self._site.horizon()]
 
     def record(self, change: FileChange) -> FileChange:
-        """Keep a change, and give it its number."""
+        """Append a change to its journal, and return it with its assigned number."""
         epoch, incarnation, _ = self._site.now()
         number = max(self.count + 1, (epoch + incarnation) << _NUMBER_BITS)
         change = replace(change, number=number, incarnation=incarnation)
@@ -258,19 +266,21 @@ class TreeStore:
         self._replaced[replaced.field, replaced.tree] = replaced
 
     def flush(self) -> None:
-        """Make all durable that was given so far."""
+        """Durably write all pending blobs and journal entries."""
         head = self._next
         if self._new or head.changes or head.replaced or head.edits:
             assert self._heads is not None, "it is open"
             self._writing()
             for page, written in self._pages.add(head, self._new).items():
                 self._heads[page] = self._placed(page, written)
-            self._next, self._new, self._new_bytes = Head(self.agent), {}, 0
+            self._next = Head(self.agent)
+            self._new = {}
+            self._new_bytes = 0
 
     # --- epochs -------------------------------------------------------------------------------------------------------
 
     def plan(self, wanted: Wanted, in_use: Iterable[str], base: Files, pool: ShelfPool) -> tuple[Files, list[Digest]]:
-        """The agent's part of an epoch with shelves of `base` and of the `pool`, and the blobs to be added.
+        """Return the agent's epoch record, reusing shelves from `base` and `pool`, and the blobs still to upload.
 
         Raises:
             ObjectCorrupt: A blob of one of `Wanted.trees` is lost.
@@ -280,29 +290,31 @@ class TreeStore:
         self._replaced = {key: old for key, old in self._replaced.items() if old.epoch >= self._site.horizon()}
         replaced = sorted(self._replaced.values(), key=lambda old: old.at)
         trees = {*wanted.trees.values(), *edited.values(), *wanted.others, *in_use, *(old.tree for old in replaced)}
-        trees = trees.union(*((each.before, each.after) for each in changes)) - {""}
-        old, new = self._shelves_of(base), list[Digest]()
+        trees = trees.union(*((change.before, change.after) for change in changes)) - {""}
+        old = self._shelves_of(base)
+        new = list[Digest]()
         shelves = base.shelves
         if trees == set(base.kept) and old.shelves == shelves:
             self._safe = self._safe and self._safe & old.places.keys()
         else:
             needed = self._needed(trees, wanted.trees.values())
             shelves = tuple(staying(old, needed))
-            there = {name for shelf in shelves for name in old.index(shelf)}
-            for shelf, names in pool.covering(needed.keys() - there, self.size_of):
+            shelved = {name for shelf in shelves for name in old.index(shelf)}
+            for shelf, names in pool.covering(needed.keys() - shelved, self.size_of):
                 shelves += (shelf,)
-                there.update(names)
-            self._safe, self._nodes = set(needed), {name: node for name, node in self._nodes.items() if name in needed}
+                shelved.update(names)
+            self._safe = set(needed)
+            self._nodes = {name: node for name, node in self._nodes.items() if name in needed}
             # With the nodes together, a reader lists a tree without fetching its files.
-            new = sorted((name for name in needed if name not in there), key=self._nodes.__contains__)
+            new = sorted((name for name in needed if name not in shelved), key=self._nodes.__contains__)
         return Files(
             trees=wanted.trees,
             edited={field: tree for field, tree in edited.items() if tree in trees},
             edits=tuple(self._restorable_edits()),
             kept=tuple(sorted(trees)),
             shelves=shelves,
-            changes=tuple(each for each in changes if trees >= {each.before, each.after}),
-            replaced=tuple(each for each in replaced if each.tree in trees),
+            changes=tuple(change for change in changes if trees >= {change.before, change.after}),
+            replaced=tuple(displaced for displaced in replaced if displaced.tree in trees),
         ), new
 
     def size_of(self, name: Digest) -> int:
@@ -338,9 +350,12 @@ class TreeStore:
                 edited[field] = tree
         return edited
 
-    def _needed(self, trees: set[str], first: Iterable[str]) -> dict[Digest, None]:
-        """The blobs of these trees. One that is not whole is taken out of the set, unless it is among the `first`."""
-        needed, seen, stored, must = dict[Digest, None](), set[Digest](), self._stored().places, list(first)
+    def _needed(self, trees: set[str], required: Iterable[str]) -> dict[Digest, None]:
+        """Return the blobs of `trees`. An incomplete tree is removed from that set, or raises if `required`."""
+        needed = dict[Digest, None]()
+        seen = set[Digest]()
+        stored = self._stored().places
+        must = list(required)
         for tree in (*must, *sorted(trees)):
             own = []
             try:

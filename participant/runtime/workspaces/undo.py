@@ -1,4 +1,7 @@
-"""The file side of undo, redo and copy, and of their previews."""
+"""Applies and previews the workspace changes of the undo, redo and copy commands.
+
+A *tree* is the digest of a saved folder, and a *change set* is a (before, after) pair of trees.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ if TYPE_CHECKING:
 
 
 class Loan(NamedTuple):
-    """Trees that a copy waits for, until an epoch after `epoch` has them."""
+    """A request to include trees in an epoch after `epoch`, so that another agent can copy them from the store."""
 
     trees: frozenset[str]
     epoch: int
@@ -39,7 +42,7 @@ class Loan(NamedTuple):
 
 
 class FileUndo:
-    """Of one agent."""
+    """Reverts and copies the workspace files of one agent."""
 
     def __init__(self, folders: AgentFolders) -> None:
         self._folders = folders
@@ -133,15 +136,15 @@ def _change_sets(tracker: ChangeTracker, turns: Sequence[Trees]) -> list[ChangeS
 
 
 def _result(results: dict[str, tuple[ChangeSet, list[bytes]]]) -> FileResult:
-    found = FileResult({}, {}, [])
+    result = FileResult({}, {}, [])
     for name, (change_set, conflicts) in results.items():
-        found.before[name], found.after[name] = change_set
-        found.conflicts.extend(FileConflict(name, as_text(path)) for path in conflicts)
-    return found
+        result.before[name], result.after[name] = change_set
+        result.conflicts.extend(FileConflict(name, as_text(path)) for path in conflicts)
+    return result
 
 
 def _refuse_linked_worktrees(get: Get, tree: str) -> None:
-    """A submodule's ``.git`` file has a relative path within the workspace, and can be copied."""
+    """Refuse a ``.git`` file that points outside the workspace. A submodule's points inside, and can be copied."""
     for path, entry in walk(get, Digest(tree)):
         if entry.name == GIT and entry.kind != "folder":
             target = b"".join(content(get, entry)).removeprefix(b"gitdir: ")

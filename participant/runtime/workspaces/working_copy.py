@@ -1,8 +1,14 @@
-"""Keeps a folder, its note and its journal (`protocol.trees.journal`) in agreement.
+"""Keeps a workspace folder, its note and its journal consistent.
 
-It blocks, and is used inside `TreeStore.opened`. A kill may come anywhere, so the order of writes is always: the
-journal, the files, the note. A note that is behind the journal thus means that files are still to be written. That one
-rule finishes an interrupted checkout, fills the folder on a new worker, and updates the folder that an agent returns to.
+A *tree* is the digest of a saved folder. The *journal* (`protocol.trees.journal`) is the numbered list of changes
+between trees. The *note* is metadata on the folder that records which journal entry it reflects, and whether it *rests*
+(none of the agent's code is running). An *outside edit* is a change by anyone but the agent.
+
+To survive a kill at any point, the write order is always journal, files, note. So a note that is behind the journal
+means that files remain to be written. That one rule finishes an interrupted checkout, fills the folder on a new worker,
+and updates a folder that an agent returns to.
+
+All methods block, and must be called inside `TreeStore.opened`.
 """
 
 from __future__ import annotations
@@ -49,7 +55,7 @@ _PATHS_SHOWN: Final = 10
 
 
 def shown_paths(paths: Collection[bytes]) -> str:
-    """Some paths, for a message."""
+    """Format a bounded list of paths for a message."""
     text = ", ".join(as_text(path) for path in sorted(paths)[:_PATHS_SHOWN])
     return f"{text} and {len(paths) - _PATHS_SHOWN:,} more" if len(paths) > _PATHS_SHOWN else text
 
@@ -76,7 +82,7 @@ class WorkingCopy:
         self._scanned = Save("")
         self._synced = ""
         self.notices: list[str] = []
-        """For the task's history. The caller takes them out."""
+        """Messages for the task's history, which the caller consumes."""
 
     @property
     def journal(self) -> Journal:
@@ -92,7 +98,7 @@ class WorkingCopy:
         return [self.tree, self._scanned.tree]
 
     def release(self) -> None:
-        """Give the folder up."""
+        """Stop the heartbeat and release the folder's lock."""
         self._heartbeat.stop(self.folder.path)
         self.claim.release()
 
@@ -182,6 +188,7 @@ class WorkingCopy:
         return max((edit.number for edit in self.store.edits if edit.field == self.name), default=0)
 
     def _write(self, note: Note, *, durably: bool) -> None:
+        # The journal must be durable before the note refers to it.
         self.store.flush()
         path = self.folder.path
         other = read_note(path) if self.shared else None
@@ -214,11 +221,12 @@ class WorkingCopy:
         self.write_note(begun_from=(self.tree,), durably=True)
         self._keep_displaced(target, why)
         self.record(kind, target, **details)
+        # Journal before files, so that the next process can finish an interrupted checkout.
         self.store.flush()
         try:
             left = self._write_files(target)
         except Exception:
-            # The journal must say how far it has come, so that a rollback can take exactly that back.
+            # Record how far the checkout got, so that a rollback can revert exactly that.
             self.record(CHECKOUT, self.scan())
             self.write_note(begun_from=(), durably=True)
             raise
@@ -243,7 +251,7 @@ class WorkingCopy:
                 self.notices.append(f"Files were replaced because of {why}. {command}: {shown_paths(displaced)}.")
 
     def _set_aside(self, tree: str, why: str) -> str:
-        """Keep a tree for as long as epochs are kept, and say how to get it."""
+        """Retain a tree for as long as epochs are kept, and return instructions for retrieving it."""
         self.store.set_aside(Replaced(self.name, tree, time.time_ns(), why))
         options = f"{shlex.quote(self.store.agent)} --field {self.name} --tree {tree[3:15]}"
         return f"After the next epoch, `cleancut files get {options} --out FOLDER` retrieves them"
@@ -257,23 +265,23 @@ class WorkingCopy:
         unknown = False
         # For a gap in the journal, only the paths of outside edits are known. Data format 4 has not even these.
         edited = {edit.path for edit in self.store.edits if edit.field == self.name and edit.number > rollback.since}
-        # Nobody's commit is part of a checkout, so a failed undo or redo is rolled back whole.
+        # A checkout contains no one else's commits, so a failed undo or redo is rolled back completely.
         by_code = {(change.before, change.after) for change in rollback.changes if change.kind == HANDLER}
         for before, after in reversed(rollback.change_sets):
             try:
                 if (before, after) not in rollback.gaps:
                     shared = self.shared and (before, after) in by_code
-                    target, found = merge.revert(self.store, [(before, after)], target, shared=shared)
-                    conflicts.update(found)
+                    target, new_conflicts = merge.revert(self.store, [(before, after)], target, shared=shared)
+                    conflicts.update(new_conflicts)
                 elif b"" in edited or (self.shared and not rollback.since):
                     unknown = True
                 else:
                     changed = merge.file_changes_only(self.store, before, after)
-                    target, found = merge.revert(
+                    target, new_conflicts = merge.revert(
                         self.store, [(before, changed)], target, keep=edited, shared=self.shared
                     )
                     paths = merge.changed_paths(self.store.get, before, changed)
-                    conflicts.update(found, merge.overlapping(paths, edited))
+                    conflicts.update(new_conflicts, merge.overlapping(paths, edited))
             except LOST:
                 unknown = True
         conflicts.update(self.checkout(target, why, ROLLBACK, since=rollback.since))
@@ -296,31 +304,31 @@ class WorkingCopy:
 
     def read_note(self) -> Note | None:
         """The folder's note, if it is of this cluster. Raises `ConfigError` if the folder is another agent's."""
-        found = read_note(self.folder.path)
-        if found is None or found.cluster != self._owner.cluster:
+        on_disk = read_note(self.folder.path)
+        if on_disk is None or on_disk.cluster != self._owner.cluster:
             return None
-        if found.agent != self._owner.agent and not self.shared:
+        if on_disk.agent != self._owner.agent and not self.shared:
             raise ConfigError(
                 "workspace",
-                f"{self.store.agent} cannot have {str(self.folder.path)!r}, which is the workspace of {found.agent}: "
+                f"{self.store.agent} cannot have {str(self.folder.path)!r}, which is the workspace of {on_disk.agent}: "
                 "put {kind} and {name} into the pattern, declare it with shared=True, or move that folder away",
             )
-        return found
+        return on_disk
 
     def attach(self, committed: str, open_turns: Container[bytes]) -> None:
         """Reconcile the journal with whatever has happened to the folder since the agent last used it."""
-        found = self.read_note()
+        on_disk = self.read_note()
         own_number = self.note.number
-        if found is not None and found.agent == self._owner.agent:
-            self.note = found
+        if on_disk is not None and on_disk.agent == self._owner.agent:
+            self.note = on_disk
             self.wait_for_programs()
         present = self.scan()
-        if found is None:
+        if on_disk is None:
             self.note = replace(self._owner, first=present, tree=present, rests=True, saved_at=self._scanned.at)
-        elif found.agent != self._owner.agent:
-            number = max(own_number, found.number)
+        elif on_disk.agent != self._owner.agent:
+            number = max(own_number, on_disk.number)
             self.note = replace(
-                self._owner, first=found.first, tree=found.tree, number=number, fetched=found.fetched, rests=True
+                self._owner, first=on_disk.first, tree=on_disk.tree, number=number, fetched=on_disk.fetched, rests=True
             )
         head = self.journal.head
         is_behind = head is not None and head.number > self.note.number
@@ -329,33 +337,33 @@ class WorkingCopy:
         head = head or self._start_journal(committed, open_turns)
         self._recorded = Save(head.after)
         self.store.copy_from_epoch(head)
-        if found is not None:
-            self.note = replace(self.note, origin=found.origin)
+        if on_disk is not None:
+            self.note = replace(self.note, origin=on_disk.origin)
         elif self.shared and present == EMPTY:
             self.note = replace(self.note, origin=head.number if is_new else head.origin)
-        gap = found.gap_at(head.number) if found and self.shared else None
-        if found is None and (present != EMPTY or (is_new and self.shared)):
+        gap = on_disk.gap_at(head.number) if on_disk and self.shared else None
+        if on_disk is None and (present != EMPTY or (is_new and self.shared)):
             self._adopt()
             if self.shared:  # other agents may have saved files that this one does not know
                 base = EMPTY if present == EMPTY else ""
                 self.note = replace(self.note, fetched=Gap(base, 0, self.record(OUTSIDE).number))
-        elif found is None or is_behind:
+        elif on_disk is None or is_behind:
             self._catch_up(_common_base(self.note.tree, self.note.number, head), head)
         elif gap and gap.base:
             self._catch_up(_common_base(gap.base, gap.after, head), head, gap.before)
-        elif head.number < found.origin:
+        elif head.number < on_disk.origin:
             self._catch_up(EMPTY, head)
         elif gap:
             self._adopt()
             self.record(OUTSIDE)  # leaves the gap, even if no file differs
         elif self.shared:
-            if found.fetched and head.number <= found.fetched.after:
+            if on_disk.fetched and head.number <= on_disk.fetched.after:
                 self._accept_newer_save()
             self._record_outside()
         else:
             self._attribute_by_note()
-        if self.shared and found and found.number and found.process != self._owner.process:
-            self.note = replace(self.note, resumed=Gap(found.tree, found.number, self.record(OUTSIDE).number))
+        if self.shared and on_disk and on_disk.number and on_disk.process != self._owner.process:
+            self.note = replace(self.note, resumed=Gap(on_disk.tree, on_disk.number, self.record(OUTSIDE).number))
         self._synced = self.tree
         self.note = replace(self.note, process=self._owner.process, steps=(), since=(), begun_from=())
 
@@ -376,7 +384,7 @@ class WorkingCopy:
         return self.record(IN_LINE, token=committed)
 
     def _adopt(self) -> None:
-        """Nothing is known about the folder's content, so all of it stays."""
+        """Accept a folder of unknown history as it is, recording all differences as outside edits."""
         if self.tree not in {EMPTY, self._scanned.tree}:
             command = self._set_aside(self.tree, "an adopted folder")
             self.notices.append(f"{self.folder.path} was adopted as it is, in place of the saved files. {command}.")
@@ -425,6 +433,7 @@ class WorkingCopy:
         self._record_outside()
 
     def _attribute_by_note(self) -> None:
+        """Attribute unsaved changes to the agent or to outside edits, based on what the note says was running."""
         note = self.note
         present = self._scanned.tree
         if note.tree != self.tree:

@@ -85,7 +85,7 @@ async def test_a_rule_sees_what_it_names_and_describes_a_breach():
     assert (bool(verdict), verdict.state, verdict.says) == (False, "broken", "there are 7 cents")
     cut = nothing_is_made.reads.of(epoch)
     assert (cut.agents(), cut.state("account/a")) == (("account/a",), {"balance": 7})
-    with pytest.raises(ConfigError, match=r"clerk/main.*does not name its kind"):
+    with pytest.raises(ConfigError, match=r"clerk/main.*its kind is not listed"):
         cut.state("clerk/main")
     with pytest.raises(ConfigError, match="no agent that is read has a field 'note'"):
         cut.total("note")
@@ -99,8 +99,8 @@ async def test_a_rule_sees_what_it_names_and_describes_a_breach():
     [
         ({"reads": {Account: ["balanse"]}}, "Account has no field 'balanse'"),
         ({"reads": {"account/a": []}}, "neither a kind"),
-        ({"otherwise": "stop"}, "there are alert and hold"),
-        ({}, "give name="),
+        ({"otherwise": "stop"}, "must be 'alert' or 'hold'"),
+        ({}, "pass name="),
     ],
 )
 def test_a_rule_that_cannot_work_is_refused(arguments, said):

@@ -130,9 +130,9 @@ async def holds_after_an_epoch(cluster, name):
 async def test_outputs_that_wait_for_no_epoch_cannot_be_held(tmp_path):
     with pytest.raises(ConfigError, match=r"budget has otherwise='hold'.*use durability='epoch'"):
         Participant(Buyer("a"), folder=tmp_path, rules=[holds])
-    with pytest.raises(ConfigError, match="'within_budget' is no rule"):
+    with pytest.raises(ConfigError, match="'within_budget' is not a rule"):
         Participant(Buyer("a"), folder=tmp_path, rules=[within_budget])
-    with pytest.raises(ConfigError, match="two of them have the name budget"):
+    with pytest.raises(ConfigError, match="two rules have the name budget"):
         Participant(Buyer("a"), folder=tmp_path, rules=[alerts, holds])
 
 

@@ -327,7 +327,7 @@ async def test_a_log_of_the_index_that_is_cut_anywhere_brings_back_a_state_in_wh
         batch = [output(number) for number in range(1, 6)]
         if not _index_knows_its_file(there, tmp_path / "look"):
             # Not even the first commit is there; the file has lines that nothing speaks for, and that is said.
-            with pytest.raises(SinkError, match="no index says what they are"):
+            with pytest.raises(SinkError, match="bytes and no index"):
                 await again.deliver(WRITER, batch)
         else:
             await again.deliver(WRITER, batch)
@@ -350,7 +350,7 @@ async def test_a_file_with_content_and_no_index_is_adopted_only_if_told_to(tmp_p
     path = tmp_path / "out.jsonl"
     path.write_bytes(b'{"n":0}\n')
     sink = FileSink("receipts", path)
-    with pytest.raises(SinkError, match="no index says what they are"):
+    with pytest.raises(SinkError, match="bytes and no index"):
         await sink.open(WRITER)
     assert path.read_bytes() == b'{"n":0}\n'
     await sink.close()

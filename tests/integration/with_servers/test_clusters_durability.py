@@ -92,7 +92,7 @@ async def test_it_follows_a_change_of_the_policy_and_a_named_durability_is_never
         await world.made.leader()
         with pytest.raises(Refused, match="started with durability 'epoch', the cluster's is 'turn'"):
             await world.join("named", durability="epoch")
-        with pytest.raises(Refused, match="give it local="):
+        with pytest.raises(Refused, match="pass local="):
             await world.join("diskless", local=None)
         for name in ("named", "diskless"):
             with pytest.raises(Refused):

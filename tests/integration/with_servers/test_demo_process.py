@@ -47,7 +47,7 @@ async def test_a_process_that_finds_no_coordinator_ends_all_the_same(tmp_path: P
     assert process.stderr is not None
     try:
         async with asyncio.timeout(60):
-            while b"trying on" not in (line := await process.stderr.readline()):
+            while b"retrying" not in (line := await process.stderr.readline()):
                 assert line, "it has ended before"
             if how == "its parent is gone":
                 process.stdin.close()

@@ -211,7 +211,7 @@ def test_a_replaced_writer_changes_no_file_and_never_comes_back(in_database):
 @pytest.mark.parametrize(
     ("damage", "named"),
     [
-        ("UPDATE cleancut_records SET data = 'x' WHERE first = 2", "another checksum"),
+        ("UPDATE cleancut_records SET data = 'x' WHERE first = 2", "checksum mismatch"),
         ("DELETE FROM cleancut_records WHERE first = 2", "record 3; 2 is needed"),
         ("DELETE FROM cleancut_records WHERE first = 3", "are gone"),
     ],

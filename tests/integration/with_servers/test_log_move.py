@@ -153,7 +153,7 @@ async def test_a_participant_goes_on_in_the_database(log_url, tmp_path, monkeypa
         if redis_url:
             stale = RedisEffects(redis_url, cluster="shop", identity=second._driver.core.cluster_identity)
             async with aclosing(stale):
-                with pytest.raises(StoreError, match="its steps were moved to postgresql://"):
+                with pytest.raises(StoreError, match="ledger's steps were moved to postgresql://"):
                     await stale.open(FencingToken("b", 99, 99))
 
 

@@ -84,7 +84,7 @@ def test_a_restart_of_the_database_costs_a_pause(tmp_path):
         server.crash()
         for each, name in zip(both, NAMES, strict=False):
             each.ask(name, Add(), f"meanwhile-{name}")
-        block_until(lambda: all("trying on" in each.log.read_text() for each in both))
+        block_until(lambda: all("retrying" in each.log.read_text() for each in both))
         server.start()
         assert [each.reply() for each in both] == [2, 2]
         assert add_to_all(both[1], "meanwhile") == {2}

@@ -280,8 +280,8 @@ async def test_coordinators_that_are_all_gone_are_named_once_each(caplog: pytest
         await until(lambda: len(dialer.dialed) > 9, "a fourth round")
     finally:
         await client.close()
-    said = [record.getMessage() for record in caplog.records if "trying on" in record.getMessage()]
+    said = [record.getMessage() for record in caplog.records if "retrying" in record.getMessage()]
     assert said == [
-        f"coordinator {url}: Connect call failed {url}; trying on"
+        f"coordinator {url}: Connect call failed {url}; retrying"
         for url in ("http://one:1", "http://two:2", "http://three:3")
     ]

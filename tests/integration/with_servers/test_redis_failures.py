@@ -88,7 +88,7 @@ async def claim(effects, ordinal, fence=FENCE):
         (("--no-appendfsync-on-rewrite", "yes"), "", "set no-appendfsync-on-rewrite no"),
         (("--cluster-enabled", "yes"), "", "Redis Cluster"),
         (("--cluster-enabled", "yes", "--rename-command", "INFO", ""), "", "Redis Cluster"),
-        ((), "?replicas=all", "no number"),
+        ((), "?replicas=all", "not a number"),
         ((), "?replica=1", "'replica'"),
     ],
 )

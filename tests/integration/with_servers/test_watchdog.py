@@ -27,7 +27,7 @@ def test_a_watchdog_is_shared_replaced_and_ended(caplog):
         monitor.add(looks[3])
         second = monitor._child
         assert second.poll() is None
-        assert "the watchdog process does not run" in caplog.text
+        assert "the watchdog process is not running" in caplog.text
     finally:
         for look in looks:
             monitor.remove(look)

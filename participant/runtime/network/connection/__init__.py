@@ -1,1 +1,1 @@
-"""The connection to the leader, which shows that the process lives even while user code holds the event loop."""
+"""The control connection to the leader, and liveness reporting while user code blocks the event loop."""

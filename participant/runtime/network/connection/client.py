@@ -1,18 +1,17 @@
-"""The control connection of a participant to the leader of the coordinators.
+"""A participant's control connection to the leading coordinator.
 
-It tries the coordinators in turn, and follows their hints to the leader (``not-leader``). After a lost connection it
-tries again, with random delays that double. The delays grow longer when all coordinators have been gone for long, and
-are short again as soon as one of them answers.
+The client tries the coordinators in rotation and follows their ``not-leader`` hints. It reconnects with randomized
+exponential backoff. The delay limit rises during a long outage, and resets as soon as a coordinator responds.
 
-A participant that was given an ``https://`` address follows no hint to a plain one, unless it was given that, too. Behind a
-proxy that adds TLS the hint names the leader's own port, and the token must not travel there. It looks for the leader
-among its addresses instead.
+A participant configured with an ``https://`` address follows no hint to a plaintext address, unless that address is
+configured too. Behind a TLS-terminating proxy the hint names the leader's own port, where the access token must not be
+sent. The client searches its configured addresses for the leader instead.
 
-A message is sent on the current connection, or it is lost. The machine decides what must be sent again: after each
-`Registered`, it repeats what has no answer.
+A message is sent on the current connection or lost. After each `Registered`, the participant's state machine resends
+its unanswered requests.
 
-Some answers end the participant for good: another process has its id, its session is fenced, its secret is wrong, or
-the cluster or version is another one. The listener gets such an error once.
+Some errors are fatal: a duplicate participant id, a fenced session, a wrong secret, or a cluster or version mismatch.
+The listener receives such an error once.
 """
 
 from __future__ import annotations
@@ -58,29 +57,28 @@ CONNECT_SECONDS: Final = 3.0
 REGISTER_SECONDS: Final = 10.0
 """Time limit for the answer to `Register`. An election may come in between."""
 LATER_SECONDS: Final = 3.0
-"""The longest pause between two rounds when all coordinators have been gone for long. A coordinator that hangs takes
-another `CONNECT_SECONDS`. Together that is less than the time for which a new leader waits for participants: a lease
-and `RECONNECT_NS`."""
+"""Maximum backoff between rounds during a long outage. A hung coordinator adds `CONNECT_SECONDS`. The sum must stay
+below the time that a new leader waits for participants: one lease plus `RECONNECT_NS`."""
 PING_SECONDS: Final = 1.0
-"""Time between two pings. A frozen coordinator is noticed after about 1.5 times this, and left once another one leads."""
+"""Ping interval. A frozen coordinator is detected after about 1.5 intervals, and dropped once another one leads."""
 ALERTS_SECONDS: Final = 1.0
-"""A heartbeat is sent about this often, whatever else is sent."""
+"""A heartbeat is sent about this often, regardless of other traffic."""
 ID_TAKEN_SECONDS: Final = (1.5 * LEASE_NS + RECONNECT_NS) / 1e9
-"""So long is ``id-taken`` tried again: the id may belong to a process that was just killed. Once that one is silent, the
-leader says ``full``, for as long as its lease runs. So after this time another process really uses the id."""
+"""How long ``id-taken`` is retried, since the id may belong to a process that was just killed. Once that process is
+silent, the leader responds ``full`` until its lease expires. After this time, a live process must be using the id."""
 SEARCH_TRIES: Final = 30
-"""So many followers in a row are passed quickly and in silence, if their hints cannot be followed. A load balancer needs a few
-tries to lead to the leader."""
+"""Number of consecutive followers with unusable hints that are skipped without backoff or logging. Reaching the leader
+through a load balancer takes a few tries."""
 _PROXY_HINTS: Final = {
     400: "a proxy must pass the headers Upgrade and Connection, over HTTP/1.1",
-    401: "a proxy on the way asks for a login, or drops the header Authorization",
-    403: "a proxy on the way refuses us",
+    401: "a proxy asks for a login, or drops the Authorization header",
+    403: "a proxy refused the request",
 }
 _NANOSECONDS: Final = 1_000_000_000
 
 
 class ControlListener(Protocol):
-    """Gets the messages and news of the control connection. Called on the driver's event loop; must not block."""
+    """Receives control messages and connection events. Called on the driver's event loop; must not block."""
 
     def register_message(self) -> Register:
         """The message with which this participant registers now, with its session, if it has one.
@@ -95,20 +93,20 @@ class ControlListener(Protocol):
         ...
 
     def control_received(self, message: FromCoordinator) -> None:
-        """An answer or order of the leader."""
+        """Handle a response or command from the leader."""
         ...
 
     def control_disconnected(self, reason: str) -> None:
-        """The connection is lost; it comes back by itself."""
+        """Handle a lost connection. The client reconnects automatically."""
         ...
 
     def control_ended(self, error: SnapshotError) -> None:
-        """The connection has ended for good."""
+        """Handle a fatal error. The client does not reconnect."""
         ...
 
 
 class Control(Protocol):
-    """What the driver needs of a control connection; `ControlClient` is the real one."""
+    """The driver's interface to a control connection. `ControlClient` is the network implementation."""
 
     async def start(self, listener: ControlListener) -> None:
         """Begin to connect; returns at once."""
@@ -135,11 +133,11 @@ class ControlSocket(Protocol):
         ...
 
     async def send_bytes(self, data: bytes) -> None:
-        """Send one message. Waits while the other side takes none."""
+        """Send one message, waiting while the send buffer is full."""
         ...
 
     async def close(self) -> object:
-        """Close the connection in order."""
+        """Close the connection gracefully."""
         ...
 
 
@@ -147,11 +145,11 @@ class Dialer(Protocol):
     """Connects to coordinators. An async context manager that is entered once."""
 
     async def __aenter__(self) -> object:
-        """Get ready."""
+        """Prepare for dialing."""
         ...
 
     async def __aexit__(self, *error: object) -> object:
-        """Let go of all that is open."""
+        """Release all resources."""
         ...
 
     async def dial(self, url: str) -> ControlSocket:
@@ -168,9 +166,9 @@ class WebSocketDialer:
     """A `Dialer` over the network.
 
     Args:
-        token: Bearer token of role ``participant``.
-        tls: How HTTPS coordinators' certificates are checked; None: with the authorities that this machine trusts.
-        urls: Where a leader is looked for while a connection is silent.
+        token: Access token with the role ``participant``.
+        tls: TLS context for HTTPS coordinators, or None to use the system's CA certificates.
+        urls: Coordinators to search for a new leader while the current connection is silent.
     """
 
     def __init__(self, token: str, tls: ssl.SSLContext | None, urls: Sequence[str] = ()) -> None:
@@ -182,16 +180,16 @@ class WebSocketDialer:
         self._tasks = TaskSet(lambda error: log.error("pings to a coordinator have failed", exc_info=error))
 
     async def __aenter__(self) -> None:
-        """Get ready."""
+        """Prepare for dialing."""
 
     async def __aexit__(self, *error: object) -> None:
-        """Let go of all that is open."""
+        """Release all resources."""
         await self._tasks.close()
         self._take_spare("")
 
     @property
     def leader(self) -> str:
-        """The URL of a leader for which the last connection was given up, until the next `dial`; "": none."""
+        """URL of the leader found while the last connection was silent, or "". Valid until the next `dial`."""
         return "" if self._spare is None else self._spare[0]
 
     async def dial(self, url: str) -> WebSocket:
@@ -203,14 +201,15 @@ class WebSocketDialer:
         return socket
 
     def _take_spare(self, url: str) -> WebSocket | None:
-        spare, self._spare = self._spare, None
+        spare = self._spare
+        self._spare = None
         if spare is not None and spare[0] != url:
             spare[1].abort()
             return None
         return None if spare is None else spare[1]
 
     async def _open(self, url: str) -> WebSocket:
-        # A program with one folder makes no connection.
+        # Imported lazily: folder mode opens no connection.
         from participant.runtime.network.transports.websocket.opening import NotUpgraded, connect
 
         try:
@@ -218,12 +217,12 @@ class WebSocketDialer:
         except NotUpgraded as error:
             code, _, sentence = error.headers.get("cleancut-refusal", "").partition(": ")
             if code in {"wrong-token", "wrong-role"}:
-                named = sentence.startswith("the token of ")  # it has ended, or was revoked
-                why = printable(sentence) if named else "is secret_file the one of this cluster?"
+                named = sentence.startswith("the token of ")  # A named token expired or was revoked.
+                why = printable(sentence) if named else "check that secret_file belongs to this cluster"
                 raise Refused("wrong-token", f"{url} refuses our token: {why} ({error.status})") from None
             if code == "runs-alone":
                 raise Refused(code, f"{url}: {printable(sentence)}") from None
-            # All else can be mended at the proxy or at the coordinator, while the agents work on.
+            # Other errors are retried: they can be fixed at the proxy or coordinator while the agents keep running.
             if hint := printable(sentence) if code == "foreign-host" else _PROXY_HINTS.get(error.status):
                 raise ConnectionRefusedError(f"{error}: {hint}") from None
             raise
@@ -242,7 +241,7 @@ class ControlClient:
     """A `Control` over WebSocket."""
 
     of_workers = False
-    """Its coordinators are the workers of one database."""
+    """Whether the coordinators run inside the workers (database mode)."""
 
     def __init__(
         self,
@@ -256,8 +255,8 @@ class ControlClient:
 
         Args:
             coordinators: ``host:port`` or ``http[s]://host:port``, at least one.
-            token: Bearer token of role ``participant``.
-            tls: How HTTPS coordinators' certificates are checked; None: with the authorities that this machine trusts.
+            token: Access token with the role ``participant``.
+            tls: TLS context for HTTPS coordinators, or None to use the system's CA certificates.
             dialer: Replaces the `WebSocketDialer` with this token; for tests.
 
         Raises:
@@ -266,7 +265,7 @@ class ControlClient:
         if not coordinators:
             raise ConfigError("coordinators", "name at least one, as host:port")
         self.urls = [_url(text) for text in coordinators]
-        """Those of the settings, then those that a leader has told of."""
+        """The configured coordinator URLs, followed by those announced by a leader."""
         self._given = len(self.urls)
         self.tls = tls
         self._dialer: Dialer = dialer or WebSocketDialer(token, tls, self.urls)
@@ -278,6 +277,7 @@ class ControlClient:
         self._drained = asyncio.Event()
         self._drained.set()
         self._bound = False
+        """Whether the participant is registered on the current connection."""
         self._sent_at = 0.0
         self._id_taken_since: float | None = None
         self._counts = dict.fromkeys(("connections", "disconnections", "sent", "received", "lost", "malformed"), 0)
@@ -317,22 +317,22 @@ class ControlClient:
 
     async def _stay_connected(self) -> None:
         backoff = Backoff(first=0.05, most=1.0, later=LATER_SECONDS)
-        turn = 0
+        attempt = 0
         unanswered = searched = 0
-        pointed = ""
-        said: dict[int, tuple[str, str]] = {}
+        leader_hint = ""
+        last_logged: dict[int, tuple[str, str]] = {}
         async with self._dialer:
             while self._listener is not None:
-                url = pointed or self.urls[turn % len(self.urls)]
+                url = leader_hint or self.urls[attempt % len(self.urls)]
                 connections = self._counts["connections"]
                 try:
-                    pointed = await self._talk(url)
+                    leader_hint = await self._talk(url)
                     if unanswered >= len(self.urls):
                         backoff.reset()  # a coordinator answers again, so there will soon be a leader
                     unanswered = 0
-                    problem = f"not the leader; it says {pointed or 'nobody'} is"
+                    problem = f"not the leader; it says {leader_hint or 'nobody'} is"
                 except (OSError, TimeoutError, MalformedFrame) as error:
-                    pointed = self._dialer.leader if isinstance(self._dialer, WebSocketDialer) else ""
+                    leader_hint = self._dialer.leader if isinstance(self._dialer, WebSocketDialer) else ""
                     unanswered += 1
                     problem = problem_of(error)
                 except SnapshotError as error:
@@ -342,31 +342,32 @@ class ControlClient:
                     backoff.reset()
                     searched = 0
                     self._lost(problem)
-                if pointed and not self._may_follow(pointed):
+                if leader_hint and not self._may_follow(leader_hint):
                     problem = (
-                        f"not the leader, and the leader's own address {pointed} has no TLS; "
+                        f"not the leader, and the leader's own address {leader_hint} has no TLS; "
                         "give `coordinators` an https:// address that leads to the leader, too"
                     )
-                    pointed, searched = "", searched + 1
+                    leader_hint = ""
+                    searched = searched + 1
                     if searched <= SEARCH_TRIES:
-                        turn += 1
+                        attempt += 1
                         await asyncio.sleep(0.02)
                         continue
-                if pointed and pointed != url:
+                if leader_hint and leader_hint != url:
                     # Go there at once. The hint is usually right, and after an election every moment counts.
                     await asyncio.sleep(0.01)
                     continue
                 count = len(self.urls)
-                if said.get(turn % count) != (url, problem):
+                if last_logged.get(attempt % count) != (url, problem):
                     # Log a problem once for each coordinator. Otherwise each round would repeat the same lines while
                     # all are gone.
-                    said[turn % count] = url, problem
-                    log.warning("coordinator %s: %s; trying on", url, problem)
-                rounds = turn // count
-                turn += 1
-                if self.urls[turn % count] == url:
-                    turn += 1  # Not the same one again: a stopped process takes connections and never answers.
-                if turn // count > rounds:
+                    last_logged[attempt % count] = url, problem
+                    log.warning("coordinator %s: %s; retrying", url, problem)
+                rounds = attempt // count
+                attempt += 1
+                if self.urls[attempt % count] == url:
+                    attempt += 1  # Not the same one again: a stopped process takes connections and never answers.
+                if attempt // count > rounds:
                     await asyncio.sleep(backoff.next())
 
     def _may_follow(self, hint: str) -> bool:
@@ -394,7 +395,7 @@ class ControlClient:
             if isinstance(answer, RegisterRefused):
                 return self._refused(answer)
             if not isinstance(answer, Registered):
-                raise MalformedFrame(f"{type(answer).__name__} where an answer to Register was due")
+                raise MalformedFrame(f"expected a response to Register, got {type(answer).__name__}")
             await self._converse(socket, url, listener, answer)
         finally:
             await self._hang_up(socket)
@@ -419,7 +420,9 @@ class ControlClient:
                 if isinstance(message, Coordinators):
                     given = self.urls[: self._given]
                     self.urls[self._given :] = [
-                        each for each in message.urls if each not in given and self._may_follow(each)
+                        announced
+                        for announced in message.urls
+                        if announced not in given and self._may_follow(announced)
                     ]
                 else:
                     listener.control_received(message)
@@ -484,11 +487,11 @@ class ControlClient:
             case "full":
                 self._id_taken_since = None
                 raise ConnectionRefusedError(answer.sentence)
-            case "wrong-version" if WAY_OUT not in answer.sentence:  # a coordinator of version 1 names no way out
+            case "wrong-version" if WAY_OUT not in answer.sentence:  # Protocol version 1 includes no remedy.
                 raise Refused(answer.code, f"this participant speaks {answer.sentence}: {WAY_OUT}")
             case "durability":
-                way = "give it local= and no durability, and start it while a coordinator runs; or name the cluster's"
-                raise Refused(answer.code, f"{answer.sentence}: {way}")
+                remedy = "set the cluster's durability=; or omit it, pass local= and start while a coordinator runs"
+                raise Refused(answer.code, f"{answer.sentence}: {remedy}")
             case "fenced":
                 raise FencedError(answer.sentence)
             case "id-taken":
@@ -517,7 +520,7 @@ class ControlClient:
 
 
 def problem_of(error: Exception) -> str:
-    """Why a coordinator was not reached, in plain words instead of the library's."""
+    """Describe why a coordinator could not be reached."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is not trusted ({error}); is ca_file the cluster's?"
     if isinstance(error, OSError) and error.strerror:

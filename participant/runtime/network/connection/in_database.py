@@ -1,4 +1,7 @@
-"""A worker's control connection. It looks for no leader: the worker's own coordinator reads in the database who that is."""
+"""The control connection in database mode, where each worker runs both a participant and a coordinator.
+
+No leader search is needed: the worker's own coordinator reads the leader's address from the database.
+"""
 
 from __future__ import annotations
 
@@ -20,38 +23,44 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.control")
 
 _QUIET_SECONDS: Final = 2 * LEAD_NS / 1e9
-"""A leader that is not reached for so long has not just ended, so people are told."""
+"""How long the leader may be unreachable before a warning is logged. A normal failover takes less."""
 
 
 class LeaderNews:
-    """What a worker's coordinator has said last. Its participant and the stand-ins in it listen."""
+    """The latest leader information from the worker's coordinator, for its participant and any recovery workers."""
 
     def __init__(self, tls: ssl.SSLContext | None = None, authority: str | None = None) -> None:
-        self.tls, self.authority = tls, authority
+        self.tls = tls
+        self.authority = authority
         self.last = Whereabouts()
         self.urls: list[str] = []
-        """Those of `last`. The list stays the same object, since the watchdog's thread reads it, too."""
+        """The URLs in `last`. Updated in place, because the monitor thread shares the list."""
         self._changed = asyncio.Event()
 
     def tell(self, news: Whereabouts) -> None:
-        """From the coordinator."""
-        self.last, self.urls[:] = news, news.urls
+        """Publish an update from the coordinator."""
+        self.last = news
+        self.urls[:] = news.urls
         self._changed.set()
         self._changed.clear()
 
     async def wait_other(self, known: Whereabouts) -> None:
-        """Until somebody leads in another term, or the coordinator has failed."""
+        """Wait for a leader or term other than the one in `known`, or for the coordinator to fail."""
         while not self.last.failure and not (self.last.leader and self.last[:2] != known[:2]):
             await self._changed.wait()
 
 
 class WorkerControl(ControlClient):
+    """A `ControlClient` that connects to the leader named by `LeaderNews`."""
+
     of_workers = True
 
     def __init__(self, news: LeaderNews, token: str, dialer: Dialer | None = None) -> None:
         dialer = dialer or WebSocketDialer(token, news.tls)
         super().__init__(coordinators=news.urls, token=token, tls=news.tls, dialer=dialer)
-        self._news, self.urls, self.authority = news, news.urls, news.authority
+        self._news = news
+        self.urls = news.urls
+        self.authority = news.authority
 
     @property
     def unready(self) -> tuple[str, ...]:
@@ -59,7 +68,7 @@ class WorkerControl(ControlClient):
         return self._news.last.unready
 
     def beside(self, token: str) -> WorkerControl:
-        """Another connection, for a stand-in."""
+        """Create another connection, for a recovery worker that runs a failed participant in this process."""
         return WorkerControl(self._news, token)
 
     async def _stay_connected(self) -> None:
@@ -67,48 +76,47 @@ class WorkerControl(ControlClient):
         async with self._dialer:
             await self._news.wait_other(known)
             while (known := self._news.last).failure is None:
-                talking = self._tasks.spawn(self._stay_with(known.leader), name="control")
+                connection_task = self._tasks.spawn(self._stay_with(known.leader), name="control")
                 await self._news.wait_other(known)
-                if talking.done():
+                if connection_task.done():
                     return
                 was_bound = self._bound
-                talking.cancel()
-                await asyncio.wait({talking})
+                connection_task.cancel()
+                await asyncio.wait({connection_task})
                 if was_bound:
                     self._lost("another term has begun")
                 await self._news.wait_other(Whereabouts())
             self._end(known.failure)
 
     async def _stay_with(self, url: str) -> None:
-        backoff, clock = Backoff(first=0.05, most=0.5), asyncio.get_running_loop().time
-        quiet_until, said = clock() + _QUIET_SECONDS, ""
+        backoff = Backoff(first=0.05, most=0.5)
+        clock = asyncio.get_running_loop().time
+        quiet_until = clock() + _QUIET_SECONDS
+        last_logged = ""
         while self._listener is not None:
-            connections, problem = (
-                self._counts["connections"],
-                "it has lost its lease, and the database names no other yet",
-            )
+            connections = self._counts["connections"]
+            problem = "it has lost its lease, and the database names no other yet"
             advice = ""
             try:
                 await self._talk(url)
             except (OSError, MalformedFrame) as error:
-                problem, advice = (
-                    problem_of(error),
-                    ". Workers must reach each other: see listen=, advertise= and http=",
-                )
+                problem = problem_of(error)
+                advice = ". Workers must reach each other: see listen=, advertise= and http="
             except SnapshotError as error:
                 self._end(error)
                 return
             if self._counts["connections"] > connections:
                 backoff.reset()
-                quiet_until, said = clock() + _QUIET_SECONDS, ""
+                quiet_until = clock() + _QUIET_SECONDS
+                last_logged = ""
                 self._lost(problem)
-            elif clock() > quiet_until and problem != said:
-                said = problem
-                log.warning("the leader at %s: %s; trying on%s", url, problem, advice)
+            elif clock() > quiet_until and problem != last_logged:
+                last_logged = problem
+                log.warning("the leader at %s: %s; retrying%s", url, problem, advice)
             await asyncio.sleep(backoff.next())
 
     async def _hang_up(self, socket: ControlSocket) -> None:
-        """A leader that is frozen does not answer a goodbye, and the next one must not wait for that."""
+        """Close in the background unless shutting down, so that a frozen leader cannot delay failover."""
         if self._listener is None:
             await super()._hang_up(socket)
         else:

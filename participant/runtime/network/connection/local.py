@@ -22,12 +22,12 @@ class LocalControl:
 
     def __init__(self, coordinator: LocalCoordinator) -> None:
         self.lasts: bool = getattr(coordinator, "lasts", True)
-        """False: the coordinator keeps nothing, so the cluster ends with this process."""
+        """Whether the coordinator is persistent. If not, the cluster ends with this process."""
         self._coordinator = coordinator
         self._listener: ControlListener | None = None
         self._connection: LocalConnection | None = None
         self._number = 0
-        """Counts connections, so that what was on its way on an earlier one is dropped."""
+        """Connection counter, used to drop in-flight messages from earlier connections."""
         self._next_beat: asyncio.TimerHandle | None = None
         """Set while the connection has a session."""
 
@@ -48,7 +48,7 @@ class LocalControl:
             asyncio.get_running_loop().call_soon(self._connection.send, register)
 
     def disconnect(self) -> None:
-        """Lose the connection, with the orders that are on their way; for tests."""
+        """Drop the connection and its in-flight commands. For tests."""
         self._hang_up()
         if self._listener is not None:
             self._listener.control_disconnected("cut by the test")
@@ -80,7 +80,7 @@ class LocalControl:
             self._closed(number, Refused(message.code, message.sentence))
             return
         if isinstance(message, Registered):
-            self._beat_in(0)  # until the first one, `cleancut doctor` cannot say that all is well
+            self._beat_in(0)  # `cleancut doctor` needs a first heartbeat to report the participant healthy.
         self._listener.control_received(message)
 
     def _closed(self, number: int, error: SnapshotError) -> None:

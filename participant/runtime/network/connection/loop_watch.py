@@ -1,8 +1,8 @@
-"""Notices that the event loop of a participant is held, by a timer that comes late.
+"""Detects a blocked event loop by checking whether a periodic timer fires late.
 
-Three things follow. The watchdog keeps the session. The log and the coordinators learn which code holds the loop. And no
-turn begins for a moment afterwards: a new connection or an epoch needs many rounds of the loop, and would otherwise get
-one round for each long turn.
+While the loop is blocked, the watchdog process keeps the session alive, and the blocking code is logged and reported to
+the coordinators. Afterwards, new turns wait for a short cooldown: a connection or an epoch needs many loop iterations,
+and would otherwise get only one per long turn.
 
 The monitor thread reads only what the scheduler publishes. Reading a running thread's frames can crash the interpreter.
 """
@@ -26,13 +26,13 @@ log = logging.getLogger("cleancut.participant.loop")
 
 PULSE_SECONDS: Final = 0.2
 LATE_SECONDS: Final = 0.05
-"""A timer that is later than this was held up."""
+"""A timer delay above this means that the loop was blocked."""
 REST_SHARE: Final = 0.05
-"""Turns rest for this part of the time for which the loop was held."""
+"""Length of the cooldown, as a fraction of the time that the loop was blocked."""
 REST_SECONDS_MIN: Final = 0.01
 REST_SECONDS_MAX: Final = 1.0
 CATCH_UP_SECONDS: Final = 1.0
-"""The watchdog goes on for this long after the loop is free, while the participant reads what has come meanwhile."""
+"""How long the watchdog keeps reporting after the loop unblocks, while the participant processes its backlog."""
 REPEAT_SECONDS: Final = 60.0
 """The log names the same handler at most this often."""
 
@@ -43,15 +43,15 @@ class LoopWatch:
     Args:
         participant: Its id.
         boot_id: Hex digits that name this process.
-        coordinators: URLs of those that the watchdog tells; without any, only the log is told. The list may change.
-        token: Bearer token of role ``participant``.
-        ca_file: The authority of HTTPS coordinators; None: those that this machine trusts.
-        authority: The same as PEM, in place of a file.
-        wake: Called when turns may begin again.
+        coordinators: URLs that the watchdog notifies. If empty, blocking is only logged. The list may change.
+        token: Access token with the role ``participant``.
+        ca_file: CA certificate file for HTTPS coordinators, or None to use the system's.
+        authority: The CA certificate as PEM text, instead of a file.
+        wake: Called when the cooldown ends.
         running: Returns the agent and the handler that run in a task, or outside of tasks for None. Both are empty
             for other code. It is called in the monitor thread.
-        rests: Whether turns rest after the loop was held. On a test's clock they do not: a pause of the process would
-            decide what the test sees.
+        rests: Whether to apply the cooldown. Disabled with a test clock, where a process pause would otherwise make
+            the test nondeterministic.
     """
 
     def __init__(
@@ -95,14 +95,14 @@ class LoopWatch:
         MONITOR.add(self._look)
 
     def stop(self) -> None:
-        """Watch no longer."""
+        """Stop watching."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer, self._late_at = None, float("inf")
             MONITOR.remove(self._look)
 
     def resting(self) -> bool:
-        """Whether turns have to wait, because the loop was held a moment ago."""
+        """Whether new turns must wait for the cooldown."""
         if monotonic() > self._late_at:
             self._pulse()
         return self._rest is not None
@@ -123,15 +123,15 @@ class LoopWatch:
         self._rest = None
         self._wake()
 
-    # --- in the monitor's thread ------------------------------------------------------------------------------------------
+    # --- Called in the monitor thread
 
     def _look(self) -> Report:
         now = monotonic()
-        held = now - self._ran_at
+        blocked_for = now - self._ran_at
         behind = now - self._punctual_at
         was_late = self._checked_at > self._late_at
         self._checked_at = now
-        if behind > SILENT_SECONDS and held < BUSY_SECONDS_MAX and not self._loop.is_closed():
+        if behind > SILENT_SECONDS and blocked_for < BUSY_SECONDS_MAX and not self._loop.is_closed():
             self._busy_until = now + CATCH_UP_SECONDS
         if now >= self._busy_until:
             self._blocker = {}
@@ -141,7 +141,7 @@ class LoopWatch:
             agent, handler = self._running(task)
             if agent:
                 self._name_blocker(agent, handler, behind, now)
-            elif held > NAMED_SECONDS and was_late:
+            elif blocked_for > NAMED_SECONDS and was_late:
                 # An overloaded machine causes short delays too, and a paused process is late for a single check.
                 self._name_blocker("", _describe(task), behind, now)
         report = self._free.copy()

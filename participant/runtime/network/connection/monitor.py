@@ -1,4 +1,4 @@
-"""One thread for all participants of a process: it looks at their event loops, and reports to the watchdog process."""
+"""A per-process thread that polls each participant's event loop and reports to the watchdog process."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Monitor:
         self.forget()
 
     def forget(self) -> None:
-        """Begin without participants. A forked child does so, since it has neither the thread nor the watchdog."""
+        """Reset all state. Also called in a forked child, which has neither the thread nor the watchdog."""
         self._lock = threading.Lock()
         self._looks: list[Callable[[], watchdog.Report]] = []
         self._over = threading.Event()
@@ -39,31 +39,31 @@ class Monitor:
         self._unwritten = b""
         self._failed_at = self._start_at = -RESTART_SECONDS
 
-    def add(self, look: Callable[[], watchdog.Report]) -> None:
+    def add(self, check: Callable[[], watchdog.Report]) -> None:
         """Call this function several times a second from now on, and pass on what it reports."""
         with self._lock:
             if not self._looks:
                 self._over = threading.Event()
                 threading.Thread(target=self._run, args=(self._over,), name="participant-monitor", daemon=True).start()
-            self._looks.append(look)
+            self._looks.append(check)
             # Report at once: the caller's next line may take the GIL for long.
             self._report()
 
-    def remove(self, look: Callable[[], watchdog.Report]) -> None:
+    def remove(self, check: Callable[[], watchdog.Report]) -> None:
         """Undo `add`."""
         with self._lock:
-            self._looks = [each for each in self._looks if each != look]
+            self._looks = [other for other in self._looks if other != check]
             if not self._looks:
                 self._over.set()
             self._report()
 
-    def _run(self, over: threading.Event) -> None:
-        while not over.wait(LOOK_SECONDS):
+    def _run(self, stopped: threading.Event) -> None:
+        while not stopped.wait(LOOK_SECONDS):
             with self._lock:
                 self._report()
 
     def _report(self) -> None:
-        reports = [report for look in self._looks if (report := look())["coordinators"]]
+        reports = [report for check in self._looks if (report := check())["coordinators"]]
         now = time.monotonic()
         if not reports:
             self._end_child()
@@ -72,12 +72,13 @@ class Monitor:
                 self._write(msgspec.json.encode(reports) + b"\n")
             except OSError as error:
                 log.warning(
-                    "the watchdog process does not run (%s), and is started again. "
-                    "Without it, code that holds the event loop for longer than the lease ends the session",
+                    "the watchdog process is not running (%s); restarting it. "
+                    "Without it, blocking the event loop for longer than the lease ends the session",
                     error,
                 )
                 self._end_child()
-                self._start_at, self._failed_at = self._failed_at + RESTART_SECONDS, now
+                self._start_at = self._failed_at + RESTART_SECONDS
+                self._failed_at = now
 
     def _write(self, line: bytes) -> None:
         """Write without waiting. While the watchdog is behind, it gets the rest of an older line instead."""
@@ -88,7 +89,9 @@ class Monitor:
         self._unwritten = data[self._child.stdin.write(data) or 0 :]
 
     def _end_child(self) -> None:
-        child, self._child, self._unwritten = self._child, None, b""
+        child = self._child
+        self._child = None
+        self._unwritten = b""
         if child is not None:
             with child:
                 child.kill()

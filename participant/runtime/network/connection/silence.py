@@ -1,8 +1,8 @@
-"""When a participant gives up a silent connection to a coordinator.
+"""Decides when to abandon a silent connection to a coordinator.
 
-The coordinator may be frozen or cut off, or the network may only lose some packets. Hanging up at once would be wrong in the last case:
-a new connection needs many more packets, and the leader gives a disconnected participant only a second unless its port answers.
-So the old connection stays while all coordinators are dialed, until one answers that it leads.
+The coordinator may be frozen or partitioned, or the network may just be lossy. In the last case, disconnecting would be
+harmful: a new connection needs many more packets, and the leader allows a disconnected participant only one second
+unless its port responds. So the old connection stays open while all coordinators are dialed in search of a leader.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ if TYPE_CHECKING:
     from participant.runtime.network.transports.websocket.connection import WebSocket
 
 PATIENCE: Final = 5
-"""Without a leader elsewhere, the answer to a ping may take so many more times as long: 3 s in all."""
+"""Number of extra pong timeouts to wait if no other leader is found: 3 s in total."""
 AGAIN_SECONDS: Final = 0.25
-"""Pause before a coordinator that does not lead is dialed again. An election may be going on."""
+"""Delay before redialing a coordinator that is not the leader. An election may be in progress."""
 
 
 async def outwait(
     pings: Pings, urls: Iterable[str], open_socket: Callable[[str], Awaitable[WebSocket]]
 ) -> tuple[str, WebSocket] | None:
-    """Wait until the silent connection is heard again, a leader answers, or patience is over.
+    """Wait until the silent connection responds, a leader is found, or the timeout expires.
 
     Returns:
         The leader's URL and the new connection to it, if that came first.
     """
-    found: list[tuple[str, WebSocket]] = []
+    leaders: list[tuple[str, WebSocket]] = []
 
     async def until_it_leads(url: str) -> None:
         while True:
-            with contextlib.suppress(OSError, SnapshotError):  # told by the ordinary rounds, if it lasts
+            with contextlib.suppress(OSError, SnapshotError):  # The reconnect loop reports persistent errors.
                 socket = await open_socket(url)
                 if socket.headers.get("cleancut-leader") == "1":
-                    found.append((url, socket))
+                    leaders.append((url, socket))
                     return
                 socket.abort()
             await asyncio.sleep(AGAIN_SECONDS)
@@ -53,9 +53,9 @@ async def outwait(
     tasks = [asyncio.create_task(work) for work in (until_heard(), *map(until_it_leads, dict.fromkeys(urls)))]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        return found.pop() if found and not pings.heard else None
+        return leaders.pop() if leaders and not pings.heard else None
     finally:
         for task in tasks:
             task.cancel()
-        for _, socket in found:
+        for _, socket in leaders:
             socket.abort()

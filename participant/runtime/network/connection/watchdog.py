@@ -23,11 +23,11 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 TELL_SECONDS: Final = 0.3
-"""Time between two requests to a coordinator. It is well below the second for which a closed connection is forgiven."""
+"""Interval between notifications. Well below the one-second grace period after a closed connection."""
 SILENT_SECONDS: Final = 0.4
 """The parent is busy if it has written nothing for this long."""
 NAMED_SECONDS: Final = 1.0
-"""People are told of a loop that is held for this long."""
+"""Users are alerted when the loop is blocked for this long."""
 BUSY_SECONDS_MAX: Final = 3600.0
 """A process whose event loop is held for this long without a break counts as frozen. It may be in a deadlock."""
 REQUEST_SECONDS: Final = 2.0
@@ -35,7 +35,7 @@ GIL_HELD: Final = "a call into C code holds the GIL, and with it the event loop.
 
 
 class Report(TypedDict):
-    """How one participant of the parent is."""
+    """The status of one participant in the parent process, and how to reach its coordinators."""
 
     coordinators: Sequence[str]
     token: str
@@ -47,7 +47,7 @@ class Report(TypedDict):
 
 
 def is_stopped(pid: int) -> bool:
-    """Whether a signal or a debugger has stopped a process, or it has ended. If the system does not tell, it counts as stopped."""
+    """Whether a process has exited or was stopped by a signal or debugger. An unknown state counts as stopped."""
     try:
         if sys.platform == "linux":
             with open(f"/proc/{pid}/stat", "rb") as file:
@@ -62,7 +62,7 @@ def is_stopped(pid: int) -> bool:
 
 
 def tell(url: str, report: Report) -> None:
-    """Tell one coordinator, which tells the leader."""
+    """Send a busy notification to one coordinator, which forwards it to the leader."""
     import http.client
     import ssl
 
@@ -109,7 +109,8 @@ class Watchdog:
                     return
                 *lines, rest = (rest + data).split(b"\n")
                 if lines:
-                    reports, heard_at = json.loads(lines[-1]), time.monotonic()
+                    reports = json.loads(lines[-1])
+                    heard_at = time.monotonic()
             now = time.monotonic()
             if now >= due:
                 due = now + TELL_SECONDS
@@ -125,9 +126,9 @@ class Watchdog:
                 report["message"]["sentence"] = GIL_HELD
             for url in report["coordinators"]:
                 by_url.setdefault(url, []).append(report)
-        for url, told in by_url.items():
+        for url, url_reports in by_url.items():
             if url not in self._tellers or not self._tellers[url].is_alive():
-                self._tellers[url] = threading.Thread(target=self._tell_all, args=(url, told), daemon=True)
+                self._tellers[url] = threading.Thread(target=self._tell_all, args=(url, url_reports), daemon=True)
                 self._tellers[url].start()
 
     def _tell_all(self, url: str, reports: list[Report]) -> None:

@@ -7,9 +7,9 @@ Four short binary messages; D dials, A accepts, key = the MAC key of the channel
     D -> A   proof       MAC("dial", hello, both nonces)
     A -> D   welcome
 
-Each frame has a MAC of its own, so a stranger could not forge one even without this. The handshake keeps strangers from
-taking up buffers, and tells a wrong secret from a broken network. The inputs of its MACs begin with words that no frame
-begins with, so neither can pass for the other.
+Each frame has its own MAC, so frames cannot be forged even without the handshake. Its purpose is to keep
+unauthenticated peers from occupying buffers, and to distinguish a wrong secret from a network failure. Its MAC inputs
+have a prefix that no frame has, so a handshake MAC is never valid as a frame MAC or vice versa.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def encode_hello(*, cluster: str, source: str, target: str, nonce: bytes) -> byt
 
 
 def target_of(hello: bytes) -> str:
-    """For whom a hello says to be; "": it is none."""
+    """Return the unauthenticated target of a hello, or "" if it cannot be decoded."""
     try:
         return _hello.decode(hello).target
     except (msgspec.MsgspecError, UnicodeDecodeError):
@@ -80,11 +80,11 @@ def open_hello(data: bytes, *, cluster: str, me: str) -> ParticipantId:
     """Decode the dialer's hello, and return who dials.
 
     Raises:
-        MalformedFrame: It is no hello, or is meant for another cluster or participant.
+        MalformedFrame: The data is not a hello, or is meant for another cluster or participant.
         UnsupportedVersion: It speaks another protocol version.
     """
     if len(data) > HANDSHAKE_BYTES_MAX:
-        raise MalformedFrame(f"hello of {len(data)} bytes")
+        raise MalformedFrame(f"hello of {len(data)} bytes is too large")
     try:
         hello = _hello.decode(data)
         source = participant_id(hello.source)
@@ -110,11 +110,11 @@ def answer_challenge(keys: ChannelKeys, channel: ChannelId, hello: bytes, challe
     """The dialer's proof.
 
     Raises:
-        MalformedFrame: It is no challenge.
+        MalformedFrame: The data is not a valid challenge.
         ForgedFrame: The acceptor does not know the secret.
     """
     if len(challenge) > HANDSHAKE_BYTES_MAX:
-        raise MalformedFrame(f"challenge of {len(challenge)} bytes")
+        raise MalformedFrame(f"challenge of {len(challenge)} bytes is too large")
     try:
         opened = _challenge.decode(challenge)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -133,7 +133,7 @@ def check_proof(keys: ChannelKeys, channel: ChannelId, hello: bytes, nonce: byte
         ForgedFrame: The dialer does not know the secret.
     """
     if not hmac.compare_digest(_mac(keys, channel, b"dial", hello, nonce), proof):
-        raise ForgedFrame(f"somebody who says to be {channel.source} does not know {_key_in_words(keys)}")
+        raise ForgedFrame(f"a peer claiming to be {channel.source} does not know {_key_in_words(keys)}")
 
 
 def check_welcome(data: bytes) -> None:
@@ -143,7 +143,7 @@ def check_welcome(data: bytes) -> None:
         MalformedFrame: Its answer is something else.
     """
     if data != WELCOME:
-        raise MalformedFrame("no welcome")
+        raise MalformedFrame("the peer sent no welcome message to complete the handshake")
 
 
 def _key_in_words(keys: ChannelKeys) -> str:

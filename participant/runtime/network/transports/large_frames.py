@@ -1,7 +1,7 @@
-"""Large frames: they travel in pieces, and their repetitions do not pile up on a slow link.
+"""Fragmentation of large frames, and throttling of their retransmissions on slow links.
 
-A piece is ``b"CLCP"``, the frame's length and the piece's offset (u32 each, big endian), and the bytes. Pieces come in order. If one
-is lost, so is the frame, and the channel sends it again. The frame's MAC covers all of them.
+A piece consists of ``b"CLCP"``, the frame length and the piece's offset (big-endian u32 each), and the data. Pieces
+arrive in order. Losing one loses the frame, which the channel then retransmits. The frame's MAC covers all pieces.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ PIECE: Final = b"CLCP"
 _HEADER: Final = struct.Struct(">4sII")
 LARGE_BYTES: Final = 32 * KIB
 WHOLE_BYTES_MAX: Final = MIB + 4 * KIB
-"""Larger frames travel in pieces. Earlier versions know no pieces, and no larger frames either."""
+"""Larger frames are fragmented. Earlier versions support neither pieces nor larger frames."""
 _FAST_BYTES_PER_SECOND: Final = 16 * MIB
 _PAUSE_SECONDS_MAX: Final = 120.0
 _NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
@@ -33,7 +33,7 @@ _NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform 
 
 
 def keep_buffer_short(connection: Any) -> None:  # noqa: ANN401 - a socket, or asyncio's view of one
-    """Let the system take few bytes that it cannot send yet, so that `Repeats` sees how long a frame takes."""
+    """Limit unsent data in the kernel's buffer, so that `Repeats` can measure how long a frame takes to send."""
     if _NOTSENT_LOWAT is not None:
         with contextlib.suppress(OSError, AttributeError):  # without it, more copies are sent
             connection.setsockopt(socket.IPPROTO_TCP, _NOTSENT_LOWAT, 128 * KIB)
@@ -44,7 +44,8 @@ def pieces(frame: bytes, size: int) -> Iterator[bytes]:
     if len(frame) <= size:
         yield frame
         return
-    step, view = size - _HEADER.size, memoryview(frame)
+    step = size - _HEADER.size
+    view = memoryview(frame)
     for offset in range(0, len(frame), step):
         yield _HEADER.pack(PIECE, len(frame), offset) + view[offset : offset + step]
 
@@ -67,7 +68,8 @@ class Joiner:
         self._data += memoryview(piece)[_HEADER.size :]
         if len(self._data) < length:
             return None
-        frame, self._data = bytes(self._data), bytearray()
+        frame = bytes(self._data)
+        self._data = bytearray()
         return frame
 
 
@@ -79,10 +81,10 @@ class _Copy:
 
 
 class Repeats:
-    """Holds back copies of large frames to one peer.
+    """Throttles retransmissions of large frames to one peer.
 
-    The channel sends a frame again every few seconds until it is acknowledged. On a slow link the copies would take all the
-    bandwidth. So a copy is dropped while another waits, and for a growing pause afterwards.
+    The channel resends a frame every few seconds until it is acknowledged, which could saturate a slow link. So a copy
+    is dropped while another is queued, and during a growing backoff afterwards.
     """
 
     def __init__(self) -> None:
@@ -90,7 +92,8 @@ class Repeats:
 
     def admit(self, frame: bytes) -> bool:
         """Whether this frame is to be queued. If so, call `written` later."""
-        key, now = items_of(frame), monotonic()
+        key = items_of(frame)
+        now = monotonic()
         if key is None:
             return True
         before = self._copies.get(key)
@@ -103,7 +106,8 @@ class Repeats:
 
     def written(self, frame: bytes) -> None:
         """The socket has taken the frame."""
-        copy, now = self._copies.get(items_of(frame)), monotonic()
+        copy = self._copies.get(items_of(frame))
+        now = monotonic()
         if copy is not None:
             # Buffers on the way still hold a part of it.
             copy.pause = min(_PAUSE_SECONDS_MAX, max(copy.pause, (now - copy.queued_at) / 2))

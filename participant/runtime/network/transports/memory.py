@@ -43,13 +43,13 @@ class MemoryHub:
         """Break the connection of two participants until `connect`."""
         self._cut.add((one, other))
         self._cut.add((other, one))
-        for here, there in ((one, other), (other, one)):
-            end = self._ends.get(here)
+        for source, target in ((one, other), (other, one)):
+            end = self._ends.get(source)
             if end is not None:
-                end.lost(there, reason)
+                end.lost(target, reason)
 
     def connect(self, one: str, other: str) -> None:
-        """Mend what `disconnect` broke."""
+        """Restore a connection broken by `disconnect`."""
         self._cut.discard((one, other))
         self._cut.discard((other, one))
         self._introduce(one, other)
@@ -91,10 +91,10 @@ class MemoryHub:
         if end is not None:
             end.arrive(frame)
 
-    def _introduce(self, here: str, there: str) -> None:
-        end = self._ends.get(here)
-        if end is not None and here != there and self.reachable(here, there):
-            end.found(there)
+    def _introduce(self, source: str, target: str) -> None:
+        end = self._ends.get(source)
+        if end is not None and source != target and self.reachable(source, target):
+            end.found(target)
 
 
 class MemoryTransport:
@@ -157,7 +157,7 @@ class MemoryTransport:
         return bool(self._inbox)
 
     def arrive(self, frame: bytes) -> None:
-        """Take a frame from the hub. One callback of the event loop passes on all frames that have come since the last."""
+        """Queue a frame from the hub. A single event loop callback delivers all queued frames."""
         if not self._inbox:
             asyncio.get_running_loop().call_soon(self._take)
         self._inbox.append(frame)
@@ -176,7 +176,8 @@ class MemoryTransport:
                 self._sink.peer_disconnected(peer, reason)
 
     def _take(self) -> None:
-        frames, self._inbox = self._inbox, []
+        frames = self._inbox
+        self._inbox = []
         for frame in frames:
             # Ask for each frame, since the one before may have ended the participant.
             if self._sink is None:

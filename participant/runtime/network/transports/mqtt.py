@@ -13,8 +13,9 @@ queue is lost with the connection. Protocol 5 is no default and must be set.
 A connection to the broker says nothing about a peer. So an empty payload on a channel's topic is a greeting: "I am
 (back) on the broker". The peer then sends again what is not acknowledged, instead of waiting for its timeout.
 
-A broker's access rules close no connection. A refused subscription is told in the SUBACK. A refused message is told only in a
-PUBACK, so greetings have QoS 1. A refused delivery is not told at all, so each participant also greets itself, with each ping.
+ACL denials do not close the connection. A denied subscription is reported in the SUBACK. A denied publish is reported
+only in a PUBACK, so greetings use QoS 1. A denied delivery is not reported at all, so each participant also sends
+itself a greeting with every ping.
 """
 
 from __future__ import annotations
@@ -57,21 +58,21 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.mqtt")
 
 KEEPALIVE_SECONDS: Final = 1_200
-"""The most that hosted brokers allow. With a short time the broker would cut a participant whose event loop is held."""
+"""The maximum that hosted brokers allow. A short keepalive would disconnect a participant whose loop is blocked."""
 PING_SECONDS: Final = 6.0
 """Time between two pings of our own. A broker that is gone is noticed after about 1.5 times this."""
 CLOSE_SECONDS: Final = 1.0
 FIRST_CONNECT_SECONDS: Final = 10.0
 """If a broker does not answer for this long at the start, the setting is taken to be wrong, and starting fails."""
 OUTBOX_FRAMES_MAX: Final = 1_024
-"""So many frames may wait for the client. More are dropped, and sent again later. The client needs much time for each
+"""Maximum number of queued frames. Others are dropped and resent later. The client has a high fixed cost per
 frame, whatever its size, and each frame waits for all before it, even for those of an old incarnation. Without this
 limit, a busy computer falls half a minute behind."""
 PUBLISHED_AT_ONCE: Final = 64
 READ_AT_ONCE: Final = 128
-"""Packets in one round of the event loop. The client alone takes one in several rounds, and each round may run turns."""
+"""Packets read per loop iteration. The stock client needs several iterations per packet, and each may run turns."""
 STEADY_SECONDS: Final = 10.0
-"""After a shorter connection the pause before the next one grows."""
+"""A connection must last this long to reset the reconnect backoff."""
 GREETING_SECONDS: Final = 0.2
 """Greetings of one peer count only once in this time. Each makes us send items again, and anybody on the broker can
 write one."""
@@ -147,7 +148,7 @@ class _NotSubscribed(aiomqtt.MqttError):
 
 
 class _Client(aiomqtt.Client):
-    """Reads many packets at once, and shows some things that aiomqtt does not."""
+    """An aiomqtt client that reads packets in batches, and exposes broker limits and denied publishes."""
 
     packet_bytes: int | None = None
     """The Maximum Packet Size in the broker's CONNACK."""
@@ -166,8 +167,8 @@ class _Client(aiomqtt.Client):
         try:
             return await super().__aenter__()
         except (aiomqtt.MqttError, asyncio.CancelledError):
-            # aiomqtt leaves the socket open if it gives up waiting for the CONNACK, and keeps it alive if that comes later.
-            self._client.on_disconnect = None  # its own one raises after a cancellation
+            # aiomqtt leaves the socket open after a CONNACK timeout, and keeps it alive if the CONNACK arrives late.
+            self._client.on_disconnect = None  # aiomqtt's callback raises after a cancellation.
             self._client.disconnect()
             raise
 
@@ -210,7 +211,7 @@ class _Client(aiomqtt.Client):
 
     @property
     def bytes_to_come(self) -> int:
-        """What is missing of the packet that arrives now."""
+        """Number of bytes remaining in the packet that is being received."""
         return self._client._in_packet["to_process"]  # noqa: SLF001 - paho does not show it
 
 
@@ -237,6 +238,7 @@ class MqttTransport:
         self._written = self._confirmed = 0
         """Bytes of large frames on this connection, and how many of them came before a ping that was answered."""
         self._deaf = False
+        """Whether the broker delivers nothing to us, not even our own greeting."""
         self._not_delivered = (
             f"the MQTT broker's access rules must let us read {self._root}/+/{participant}: it delivers nothing"
         )
@@ -278,7 +280,8 @@ class MqttTransport:
 
     def set_peers(self, peers: dict[str, str]) -> None:
         """Set to whom frames may be sent. All of them count as connected while the broker is."""
-        before, self._peers = self._peers, dict(peers)
+        before = self._peers
+        self._peers = dict(peers)
         for peer in before.keys() - peers.keys():
             self._joiners.pop(peer, None)
             self._repeats.pop(peer, None)
@@ -322,7 +325,7 @@ class MqttTransport:
             self._started.exception()
 
     def silent_peers(self) -> dict[str, str]:
-        """See `peer_watch.Watched`. Each participant answers for its own way to the broker."""
+        """See `peer_watch.Watched`. Reports only problems between this participant and the broker."""
         if self._client is None:
             where = f"{self._settings.host}:{self._settings.port}"
             return dict.fromkeys(self._peers, self._not_subscribed or f"no connection to the MQTT broker at {where}")
@@ -337,18 +340,19 @@ class MqttTransport:
 
     async def _connect(self) -> None:
         backoff = Backoff(first=0.05, most=2.0, later=5.0)
-        said, clock = "", asyncio.get_running_loop().time
+        last_logged = ""
+        clock = asyncio.get_running_loop().time
         while True:
-            began = math.inf
+            connected_at = math.inf
             try:
                 async with self._make_client() as client:
                     await self._subscribe(client)
-                    began = clock()
+                    connected_at = clock()
                     await self._carry(client)
             except aiomqtt.MqttError as error:
-                if clock() - began >= STEADY_SECONDS:
+                if clock() - connected_at >= STEADY_SECONDS:
                     backoff.reset()
-                    said = ""
+                    last_logged = ""
                 # For example a wrong password. At the first attempt this is an error for the user; later it is tried
                 # again.
                 self._problem = str(error)
@@ -364,9 +368,9 @@ class MqttTransport:
                             ConfigError("transport", f"the broker {where} is not trusted: {error}; {hint}")
                         )
                         return
-                if str(error) != said:
-                    said = str(error)
-                    log.warning("MQTT broker %s:%s: %s; trying on", self._settings.host, self._settings.port, error)
+                if str(error) != last_logged:
+                    last_logged = str(error)
+                    log.warning("MQTT broker %s:%s: %s; retrying", self._settings.host, self._settings.port, error)
             await asyncio.sleep(backoff.next())
 
     async def _subscribe(self, client: _Client) -> None:
@@ -416,8 +420,8 @@ class MqttTransport:
                 group.create_task(self._fail_when_silent(client, pings), name="mqtt pings")
                 async for message in client.messages:
                     pings.heard = True
-                    for each in (message, *client.take_waiting()):
-                        self._arrived(each)
+                    for received in (message, *client.take_waiting()):
+                        self._arrived(received)
         except* aiomqtt.MqttError as errors:
             self._size.end_probe()
             raise errors.exceptions[0] from None
@@ -441,16 +445,18 @@ class MqttTransport:
     async def _ping(self, client: _Client, pings: Pings) -> None:
         written = self._written
         await self._round_trip(client)
-        pings.heard, self._confirmed = True, written
+        pings.heard = True
+        self._confirmed = written
         self._check_rules(client)
 
     def _check_rules(self, client: _Client) -> None:
-        """Our last greeting to ourselves must have come by now. Greet again, since rules may change while we are connected."""
+        """Check that our last greeting to ourselves arrived, then greet again, since ACLs may change at any time."""
         own = self._topic(self._me)
         deaf = not client.delivered and own not in client.refused
         if deaf and not self._deaf:
             log.warning("%s, not even our own message", self._not_delivered)
-        self._deaf, client.delivered = deaf, False
+        self._deaf = deaf
+        client.delivered = False
         client.refused &= {own, *map(self._topic, self._peers)}
         for topic in sorted({own, *client.refused}):
             client.greet(topic)
@@ -478,17 +484,17 @@ class MqttTransport:
             while self._outbox:
                 batch: list[tuple[str, bytes]] = []
                 large: list[tuple[str, bytes]] = []
-                most = self._size.most
+                payload_max = self._size.most
                 while self._outbox and len(batch) < PUBLISHED_AT_ONCE:
-                    peer, frame = each = self._outbox.popleft()
+                    peer, frame = entry = self._outbox.popleft()
                     self._bytes_waiting -= len(frame)
-                    if len(frame) <= SMALL_BYTES <= most:
-                        batch.append(each)
+                    if len(frame) <= SMALL_BYTES <= payload_max:
+                        batch.append(entry)
                         continue
                     batch += ((self._me, probe) for probe in self._size.probe_for(peer, frame))
-                    batch += ((peer, piece) for piece in pieces(frame, most))
+                    batch += ((peer, piece) for piece in pieces(frame, payload_max))
                     if len(frame) > LARGE_BYTES:
-                        large.append(each)
+                        large.append(entry)
                 # The client queues a ping behind all that it was given, so it gets about a megabyte at a time.
                 step = (
                     min(PUBLISHED_AT_ONCE, MIB // max(len(data) for _, data in batch) or 1)
@@ -496,10 +502,10 @@ class MqttTransport:
                     else PUBLISHED_AT_ONCE
                 )
                 for start in range(0, len(batch), step):
-                    some = batch[start : start + step]
+                    group = batch[start : start + step]
                     if large:
-                        self._written += sum(len(data) for _, data in some)
-                    await self._publish(client, some)
+                        self._written += sum(len(data) for _, data in group)
+                    await self._publish(client, group)
                 for peer, frame in large:
                     if peer in self._repeats:
                         self._repeats[peer].written(frame)
@@ -519,7 +525,8 @@ class MqttTransport:
             raise
 
     def _arrived(self, message: aiomqtt.Message) -> None:
-        payload, self._deaf = message.payload, False
+        payload = message.payload
+        self._deaf = False
         if self._sink is None:
             return
         if len(payload) > FRAME_BYTES_MAX:

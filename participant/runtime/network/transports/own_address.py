@@ -1,6 +1,6 @@
 """Finds an address of this machine that other participants can reach, where the settings name none.
 
-All participants reach the coordinators. So the address from which this machine reaches them is in a network that the others share.
+Every participant can reach the coordinators, so the local address on the route to them is in a shared network.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.websocket")
 
 LOOKUP_SECONDS: Final = 2.0
-"""For one name. A participant must be able to start while the name service does not answer."""
+"""Timeout per DNS lookup. A participant must be able to start while DNS is unavailable."""
 
 
 def is_wildcard(host: str) -> bool:
@@ -32,11 +32,13 @@ def is_wildcard(host: str) -> bool:
 
 
 async def own_address(coordinators: Sequence[str], family: int = socket.AF_UNSPEC) -> str:
-    """The address that leads to the first coordinator elsewhere; or else that of this machine's name; or else loopback.
+    """Return the source address of the route to the first remote coordinator.
+
+    Falls back to the address of this machine's host name, and then to loopback.
 
     Args:
         coordinators: Their hosts. In a container their names may not exist yet.
-        family: Of the address that is wanted.
+        family: The address family to use.
     """
     unknown = []
     for host in (*coordinators, socket.gethostname()):
@@ -50,7 +52,8 @@ async def own_address(coordinators: Sequence[str], family: int = socket.AF_UNSPE
             return source
     if lacking := [host for host in unknown if host in coordinators and not is_loopback(host)]:
         log.warning(
-            "no route to %s, so only participants on this machine can reach this one; if there are others, set listen= to an address of this machine",
+            "no route to %s, so only participants on this machine can reach this one; "
+            "if there are others, set listen= to an address of this machine",
             ", ".join(lacking),
         )
     return "::1" if family == socket.AF_INET6 else "127.0.0.1"
@@ -59,10 +62,10 @@ async def own_address(coordinators: Sequence[str], family: int = socket.AF_UNSPE
 def _source_towards(host: str, family: int) -> str:
     """Connecting a UDP socket sends nothing: the kernel only chooses the route. Blocks."""
     problem = OSError(f"{host} has no address")
-    for found, kind, _, _, place in socket.getaddrinfo(host, 9, family, socket.SOCK_DGRAM):
+    for address_family, kind, _, _, address in socket.getaddrinfo(host, 9, family, socket.SOCK_DGRAM):
         try:
-            with socket.socket(found, kind) as route:
-                route.connect(place)
+            with socket.socket(address_family, kind) as route:
+                route.connect(address)
                 return str(route.getsockname()[0])
         except OSError as error:
             problem = error

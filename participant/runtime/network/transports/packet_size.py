@@ -1,8 +1,8 @@
-"""Finds out how large a message an MQTT broker carries.
+"""Discovers an MQTT broker's maximum message size.
 
-Most brokers name their limit when a client connects. Others drop a larger message in silence, or end the connection. So when a
-frame is sent a second time, a probe of its size goes to the participant's own topic, and a tiny message behind it. If only
-the tiny one comes back, or the connection ends, the size is halved.
+Most brokers advertise their limit on connect. Others silently drop larger messages, or disconnect. So when a frame is
+retransmitted, a probe of the same size is published to the participant's own topic, followed by a tiny end marker.
+If only the marker comes back, or the connection closes, the limit is set to half the probe's size.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from protocol.system.slow_links import seconds_for
 log = logging.getLogger("cleancut.participant.mqtt")
 
 SMALL_BYTES: Final = KIB
-"""Every broker is taken to carry this."""
+"""Every broker is assumed to accept this size."""
 _OVERHEAD_BYTES: Final = 256
 """MQTT's header and the longest topic."""
 _END: Final = b"end"
@@ -49,13 +49,14 @@ class PacketSize:
         return min(self._named, self._lowered) if monotonic() < self._lowered_until else self._named
 
     def connected(self, packet_bytes: int | None) -> None:
-        """A connection begins, with the Maximum Packet Size that the broker has named."""
-        self._proved, self._named = SMALL_BYTES, WHOLE_BYTES_MAX
+        """Record a new connection and the Maximum Packet Size that the broker advertised."""
+        self._proved = SMALL_BYTES
+        self._named = WHOLE_BYTES_MAX
         if packet_bytes:
             self._named = min(WHOLE_BYTES_MAX, max(packet_bytes - _OVERHEAD_BYTES, packet_bytes // 2))
 
     def probe_for(self, peer: str, frame: bytes) -> tuple[bytes, ...]:
-        """Payloads for the own topic, to be sent before this frame."""
+        """Return the probe payloads, if any, to publish to our own topic before this frame."""
         size = min(len(frame), self.most)
         if size <= self._proved or (items := items_of(frame)) is None:
             return ()
@@ -68,7 +69,8 @@ class PacketSize:
         # Otherwise each new connection would probe the same small frame, and be closed for a larger one behind it.
         size = min(max(size, self._unprobed), self.most)
         self._unprobed = 0
-        self._probe, self._probe_until = size, monotonic() + _PROBE_SECONDS + 2 * seconds_for(size)
+        self._probe = size
+        self._probe_until = monotonic() + _PROBE_SECONDS + 2 * seconds_for(size)
         return bytes(size), _END
 
     def came_back(self, payload: bytes) -> bool:
@@ -77,11 +79,12 @@ class PacketSize:
         return payload == _END and self.end_probe()
 
     def end_probe(self) -> bool:
-        """The probe cannot come any more. Returns whether the size was lowered."""
+        """Finish the current probe, lowering the limit if it was lost. Returns whether it was."""
         lost = monotonic() < self._probe_until and self._probe > self._proved
         self._probe_until = -math.inf
         if lost:
-            self._lowered, self._lowered_until = max(SMALL_BYTES, self._probe // 2), monotonic() + _KEEP_SECONDS
+            self._lowered = max(SMALL_BYTES, self._probe // 2)
+            self._lowered_until = monotonic() + _KEEP_SECONDS
             log.log(
                 logging.INFO if self._warned else logging.WARNING,
                 "the MQTT broker %s drops messages of %d bytes, and does not name that limit; smaller pieces are sent. "

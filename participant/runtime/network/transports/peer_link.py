@@ -43,9 +43,9 @@ class PeerLink:
         self._counts = dict.fromkeys(("frames_malformed", "frames_forged"), 0)
         self._streamed_frames = 0
         self.streamed: Callable[[FrameHeader, bytes], None] | None = None
-        """Gets the frames with what turns have streamed. The machine knows nothing of them."""
+        """Receives frames with streamed turn output, which bypass the state machine."""
         self.ahead: Callable[[], None] | None = None
-        """Sends such frames that must leave before the machine's next one."""
+        """Flushes streamed output that must precede the state machine's next frame."""
 
     def send(self, effect: SendFrame) -> None:
         """Send a frame, as the machine orders."""
@@ -113,7 +113,7 @@ class PeerLink:
             self._counts["frames_malformed"] += 1
         if source not in self._strangers and len(self._strangers) < STRANGERS_REMEMBERED_MAX:
             self._strangers[source] = None
-            log.warning("dropped a frame that says it is from %s; more like it are only counted: %s", source, error)
+            log.warning("dropped a frame claiming to be from %s; further ones are only counted: %s", source, error)
 
     def statistics(self) -> dict[str, int]:
         """Counters since the start."""

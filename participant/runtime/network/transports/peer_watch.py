@@ -1,7 +1,7 @@
-"""Notices peers that this participant hears nothing from, and says so in its log and in an alert.
+"""Detects unreachable peers, and reports them in the log and as alerts.
 
-Nothing else shows it: both may reach the coordinators, and their messages just wait. A peer that has ended, or whose event loop is
-held, is silent, too. The leader knows of these, and leaves such alerts out.
+A partition between two participants is otherwise invisible: both may reach the coordinators while their messages just
+wait. A peer that has exited or whose event loop is blocked is silent too; the leader knows and suppresses those alerts.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ class Watched(Protocol):
         ...
 
     def silent_peers(self) -> dict[str, str]:
-        """Peers from which nothing has come since the last call, not even a ping, each with what is known of the cause."""
+        """Map each peer that has sent nothing since the last call, not even a ping, to the likely cause."""
         ...
 
 
 class PeerWatch(Part):
-    """Counts looks, not time. So it blames no peer for the time in which this event loop was held.
+    """Polls for silent peers. Counts polls instead of time, so a blocked local event loop is not blamed on a peer.
 
     Args:
         participant: This participant.
@@ -55,7 +55,7 @@ class PeerWatch(Part):
         self._changed = changed
         self._peers: dict[str, Member] = {}
         self._looks: dict[str, int] = {}
-        """Peer -> looks in a row at which it was silent."""
+        """Number of consecutive polls in which each peer was silent."""
         self._alerts: dict[str, Alert] = {}
         self._timer: Cancellable | None = None
 
@@ -71,11 +71,11 @@ class PeerWatch(Part):
         self._look_later()
 
     def alerts(self) -> list[Alert]:
-        """One for each peer."""
+        """Return one alert per unreachable peer."""
         return list(self._alerts.values())
 
     def stop(self) -> None:
-        """Look no more."""
+        """Stop polling."""
         self._peers = {}
         if self._timer is not None:
             self._timer.cancel()
@@ -87,7 +87,8 @@ class PeerWatch(Part):
     def _look(self) -> None:
         self._timer = None
         self._look_later()
-        silent, before = self._wire.silent_peers(), self._alerts
+        silent = self._wire.silent_peers()
+        before = self._alerts
         self._looks = {peer: self._looks.get(peer, 0) + 1 for peer in silent if peer in self._peers}
         gone = [peer for peer, count in self._looks.items() if count >= PEER_SILENT_LOOKS]
         self._alerts = {peer: self._alert(self._peers[peer], silent[peer]) for peer in gone}
@@ -99,7 +100,8 @@ class PeerWatch(Part):
             self._changed()
 
     def _alert(self, peer: Member, why: str) -> Alert:
-        me, other = _named(self._participant, self._wire.address), _named(peer.id, peer.address)
+        me = _named(self._participant, self._wire.address)
+        other = _named(peer.id, peer.address)
         return Alert(
             kind=UNREACHABLE_PEER,
             peer=peer.id,

@@ -1,8 +1,9 @@
 """Encrypts the frames of any transport, with keys that only the two ends of a channel have.
 
-Each process makes an X25519 key that never leaves its memory, and registers the public half (`protocol.channels.addresses`). The
-coordinators take it only from the holder of that participant's token, and tell it to the peers. HKDF makes one AES-256-GCM key for each
-direction of a pair. So pods that share a token have different keys, and a token that is stolen later opens no recorded frame.
+Each process generates an X25519 key that never leaves its memory, and registers the public half
+(`protocol.channels.addresses`). The coordinators accept it only from the holder of that participant's access token, and
+distribute it to the peers. HKDF derives one AES-256-GCM key per direction of a pair. So pods that share an access token
+have different keys, and a token stolen later cannot decrypt recorded frames.
 
 A sealed frame::
 
@@ -45,7 +46,7 @@ _NAMES_AT: Final = HEADER_BYTES - 2
 
 
 def warn_of_secret(participant: str, keys: ClusterKeys) -> None:
-    """With the coordinators' secret a participant works, but the separate keys are in vain."""
+    """Warn if the participant has the coordinators' secret, which defeats the purpose of separate keys."""
     if not isinstance(keys, ParticipantKey):
         log.warning(
             "%s has the coordinators' secret, so whoever takes it over is the operator; "
@@ -67,12 +68,12 @@ class PairKeys:
         self._shared: dict[str, tuple[bytes, bytes]] = {}
         """Peer -> its public key, and the secret of the pair."""
         self.leaving: dict[str, AESGCM] = {}
-        """By peer."""
+        """Ciphers for outgoing frames, by peer."""
         self.arriving: dict[bytes, AESGCM] = {}
-        """By the names of a channel with their lengths, as a frame has them."""
+        """Ciphers for incoming frames, by the length-prefixed source and target names in the frame header."""
 
     def learn(self, peer: str, address: str) -> None:
-        """Agree on keys with the process that has registered this address. Raises `ValueError` if it has no usable key."""
+        """Derive shared keys from the public key in a peer's address. Raises `ValueError` if it has no usable key."""
         theirs = key_of(address)
         self._shared[peer] = theirs, self._private.exchange(X25519PublicKey.from_public_bytes(theirs))
         self.leaving[peer] = AESGCM(self._derive("frames", self._me, peer))
@@ -90,7 +91,7 @@ class PairKeys:
     def _derive(self, purpose: str, source: str, target: str) -> bytes:
         peer = target if source == self._me else source
         if peer not in self._shared:
-            raise ForgedFrame(f"{peer} is no peer of {self._me}")
+            raise ForgedFrame(f"{peer} is not a peer of {self._me}")
         theirs, secret = self._shared[peer]
         ends = self.public + theirs if source == self._me else theirs + self.public
         info = f"cleancut v1 {purpose}\0{source}\0{target}\0".encode() + ends
@@ -101,7 +102,7 @@ class PairKeys:
 
 
 class SealedTransport:
-    """A `Transport` around another one, and that one's `FrameSink`."""
+    """Wraps another `Transport` to encrypt outgoing frames, and acts as its `FrameSink` to decrypt incoming ones."""
 
     def __init__(self, inner: Transport, keys: PairKeys) -> None:
         self.inner = inner
@@ -114,7 +115,7 @@ class SealedTransport:
 
     @property
     def address(self) -> str:
-        """With the public key of this process."""
+        """The inner transport's address, with this process's public key appended."""
         return with_key(self.inner.address, self._keys.public, self._certificate)
 
     def share_port(self, serve: ServeRequests) -> None:
@@ -130,7 +131,8 @@ class SealedTransport:
 
     def set_peers(self, peers: dict[str, str]) -> None:
         """See `Transport`. A peer with a new key is a new process, even at the same address."""
-        before, self._peers = self._peers, dict(peers)
+        before = self._peers
+        self._peers = dict(peers)
         if gone := {peer for peer, address in before.items() if peers.get(peer) != address}:
             for peer in gone:
                 self._keys.forget(peer)
@@ -148,14 +150,16 @@ class SealedTransport:
         if cipher is None:
             return False
         self._sealed += 1
-        nonce, end = self._sealed.to_bytes(_NONCE_BYTES), HEADER_BYTES + frame[_NAMES_AT] + frame[_NAMES_AT + 1]
+        nonce = self._sealed.to_bytes(_NONCE_BYTES)
+        end = HEADER_BYTES + frame[_NAMES_AT] + frame[_NAMES_AT + 1]
         head = frame[:end]
         return self.inner.send(peer, head + nonce + cipher.encrypt(nonce, frame[end:], head))
 
     def frame_received(self, frame: bytes) -> None:
         """See `FrameSink`. Frames of a peer whose key has not come yet are refused, too; it sends them again."""
         end = HEADER_BYTES + sum(frame[_NAMES_AT:HEADER_BYTES])
-        head, start = frame[:end], end + _NONCE_BYTES
+        head = frame[:end]
+        start = end + _NONCE_BYTES
         try:
             opened = self._keys.arriving[head[_NAMES_AT:]].decrypt(frame[end:start], frame[start:], head)
         except (KeyError, InvalidTag, ValueError):
@@ -176,7 +180,7 @@ class SealedTransport:
         return silent | {peer: "it has registered no key" for peer in self._peers if peer not in self._keys.leaving}
 
     def statistics(self) -> dict[str, int]:
-        """Those of the inner transport, and the frames that no key opens."""
+        """Return the inner transport's counters and the number of undecryptable frames."""
         return {**getattr(self.inner, "statistics", dict)(), "frames_unopened": self._refused}
 
     async def close(self) -> None:

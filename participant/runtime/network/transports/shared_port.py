@@ -1,7 +1,7 @@
 """Lets peers and clients use one port. The first bytes of a connection tell who has opened it.
 
-These bytes stay unread, since TLS can only begin on a socket that still has them. An event loop gives no way to look without
-reading. So the socket is taken from it at once, and given back when it is known for whom.
+These bytes must stay unread, since a TLS handshake needs them. asyncio cannot peek, so the socket is detached from the
+event loop on accept, and reattached once the connection has been classified.
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ class Shares(Protocol):
 
 
 class SharedPort:
-    """Sorts the connections of one port.
+    """Dispatches each connection on a port to the peer protocol or the HTTP server.
 
     Args:
-        tasks: Of the transport.
-        peer: Makes the protocol for a connection that is no client's.
-        requests: Gets those of clients.
+        tasks: The transport's task set.
+        peer: Creates the protocol for a peer connection.
+        requests: Serves a client connection.
     """
 
     def __init__(self, tasks: TaskSet, *, peer: Callable[[], asyncio.BaseProtocol], requests: ServeRequests) -> None:
@@ -58,11 +58,11 @@ class SharedPort:
         self.unsorted: set[socket.socket] = set()
 
     def protocol(self) -> asyncio.BaseProtocol:
-        """For a connection that was just accepted."""
+        """Create the protocol for a newly accepted connection."""
         return _Accepted(self._accepted)
 
     def close(self) -> None:
-        """End the connections that nobody has yet. Call this when the tasks have ended."""
+        """Close the connections that are not yet dispatched. Call this after the tasks have finished."""
         self._closed = True
         while self.unsorted:
             self.unsorted.pop().close()
@@ -83,7 +83,7 @@ class SharedPort:
             elif first:
                 await asyncio.get_running_loop().connect_accepted_socket(self._peer, connected)
             else:
-                connected.close()  # coordinators connect without a word, to see whether this process lives
+                connected.close()  # A coordinator's liveness check connects without sending anything.
         except BaseException as error:
             connected.close()
             if not isinstance(error, OSError):
@@ -101,8 +101,9 @@ class _Accepted(asyncio.Protocol):
 
 
 async def _first_bytes(connected: socket.socket) -> bytes:
-    """Enough of them to tell; none if the other end has hung up."""
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    """Peek at enough bytes to classify the connection. Returns b"" if the other end has closed it."""
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
     connected.setblocking(False)  # noqa: FBT003 (the shape of the standard library)
     loop.add_reader(connected.fileno(), readable.set)
     try:

@@ -1,7 +1,8 @@
-"""Tells a participant's log from that of another cluster, which may have the same name and the same ids.
+"""Checks that a participant's log belongs to this cluster, and not to another with the same name and ids.
 
-A process takes its log over before it registers, so at its start only the store can say who its cluster is. A log gets its owner only
-from a process that the coordinators have admitted. So a start with wrong settings leaves no owner behind.
+Clusters are distinguished by a random *identity*. A process takes its log over before it registers, so at startup only
+the store can supply that identity. A log is marked with its owner only after the coordinators have admitted the
+process, so a misconfigured start leaves no mark.
 """
 
 from __future__ import annotations
@@ -18,15 +19,15 @@ FOLDER_WAY_OUT: Final = "give each cluster a local= of its own. If the other one
 
 
 class Belonging:
-    """To which cluster a process belongs. A cluster without an identity goes by its name.
+    """The identity of the cluster that a process belongs to. A cluster without an identity uses its name.
 
     Args:
         name: The cluster's name.
-        of_store: The identity in the store's ``format.json``; "": it has none.
-        told: The identity that the coordinators have told. Until they have, it returns the name.
-        of_copy: The identity in the store's copy of the ledger; None: there is no copy. It is another one than `of_store` if
-            the store was lost and has begun anew. Blocks.
-        origin: The name of the cluster from which this one was forked; "": it is no fork.
+        of_store: The identity in the store's ``format.json``, or "" if it has none.
+        told: Returns the identity reported by the coordinators, or the cluster's name until they report one.
+        of_copy: Returns the identity in the store's copy of the coordinators' ledger, or None without a copy. It
+            differs from `of_store` if the store was lost and recreated. Blocking.
+        origin: The name of the cluster that this one was forked from, or "".
     """
 
     def __init__(
@@ -46,25 +47,29 @@ class Belonging:
 
     @cached_property
     def _of_copy(self) -> str | None:
-        found = self._read_copy()
-        return None if found is None else found or self._name
+        identity = self._read_copy()
+        return None if identity is None else identity or self._name
 
     @property
     def owner(self) -> str:
-        """What a log that this process takes over now is to be marked with; "": it has not been admitted."""
-        told = self._told()
-        return "" if told == self._name != self._of_store else told
+        """The identity with which to mark a log on takeover, or "" if this process is not yet admitted."""
+        reported = self._told()
+        return "" if reported == self._name != self._of_store else reported
 
     def is_ours(self, owners: Collection[str]) -> bool:
         """Whether this cluster is among those that a log names. Blocks."""
         return self._of_store in owners or self._of_copy in owners
 
-    def demand(self, owners: Collection[str], setting: str, where: object, way_out: str, *, told: str = "") -> None:
-        """Raise `ConfigError` if a log names clusters, and not this one. What the coordinators have `told` counts before the store."""
+    def demand(self, owners: Collection[str], setting: str, where: object, remedy: str, *, told: str = "") -> None:
+        """Raise `ConfigError` if a log has owners and this cluster is not one of them.
+
+        `told` is the identity reported by the coordinators, which takes precedence over the store's.
+        """
         if owners and not (told in owners if told else self.is_ours(owners)):
             ours = f"its coordinators have {told}" if told else f"its store has {self._of_store}"
             raise ConfigError(
                 setting,
-                f"{where} belongs to the cluster with the identity {min(owners)}. This cluster {self._name} is another one, "
-                f"since {ours}: {way_out}. If it is the same and has lost its store, `cleancut recover --from` comes first",
+                f"{where} belongs to the cluster with the identity {min(owners)}. Cluster {self._name} is a different "
+                f"one, since {ours}: {remedy}. If it is the same cluster and has lost its store, run "
+                "`cleancut recover --from` first",
             )

@@ -1,9 +1,9 @@
-"""A participant's folder, and who owns it.
+"""A participant's local folder, and the fencing of processes that share it.
 
-A participant that was declared dead may only be frozen, and the next process may run on the same disk. The
-newer process is the one with the higher (incarnation, session). It takes the folder over *before* it reads the logs. A
-process that writes checks *after* each sync that the folder is still its own, and only then tells others. So the next
-process sees a record, or it was never acknowledged (I22, I24).
+A participant that was declared dead may only be frozen while its successor runs on the same disk. The newer process has
+the higher `Life`, an (incarnation, session) pair. It takes ownership *before* reading the logs, by replacing the owner
+file. A writer checks ownership *after* each fsync, and only then acknowledges the write. So every acknowledged record
+is visible to the successor.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ __all__ = ["OWNER_NAME", "Elsewhere", "Life", "LocalFolder", "Owner", "elsewhere
 
 OWNER_NAME: Final = "owner.json"
 ASIDE_MAX: Final = 3
-"""So many of the newest copies of the log stay that were set aside for one of its parts."""
+"""Number of log copies that `LocalFolder.set_aside` keeps for each log part."""
 
 
 class Owner(Protocol):
@@ -55,15 +55,15 @@ class Owner(Protocol):
 
 
 class Owned(msgspec.Struct, frozen=True):
-    """The owner's file."""
+    """The content of the owner file."""
 
     life: Life
     format: int = DATA_FORMAT
     cluster: str = ""
-    """The identity of the cluster to which the folder belongs; "": it does not say."""
+    """The identity of the cluster that owns the folder, or "" if not recorded."""
 
     def encode(self) -> bytes:
-        """Its content. Format 1 has only the two numbers."""
+        """Serialize to JSON. Format 1 holds only the incarnation and session."""
         if self.format == 1:
             return json.dumps(self.life._asdict()).encode()
         # Earlier versions expect a number there, and refuse the folder with this text.
@@ -72,28 +72,29 @@ class Owned(msgspec.Struct, frozen=True):
 
 
 class Elsewhere(msgspec.Struct, frozen=True):
-    """Stands in the owner's file of a folder whose log is in a database. So writing it fences the last owner."""
+    """Replaces the owner file's content when the log is in a database. Writing it fences the previous owner."""
 
     sentence: str = msgspec.field(name="incarnation")
     """Earlier versions expect a number here, and refuse the folder with this text."""
     log: str
     move: str
-    """Names the move that has copied the log; "": it has never been here."""
+    """Id of the ``cleancut log move`` that copied the log, or "" if the log was never in this folder."""
     life: Life
     """The last owner."""
     whole: bool
+    """Whether the move is complete."""
 
     @classmethod
     def of(cls, log: str, *, move: str = "", life: Life = Life(0, 0), whole: bool = True) -> Elsewhere:  # noqa: B008 - a tuple
-        """The note for the log at this place."""
-        way_out = (
+        """Create a redirect to the log at this location."""
+        remedy = (
             "start the participant with log=, and give commands no --local" if whole else "finish `cleancut log move`"
         )
-        return cls(f"its log {'is in' if whole else 'is on its way to'} {log}: {way_out}", log, move, life, whole)
+        return cls(f"its log {'is in' if whole else 'is on its way to'} {log}: {remedy}", log, move, life, whole)
 
 
 def elsewhere_of(path: Path) -> Elsewhere | None:
-    """Where the log of a participant's folder is; None: the folder names no other place."""
+    """Read a folder's redirect to a log in a database, or return None if it has none."""
     try:
         return msgspec.json.decode(read_small(path / OWNER_NAME), type=Elsewhere)
     except (OSError, ValueError, RecursionError, msgspec.MsgspecError):
@@ -103,11 +104,11 @@ def elsewhere_of(path: Path) -> Elsewhere | None:
 def refuse_later(path: Path) -> None:
     """Raise `ConfigError` if a later version of Cleancut has written a participant's folder."""
     try:
-        found = int(json.loads(read_small(path / OWNER_NAME))["format"])
+        data_format = int(json.loads(read_small(path / OWNER_NAME))["format"])
     except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError):
         return
-    if found > DATA_FORMAT:
-        raise ConfigError("local", too_new(path, found))
+    if data_format > DATA_FORMAT:
+        raise ConfigError("local", too_new(path, data_format))
 
 
 class LocalFolder:
@@ -124,17 +125,17 @@ class LocalFolder:
     in_database = False
     """The log and the files beside it are in PostgreSQL, and the next process may not find `path`."""
     belonging: Belonging | None = None
-    """Of the process; None: it gives the folder to no cluster."""
+    """This process's cluster. If None, the folder's cluster is neither checked nor recorded."""
 
     def __init__(self, root: Path, participant: str) -> None:
         self.path = root / participant
         self._owner_path = self.path / OWNER_NAME
         self._owner_text = str(self._owner_path)
-        """For the look after each sync, which a caller waits for."""
+        """Precomputed for the ownership check after each sync, which is on the latency path."""
         self.space = DiskSpace()
         self._owner: int | None = None
         self._inode = 0
-        """Of the open file `_owner`."""
+        """Inode number of the open owner file. A different inode at its path means that we are fenced."""
         self._life: Life | None = None
         self._taking = threading.Lock()
         """Needed because several parts take the folder over, each in a thread of its own."""
@@ -184,9 +185,9 @@ class LocalFolder:
             raise store_error("put", str(self.path / name), error) from error
 
     def set_aside(self, part: str, *, without: str, of: str = LOG_NAME) -> None:
-        """Keep the log as it is now for people to look at, because a part of it is given up. Then delete a file, durably.
+        """Keep a copy of the log for inspection before `part` is discarded, then durably delete the file `without`.
 
-        The copy is made of hard links. Where the file system has none, or no room, there is no copy.
+        The copy uses hard links. It is skipped if the file system does not support them or is full.
 
         Raises:
             StoreError: The system's error.
@@ -194,8 +195,8 @@ class LocalFolder:
         import shutil
 
         prefix = f"{part}.damaged-"
-        endings = (each.name.removeprefix(prefix) for each in self.path.glob(f"{prefix}*"))
-        numbers = sorted(int(each) for each in endings if each.isdecimal())
+        endings = (path.name.removeprefix(prefix) for path in self.path.glob(f"{prefix}*"))
+        numbers = sorted(int(suffix) for suffix in endings if suffix.isdecimal())
         aside = self.path / f"{prefix}{max(numbers, default=0) + 1}"
         for number in numbers[: 1 - ASIDE_MAX]:
             shutil.rmtree(self.path / f"{prefix}{number}", ignore_errors=True)  # the next time tries again
@@ -209,8 +210,8 @@ class LocalFolder:
 
     def highest(self) -> Life | None:
         """The newest process that has owned the folder; None: there was none. Raises as `owned`."""
-        found = self.owned()
-        return None if found is None else found.life
+        owned = self.owned()
+        return None if owned is None else owned.life
 
     def owned(self) -> Owned | None:
         """The owner's file; None: there is none.
@@ -223,10 +224,10 @@ class LocalFolder:
         refuse_later(self.path)
         path = self._owner_path
         try:
-            found = json.loads(read_small(path))
-            if "format" not in found:
-                return Owned(Life(int(found["incarnation"]), int(found["session"])), format=1)
-            return msgspec.convert(found, Owned)
+            document = json.loads(read_small(path))
+            if "format" not in document:
+                return Owned(Life(int(document["incarnation"]), int(document["session"])), format=1)
+            return msgspec.convert(document, Owned)
         except FileNotFoundError:
             return None
         except OSError as error:
@@ -234,7 +235,7 @@ class LocalFolder:
         except (ValueError, KeyError, TypeError, OverflowError, RecursionError, msgspec.MsgspecError) as error:
             if (note := elsewhere_of(self.path)) is not None:
                 raise StoreError("open", str(self.path), note.sentence) from None
-            raise CorruptLog(str(path), 0, f"not what it must be: {error}") from None
+            raise CorruptLog(str(path), 0, f"invalid content: {error}") from None
 
     def take_over(self, life: Life) -> None:
         """Become the owner of the folder, durably. The same process may call this again.
@@ -253,13 +254,13 @@ class LocalFolder:
         if self._life is not None and life <= self._life:
             self._check()
             return
-        found = self.owned() or Owned(life)
-        new = Owned(life, found.format, found.cluster)
+        current = self.owned() or Owned(life)
+        new = Owned(life, current.format, current.cluster)
         if self.belonging is not None and (ours := self.belonging.owner):
-            self.belonging.demand({found.cluster} - {""}, "local", self.path, FOLDER_WAY_OUT, told=ours)
+            self.belonging.demand({current.cluster} - {""}, "local", self.path, FOLDER_WAY_OUT, told=ours)
             new = Owned(life, DATA_FORMAT, ours)
-        if life < found.life:
-            raise self._fenced(life, found.life)
+        if life < current.life:
+            raise self._fenced(life, current.life)
         data = new.encode()
         try:
             write_durably(self._owner_path, data, shared=True)
@@ -281,10 +282,10 @@ class LocalFolder:
         assert self._owner is not None, "taken over before"
         assert self._life is not None, "taken over before"
         try:
-            now = os.stat(self._owner_text).st_ino
+            inode = os.stat(self._owner_text).st_ino
         except OSError as error:
             raise store_error("get", self._owner_text, error) from error
-        if now != self._inode:
+        if inode != self._inode:
             raise self._fenced(self._life, self.highest())
 
     def close(self) -> None:
@@ -294,7 +295,8 @@ class LocalFolder:
             self._life = None
 
     def _close_owner(self) -> None:
-        owner, self._owner = self._owner, None
+        owner = self._owner
+        self._owner = None
         if owner is not None:
             os.close(owner)
 
@@ -308,6 +310,6 @@ class LocalFolder:
 
 
 def store_error(operation: str, path: str, error: OSError, *, definite: bool = True) -> StoreError:
-    """Make a `StoreError` of the system's error, with errno and path."""
+    """Convert an `OSError` to a `StoreError` with its errno and path."""
     name = None if error.errno is None else errno.errorcode.get(error.errno)
     return StoreError(operation, path, error.strerror or str(error), errno_name=name, definite=definite)

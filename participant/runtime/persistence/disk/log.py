@@ -1,4 +1,6 @@
-"""The log of a participant: input, turns and steps, written by one thread. While one batch is made durable, the next one is collected.
+"""A participant's write-ahead log of inputs, turns and steps (its three *parts*), with group commit.
+
+One thread writes to the storage backend (`LogHome`). While one batch is synced, the next is collected.
 
 ::
 
@@ -8,18 +10,18 @@
     number = log.turns.append(record)                    # on the loop, at once
     await log.turns.wait_durable(number)                 # before anything that rests on it leaves the process
 
-Records are written in the order in which they were appended, whatever their parts. So nothing within the process need wait
-for the disk: a turn may run on an input that is not durable yet, because the turn's record comes after the input's.
+Records are written in append order across all parts. So work inside the process need not wait for the disk: a turn may
+run on an input that is not durable yet, because the turn's record follows the input's.
 
 With durability ``turn``:
-    * An acknowledgement of input waits for the sync of its record. A message, an output or a reply waits for that of its turn.
-    * A step begins after the sync of its claim. With an effect ledger elsewhere, it also waits for that of the input.
-    * A handler goes on when its step's end is written, which a kill does not undo. The end shares the next sync.
-    * Before a sync, work that is ready runs for a few rounds of the event loop, so an input and its turn share one. A call
-      thus waits for 1 sync, a call with n steps for n + 1, and a call through three processes for 5.
+    * An input is acknowledged after its record is synced. Messages, outputs and replies wait for their turn's sync.
+    * A step starts after its claim is synced. With an external effect ledger, it also waits for the input's sync.
+    * A handler continues once its step's outcome is written, which survives a kill. The outcome shares the next sync.
+    * Before a sync, ready work runs for a few loop iterations, so an input and its turn share one sync. A call thus
+      waits for 1 sync, a call with n steps for n + 1, and a call through three processes for 5.
 
-With durability ``epoch``, messages leave without a wait. So there an input enters, and a handler goes on after a step,
-only when the record is durable.
+With durability ``epoch``, messages are sent without waiting. So an input is delivered, and a handler continues after a
+step, only once the record is durable.
 """
 
 from __future__ import annotations
@@ -46,13 +48,13 @@ if TYPE_CHECKING:
 logger = logging.getLogger("cleancut.participant.log")
 
 _GATHER_ROUNDS: Final = 12
-"""Before a sync, work that is ready gets so many rounds of the event loop to add its records. A handler needs about half of
-them from its input to the claim of its first step."""
+"""Maximum loop iterations to wait for more records before a sync. A handler needs about half of them to get from its
+input to the claim of its first step."""
 _GATHER_RECORDS: Final = 32
-"""With so many records a batch has enough company, unless turns are about to follow its inputs. A caller whose turn comes
-with the next batch is woken twice, and waits for two syncs."""
+"""A batch of this size is written without waiting for more, unless turns are about to follow its inputs. A caller whose
+turn ends up in the next batch would be woken twice and wait for two syncs."""
 _AT_ONCE_BYTES: Final = 16 * KIB
-"""The event loop itself writes up to so many bytes that need no sync. That takes it less time than to wake the thread."""
+"""Unsynced writes up to this size run on the event loop, which is faster than waking the writer thread."""
 
 
 class _Batch:
@@ -62,8 +64,9 @@ class _Batch:
 
     def __init__(self) -> None:
         self.records: dict[PartName, tuple[int, list[bytes]]] = {}
-        """By part: the number of the first one, and all."""
+        """For each part: the number of its first record, and the records."""
         self.anew: PartName | None = None
+        """The part, if any, whose earlier records this batch supersedes."""
         self.count = self.size = 0
 
     def runs(self) -> dict[PartName, Stretch]:
@@ -83,7 +86,7 @@ class Log:
         self.failure: StoreError | FencedError | None = None
         """Why nothing can be appended any more."""
         self.has_turns = False
-        """Turns are logged, so all that they let out of the process waits for the log."""
+        """Whether turns are logged, in which case everything they send out of the process waits for the log."""
         self.syncs = 0
         self._thread = PromptThread("cleancut log")
         self._waiting: deque[_Batch] = deque()
@@ -93,9 +96,9 @@ class Log:
         self._writes = 0
         self._sync_timer: asyncio.TimerHandle | None = None
         self.syncing: dict[PartName, Stretch] = {}
-        """What the write that is under way makes durable."""
+        """The records that the current write will make durable."""
         self.writing = False
-        """Whether a batch is on its way to the disk. Callbacks take it there, since a task for each would cost more."""
+        """Whether a write is scheduled or running. Driven by callbacks, which are cheaper than a task per batch."""
         self._idle = asyncio.Event()
         self._closed = False
 
@@ -126,11 +129,11 @@ class Log:
             batch.anew = part
 
     def start(self, *, sync: bool = True, last: bool = False) -> None:
-        """Begin to write what waits.
+        """Start writing the pending records.
 
         Args:
-            sync: False: it becomes durable with the next record that must, or in a moment.
-            last: The caller adds nothing more. If no other work is ready either, the write begins now.
+            sync: If False, they become durable with the next sync, or after a short delay.
+            last: The caller will append nothing more. If no other work is ready, the write starts immediately.
         """
         self._write_due = True
         self._sync_due |= sync
@@ -143,7 +146,7 @@ class Log:
                 loop.call_soon(self._gather, 0, context=contextvars.Context())
 
     async def wait_idle(self) -> None:
-        """Wait until all that waits is durable, and nothing is being written; or until the log has failed."""
+        """Wait until all pending records are durable and no write is running, or until the log has failed."""
         self.start()
         while self.writing:
             self._idle.clear()
@@ -164,8 +167,9 @@ class Log:
         self._thread.shutdown(wait=True)
 
     def _gather(self, rounds: int) -> None:
-        """Let work that is ready add its records. Otherwise a turn would wait for the sync of its input, and then for its own."""
-        loop, waiting = asyncio.get_running_loop(), self._waiting
+        """Let ready work append its records first, so that a turn can share the sync of its input."""
+        loop = asyncio.get_running_loop()
+        waiting = self._waiting
         # No public interface says whether the loop has more to do. A loop without this field gets all rounds.
         gathers = self._sync_due and rounds < _GATHER_ROUNDS and getattr(loop, "_ready", True) and len(waiting) == 1
         if gathers and (
@@ -176,7 +180,7 @@ class Log:
             self._step(self._write)
 
     def _step(self, work: Callable[..., bool], *arguments: object) -> None:
-        """Do a part of the writing, which returns whether the thread has work now. If not, go on or come to rest."""
+        """Run one stage of a write. Unless it returns True (the thread is busy), start the next write or go idle."""
         try:
             if work(*arguments):
                 return
@@ -192,7 +196,8 @@ class Log:
             self._idle.set()
 
     def _write(self) -> bool:
-        sync, batch = self._sync_due, self._waiting.popleft() if self._waiting else _Batch()
+        sync = self._sync_due
+        batch = self._waiting.popleft() if self._waiting else _Batch()
         if not self._waiting:
             self._write_due = self._sync_due = False
         if not batch.records and not (sync and self._unsynced):
@@ -209,7 +214,7 @@ class Log:
         return False
 
     def write_at_once(self) -> None:
-        """Write what waits, without a sync, if that is little and the thread has nothing to do."""
+        """Write a small pending batch inline, without a sync, if the writer thread is idle."""
         waiting = self._waiting
         if self._at_once is None or self.writing or self.failure is not None or len(waiting) != 1:
             return
@@ -222,17 +227,18 @@ class Log:
             self._parts[part].written = run.first + run.records_count - 1
         self._writes += 1
         if sync:
-            self.syncs, self._unsynced = self.syncs + 1, 0
+            self.syncs = self.syncs + 1
+            self._unsynced = 0
         elif not self._unsynced:
             self._unsynced = self._writes
             if self._sync_timer is None:
                 self._sync_if_still(0)
-        for each in self._parts:
-            if each.waiters or (sync and each.durable != each.written):
-                each.reached(sync=sync)
+        for log_part in self._parts:
+            if log_part.waiters or (sync and log_part.durable != log_part.written):
+                log_part.reached(sync=sync)
 
     def _sync_if_still(self, unsynced: int) -> None:
-        """Sync a write that has waited for half of its time since the last look. A timer for each would cost each step more."""
+        """Sync if the same write is still unsynced since the last check. Cheaper than one timer per write."""
         self._sync_timer = None
         if self._unsynced and self._unsynced == unsynced:
             self.start()
@@ -263,7 +269,7 @@ class LogPart:
         self.durable = 0
         """Number of the last record that outlives a power cut, too."""
         self.appended_bytes = 0
-        """By this process."""
+        """Bytes appended by this process."""
         self.on_durable: Callable[[int], None] | None = None
         """Called with each new value of `durable`."""
         self.on_failure: Callable[[StoreError | FencedError], None] | None = None
@@ -302,16 +308,17 @@ class LogPart:
         return self.next - 1
 
     def start_anew(self, records: Sequence[bytes], *, first: int | None = None) -> int:
-        """As `append`, but once these records are durable, older ones do not count any more.
+        """Like `append`, but once these records are durable they supersede all older ones.
 
         Args:
             records: At least one record.
-            first: Number of the first one; default: numbers go on. It is lower only if no record is on its way.
+            first: Number of the first record. Default: `next`. May be lower only if no record is pending.
         """
-        assert records, "a beginning is something"
+        assert records, "at least one record is required"
         first = self.next if first is None else first
         self._add(first, records, anew=True)
-        self.durable, self.written = min(self.durable, first - 1), min(self.written, first - 1)
+        self.durable = min(self.durable, first - 1)
+        self.written = min(self.written, first - 1)
         if self._held is None:
             self.log.start()
         return self.next - 1
@@ -321,7 +328,9 @@ class LogPart:
             raise self.log.failure
         size = sum(map(len, records))
         if size > LOG_RECORD_BYTES_MAX:
-            raise LimitExceeded(f"records of {size} bytes for {self.where}; at most {LOG_RECORD_BYTES_MAX}")
+            raise LimitExceeded(
+                f"records of {size} bytes are too large for {self.where}; at most {LOG_RECORD_BYTES_MAX} are allowed"
+            )
         self.next = first + len(records)
         self.appended_bytes += size
         if self._held is None:
@@ -387,23 +396,25 @@ class LogPart:
         await asyncio.to_thread(self.log.home.drop, self._name, before)
 
     def reached(self, *, sync: bool) -> None:
-        """For the log: a write has ended."""
-        news = sync and self.durable != self.written
-        if news:
+        """Called by `Log` after each write, to advance `durable` and wake the satisfied waiters."""
+        advanced = sync and self.durable != self.written
+        if advanced:
             self.durable = self.written
-        waiters, self.waiters = self.waiters, []
+        waiters = self.waiters
+        self.waiters = []
         for waiter in waiters:
             number, synced, future = waiter
             if number > (self.durable if synced else self.written):
                 self.waiters.append(waiter)
             elif not future.done():
                 future.set_result(None)
-        if news and self.on_durable is not None:
+        if advanced and self.on_durable is not None:
             self.on_durable(self.durable)
 
     def fail(self, error: StoreError | FencedError) -> None:
-        """For the log: nothing more will be written."""
-        waiters, self.waiters = self.waiters, []
+        """Called by `Log` when it fails or closes, to fail all waiters."""
+        waiters = self.waiters
+        self.waiters = []
         for _, _, future in waiters:
             if not future.done():
                 future.set_exception(error)

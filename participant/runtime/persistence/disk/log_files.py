@@ -1,19 +1,21 @@
-"""The home of a log on the participant's own disk: a folder of segments (`participant.logs.recovery`).
+"""The disk backend of a participant's log: a folder of segment files (format: `participant.logs.recovery`).
+
+Segments interleave the log's three *parts*: inputs, turns and effects. Each part numbers its own records. A `Stretch`
+is a run of one part's records, a `Mark` is a position in a part, and a `Life` is a writer's (incarnation, session).
 
 Rules:
-    * A record is acknowledged only after an fsync has succeeded, and the folder was found to be still ours.
+    * A record is acknowledged only after a successful fsync, followed by a check that we still own the folder.
     * A write to a full disk waits (`protocol.system.disk_space`).
-    * If a write or fsync fails, all that is not durable goes into a new segment, whose header cuts the failed bytes off. The old
-      file is not synced again: the kernel may have marked the lost pages as clean, so that the next fsync "succeeds" (Rebello et
-      al. 2020; I18).
-    * If the write may not wait for the disk, the log is *poisoned*. Nothing is acknowledged any more, and the process ends.
-    * A process that begins first syncs what it has read, since this may only have been in the page cache.
-    * Each process begins a segment of its own, which is created together with its first batch. The header says where
-      the segment before ends. So a torn tail is cut off without touching the file. A part that begins anew does so in a new
-      segment, too.
-    * A long segment grows by zeros ahead of its batches, so that most syncs need not write its length. They count as not there.
-    * A part drops its records segment by segment. The segment is then written again with what the other parts still need, as one
-      with the segment before if both are small. So input that is kept for a month does not keep that month's turns.
+    * If a write or fsync fails, all non-durable records go to a new segment whose header excludes the failed bytes.
+      The old file is not synced again: the kernel may have marked the lost pages clean, so that the next fsync
+      "succeeds" (Rebello et al. 2020).
+    * If a failed write may not wait, the log is *poisoned*: nothing more is acknowledged, and the process exits.
+    * A starting process first syncs what it has read, which may only have been in the page cache.
+    * Each process starts its own segment, created together with its first batch. The header records where the previous
+      segment ends, so a torn tail is excluded without modifying that file. Resetting a part also starts a segment.
+    * A long segment is preallocated with zeros, so most syncs need not update its length. Readers ignore the zeros.
+    * A part drops records one segment at a time. The segment is rewritten with what the other parts still need, and
+      merged with its predecessor if both are small. So retaining a month of input does not retain that month's turns.
 """
 
 from __future__ import annotations
@@ -55,9 +57,9 @@ if TYPE_CHECKING:
 
 SEGMENT_BYTES: Final = LOG_SEGMENT_BYTES
 _DRAFT: Final = ".draft"
-"""How the name of a segment that is written again ends, until it takes the old one's place."""
+"""File name suffix of a rewritten segment until it replaces the original."""
 _LOOKS_MAX: Final = 100
-"""So often a reader begins again because the writer has replaced a segment."""
+"""Maximum number of times that a reader retries because the writer replaced a segment."""
 
 
 class LogPoisoned(StoreError):
@@ -65,7 +67,7 @@ class LogPoisoned(StoreError):
 
 
 class _Span(NamedTuple):
-    """A segment, and where the parts stand at its end."""
+    """A segment, its successor, and each part's position at its end."""
 
     segment: Segment
     following: Segment | None
@@ -79,7 +81,7 @@ class _Span(NamedTuple):
 
 
 def input_segment_bytes(bytes_max: int) -> int:
-    """How much input a segment takes. A full log has at least 16, since records are dropped segment by segment."""
+    """Return the input limit per segment. A full log has at least 16, since records are dropped by segment."""
     return max(64 * KIB, min(LOG_SEGMENT_BYTES, bytes_max // 16))
 
 
@@ -100,12 +102,12 @@ class LogFiles:
 
     Args:
         files: The log's folder.
-        identity: To whom the log belongs; None: to anybody, and it is only read.
-        owner: Has the folder; None: nobody else can have it.
-        tidying: The same folder, for `write_at_once` and `drop`, which must not wait for room.
-        segment_bytes: After a segment has reached this size, the next one begins.
-        input_bytes: The same, for the input in it.
-        now: Wall clock, nanoseconds: for people.
+        identity: The expected cluster and participant. If None, any log is accepted, read-only.
+        owner: Fences other processes. None if no other process can use the folder.
+        tidying: The same folder, for `write_at_once` and `drop`, which must not wait for disk space.
+        segment_bytes: Segment size at which a new segment is started.
+        input_bytes: The same limit, applied to a segment's input records alone.
+        now: Wall clock in nanoseconds, for informational timestamps.
     """
 
     def __init__(
@@ -119,11 +121,13 @@ class LogFiles:
         input_bytes: int = LOG_SEGMENT_BYTES,
         now: Callable[[], int] = time_ns,
     ) -> None:
-        self._files, self._tidying = files, tidying or files
+        self._files = files
+        self._tidying = tidying or files
         self.where = files.where
         self._identity = identity
         self._owner = owner
-        self._segment_bytes, self._input_bytes = segment_bytes, input_bytes
+        self._segment_bytes = segment_bytes
+        self._input_bytes = input_bytes
         self._now = now
         self._lock = threading.RLock()
         """Held while the fields below change, and while a segment is fetched or replaced."""
@@ -132,7 +136,7 @@ class LogFiles:
         self._segments: list[Segment] = []
         self._leftovers: list[str] = []
         self._floors = [Mark()] * len(PartName)
-        """By part: its oldest record that counts."""
+        """For each part, the position of its oldest retained record."""
         self._ends = [Mark()] * len(PartName)
         """By part: where its durable records end."""
         self._end = End(0, 1, b"")
@@ -140,22 +144,22 @@ class LogFiles:
         self._newest: Contents | None = None
         """What `open` has found in the newest segment. Each part reads it at the start."""
         self._effects: tuple[Segment, Contents] | None = None
-        """The effects of the segment that was the newest at the start. Their ledger reads them after the first write."""
+        """Effect records of the newest segment at startup, which the effect ledger reads after the first write."""
         self._verified: dict[tuple[Segment, Segment | None], Contents] = {}
-        """Older segments that a start has read for one part. Otherwise it would verify each again for each other part."""
+        """Older segments cached during startup, so that each is verified once instead of once per part."""
         self._verified_room = LOG_SEGMENT_BYTES
-        """So many more bytes of them may be kept."""
+        """Remaining capacity of `_verified`, in bytes."""
         self._damage: dict[PartName, CorruptLog] = {}
-        """The parts that are damaged there."""
+        """The parts that are corrupt in the newest segment."""
         self._writes_as: Life | None = None
-        """Whose segment takes the next batch; None: a new one is due."""
+        """The writer that started the current segment, or None if the next batch needs a new segment."""
         self._unsynced: list[Mapping[PartName, Stretch]] = []
         self._written: list[End] = []
-        """Where those of them end that the file has."""
+        """End positions of the `_unsynced` batches that are already in the file."""
         self._fault: OSError | None = None
-        """Of `write_at_once`. The next `write` meets it."""
+        """An error from `write_at_once`, deferred to the next `write`."""
 
-    # --- the way back -------------------------------------------------------------------------------------------------
+    # --- recovery -----------------------------------------------------------------------------------------------------
 
     def open(self) -> None:
         with self._lock, self._errors("get"):
@@ -189,24 +193,28 @@ class LogFiles:
         segments = segments_of(names, self._files.read_head, self._identity, self.where)
         if not segments:
             return
-        last, newest = segments[-1], self._newest
+        last = segments[-1]
+        newest = self._newest
         if (data := self._fetch(last)).endswith(b"\0"):
-            # A writer may be filling these zeros, and one read can miss a batch and get a later one. A second read has both.
+            # A writer may be filling these zeros, so one read can miss a batch yet see a later one. Read again.
             data = self._fetch(last)[: len(data.rstrip(b"\0"))]
         if newest is None or last != self._segments[-1] or len(data) != newest.end.size:
             newest = contents_of(data, last, None, None, f"{self.where}/{last.name}")
-        counted = {each.name for each in segments}
-        self._leftovers = [name for name in names if ordinal_of(name) is not None and name not in counted]
-        self._segments, self._newest, self._end = segments, newest, newest.end
+        live_names = {segment.name for segment in segments}
+        self._leftovers = [name for name in names if ordinal_of(name) is not None and name not in live_names]
+        self._segments = segments
+        self._newest = newest
+        self._end = newest.end
         self._damage = dict(newest.damage)
         for part, mark, runs in zip(PartName, last.header.marks, newest.runs, strict=True):
             # Damage counts as a record, so that no later reader passes over this segment.
-            lost, number = part in newest.damage, runs[-1].first + runs[-1].records_count if runs else mark.first
+            lost = part in newest.damage
+            number = runs[-1].first + runs[-1].records_count if runs else mark.first
             self._ends[part] = Mark(number + lost, mark.offset + sum(len(run.data) for run in runs) + lost)
-            self._count_from(part, max(each.header.marks[part].start for each in segments))
+            self._count_from(part, max(segment.header.marks[part].start for segment in segments))
 
     def _count_from(self, part: PartName, start: int) -> None:
-        mark = next(each.header.marks[part] for each in self._segments if each.header.ordinal >= start)
+        mark = next(segment.header.marks[part] for segment in self._segments if segment.header.ordinal >= start)
         self._floors[part] = Mark(mark.first, mark.offset, start)
 
     def _fetch(self, segment: Segment) -> bytes:
@@ -216,7 +224,8 @@ class LogFiles:
         return data
 
     def extent(self, part: PartName) -> Extent:
-        floor, end = self._floors[part], self._ends[part]
+        floor = self._floors[part]
+        end = self._ends[part]
         return Extent(floor.first, end.first, end.offset - floor.offset, part in self._damage)
 
     def read(self, part: PartName, after: int, before: int | None = None) -> Iterator[Batch]:
@@ -226,20 +235,25 @@ class LogFiles:
         """
         if part in self._damage:
             raise self._damage[part]
-        end, looks = self._ends[part].first, 0
+        end = self._ends[part].first
+        retries = 0
         if end <= after:
             raise CorruptLog(
-                self.where, 0, f"its {part} end with record {end - 1}; an epoch was taken after record {after}"
+                self.where, 0, f"the log's {part} end with record {end - 1}; an epoch was taken after record {after}"
             )
         while after + 1 < (before or end):
             with self._lock, self._errors("get"):
-                span = next((each for each in self._holding(part) if each.ends[part].first > after + 1), None)
+                span = next(
+                    (candidate for candidate in self._holding(part) if candidate.ends[part].first > after + 1), None
+                )
                 if (first := self._floors[part].first) > after + 1 or span is None:
-                    raise CorruptLog(self.where, 0, f"its {part} begin with record {first}; {after + 1} is needed")
+                    raise CorruptLog(
+                        self.where, 0, f"the log's {part} begin with record {first}; {after + 1} is needed"
+                    )
                 try:
                     contents = self._kept_effects(span, part) or self._contents(span)
                 except FileNotFoundError:
-                    if self._life is not None or (looks := looks + 1) > _LOOKS_MAX:
+                    if self._life is not None or (retries := retries + 1) > _LOOKS_MAX:
                         raise
                     self._look()
                     continue
@@ -248,11 +262,13 @@ class LogFiles:
                     yield batch
             after = span.ends[part].first - 1
         if part is PartName.EFFECTS:
-            self._verified, self._verified_room = {}, 0  # a start reads them last
+            # Startup reads the effects last, so the cache is no longer needed.
+            self._verified = {}
+            self._verified_room = 0
 
     def beginnings(self, part: PartName) -> list[int]:
         """The number of a part's first record in each segment that has some."""
-        return [each.segment.header.marks[part].first for each in self._holding(part)]
+        return [span.segment.header.marks[part].first for span in self._holding(part)]
 
     def _spans(self) -> Iterator[_Span]:
         for segment, following in pairwise([*self._segments, None]):
@@ -261,34 +277,37 @@ class LogFiles:
 
     def _holding(self, part: PartName) -> Iterator[_Span]:
         start = self._floors[part].start
-        return (each for each in self._spans() if each.segment.header.ordinal >= start and each.size(part))
+        return (span for span in self._spans() if span.segment.header.ordinal >= start and span.size(part))
 
     def _contents(self, span: _Span) -> Callable[[], Contents]:
-        """Fetch a segment. The caller holds the lock, and decodes it without."""
+        """Fetch a segment while the caller holds the lock. Returns a decoder to call after releasing it."""
         if span.following is None and (newest := self._newest) is not None:
             return lambda: newest
-        (segment, following, _), verified = span, self._verified
+        (segment, following, _) = span
+        verified = self._verified
         if (known := verified.get((segment, following))) is not None:
             return lambda: known
-        data, size = self._fetch(segment), self._end.size
-        keeps = following is not None and len(data) <= self._verified_room
-        self._verified_room -= keeps * len(data)
+        data = self._fetch(segment)
+        size = self._end.size
+        cacheable = following is not None and len(data) <= self._verified_room
+        self._verified_room -= cacheable * len(data)
 
         def decode() -> Contents:
-            found = contents_of(data, segment, size, following, f"{self.where}/{segment.name}")
-            if keeps:
-                verified[segment, following] = found
-            return found
+            contents = contents_of(data, segment, size, following, f"{self.where}/{segment.name}")
+            if cacheable:
+                verified[segment, following] = contents
+            return contents
 
         return decode
 
     def _kept_effects(self, span: _Span, part: PartName) -> Callable[[], Contents] | None:
-        """Give them away once, so that a start need not verify a segment twice. The caller holds the lock."""
+        """Consume the cached effect records, so that startup verifies a segment once. The caller holds the lock."""
         if part is not PartName.EFFECTS or self._effects is None or self._effects[0] != span.segment:
             return None
-        (_, kept), self._effects = self._effects, None
-        behind = span.following and (span.following.header.size, span.following.header.chain)
-        return (lambda: kept) if behind == (kept.end.size, kept.end.chain) else None
+        (_, kept) = self._effects
+        self._effects = None
+        recorded_end = span.following and (span.following.header.size, span.following.header.chain)
+        return (lambda: kept) if recorded_end == (kept.end.size, kept.end.chain) else None
 
     def _runs(self, span: _Span, contents: Contents, part: PartName) -> Iterator[Stretch]:
         name, header, _ = span.segment
@@ -302,6 +321,7 @@ class LogFiles:
             self._unsynced.append(runs)
         try:
             self._files.space.anew(self.where, lambda: self._attempt(sync=sync))
+            # Check after the sync: a successor that takes over later is then certain to read these records.
             if self._owner is not None and sync:
                 self._files.space.anew(self.where, self._owner.check)
         except FileExistsError as error:
@@ -324,7 +344,8 @@ class LogFiles:
         try:
             self._write(sync=sync)
         except OSError:
-            self._writes_as, self._written = None, []
+            self._writes_as = None
+            self._written = []
             if self._owner is not None:
                 self._owner.check()  # a zombie begins no further segment
             raise
@@ -355,7 +376,7 @@ class LogFiles:
 
     @staticmethod
     def _before_append() -> None:
-        """For a batch in the newest segment, and for the first one of a new segment."""
+        """Trigger the failpoint shared by appends and by the first batch of a new segment."""
         fp("log.before_append")
 
     def _append(self, files: Files, runs: Mapping[PartName, Stretch]) -> None:
@@ -377,16 +398,19 @@ class LogFiles:
             for runs in self._unsynced[:batches]:
                 for part, run in runs.items():
                     self._ends[part] = Mark(run.first + run.records_count, self._ends[part].offset + len(run.data))
-            self._end, self._newest = end, None
-        self._unsynced, self._written = self._unsynced[batches:], []
+            self._end = end
+            self._newest = None
+        self._unsynced = self._unsynced[batches:]
+        self._written = []
 
     def _begin_segment(self, runs: Mapping[PartName, Stretch]) -> None:
-        life, ordinal = self._life, self._ordinal + 1
+        life = self._life
+        ordinal = self._ordinal + 1
         assert life is not None, "begin comes first"
         assert self._identity is not None, "it is not only read"
         marks = [Mark(end.first, end.offset, floor.start) for end, floor in zip(self._ends, self._floors, strict=True)]
-        anew = [part for part, run in runs.items() if run.anew]
-        for part in anew:
+        reset_parts = [part for part, run in runs.items() if run.anew]
+        for part in reset_parts:
             marks[part] = Mark(runs[part].first, marks[part].offset, ordinal)
         header = SegmentHeader(
             kind=KIND,
@@ -406,12 +430,12 @@ class LogFiles:
         self._files.create(segment_name(ordinal), head + batch)
         fp("log.after_rotate")
         with self._lock:
-            if (found := self._newest) is not None:
-                only = tuple(found.runs[part] if part is PartName.EFFECTS else [] for part in PartName)
-                self._effects = self._segments[-1], found._replace(runs=only)
+            if (newest := self._newest) is not None:
+                only = tuple(newest.runs[part] if part is PartName.EFFECTS else [] for part in PartName)
+                self._effects = self._segments[-1], newest._replace(runs=only)
             self._segments.append(Segment(segment_name(ordinal), header, start))
             self._durable(1, end)
-            for part in anew:
+            for part in reset_parts:
                 self._floors[part] = marks[part]
                 self._damage.pop(part, None)
         self._writes_as = life
@@ -427,18 +451,19 @@ class LogFiles:
         """
         where = f"{self.where}/{segment_name(self._ordinal + 1)}"
         if self._owner is None:
-            return FencedError(f"{where}: somebody else has begun it; this life of the participant is over")
-        why = "an earlier life wrote it in this very moment, before it was stopped; start again"
+            return FencedError(f"{where}: another process created this segment; this process must stop")
+        why = "the previous process created this segment just before it stopped; start again"
         return LogPoisoned("put", where, why, definite=False)
 
     def _poisoned(self, error: OSError | StoreError) -> LogPoisoned:
         path = f"{self.where}/{segment_name(self._ordinal)}"
-        found = store_error("put", path, error) if isinstance(error, OSError) else error
+        cause = store_error("put", path, error) if isinstance(error, OSError) else error
         return LogPoisoned(
             "put",
             path,
-            f"{found.reason}; what was written last may be lost, nothing is acknowledged any more, the participant must end",
-            errno_name=found.errno_name,
+            f"{cause.reason}; the latest writes may be lost, so nothing is acknowledged any more and the participant "
+            "must stop",
+            errno_name=cause.errno_name,
             definite=False,
         )
 
@@ -449,7 +474,8 @@ class LogFiles:
         with self._dropping, self._errors("delete"):
             self._check_owner()
             with self._lock:
-                self._verified, self._verified_room = {}, 0
+                self._verified = {}
+                self._verified_room = 0
                 sealed = list(self._spans())[:-1]
                 start = self._floors[part].start
                 for span in sealed:
@@ -466,19 +492,19 @@ class LogFiles:
                 try:
                     self._write_again(spans, starts)
                 except CorruptLog as error:
-                    damage = error  # later segments need not stay for that
+                    damage = error  # Compact the remaining segments first.
             self._remove_leftovers()
             if damage is not None:
                 raise damage
 
     def _remove_leftovers(self) -> None:
         if self._leftovers:
-            self._tidying.remove(())  # what stands for them must be durable first
+            self._tidying.remove(())  # Syncs the folder: their replacement must be durable first.
             self._tidying.remove(self._leftovers)
             self._leftovers = []
 
     def _to_write_again(self, sealed: list[_Span], starts: list[int]) -> list[list[_Span]]:
-        """The segments that have dropped records, each list with those that become one."""
+        """Return the segments that contain dropped records, in groups that are each merged into one segment."""
         groups: list[list[_Span]] = []
         group: list[_Span] = []
         size = 0
@@ -486,7 +512,8 @@ class LogFiles:
             kept = sum(span.size(part) for part in PartName if span.segment.header.ordinal >= starts[part])
             stale = kept < sum(map(span.size, PartName))
             if not stale or (size and size + kept > self._input_bytes // 16):
-                group, size = [], 0
+                group = []
+                size = 0
             group.append(span)
             size += kept
             if stale and not (groups and groups[-1] is group):
@@ -494,9 +521,11 @@ class LogFiles:
         return groups
 
     def _write_again(self, spans: list[_Span], starts: list[int]) -> None:
-        first, last = spans[0].segment, spans[-1].segment
-        marks, runs = [], []
-        kept = [[each for each in spans if each.segment.header.ordinal >= start] for start in starts]
+        first = spans[0].segment
+        last = spans[-1].segment
+        marks = []
+        runs = []
+        kept = [[span for span in spans if span.segment.header.ordinal >= start] for start in starts]
         for part, start in zip(PartName, starts, strict=True):
             mark = (kept[part] or spans[-1:])[0].segment.header.marks[part]
             marks.append(Mark(mark.first, mark.offset, start))
@@ -510,15 +539,16 @@ class LogFiles:
             first.header, ordinal=last.header.ordinal, since=oldest_in(first.header), marks=tuple(marks)
         )
         head, beginning = encode_segment_header(header)
-        data, end = [head], beginning
-        for each in runs or [{}]:
-            batch, end = encode_batch(end, encode_runs(each), self._now())
+        data = [head]
+        end = beginning
+        for batch_runs in runs or [{}]:
+            batch, end = encode_batch(end, encode_runs(batch_runs), self._now())
             data.append(batch)
         assert self._life is not None, "begin comes first"
         draft = f"{last.name}.{self._life.session}{_DRAFT}"
         self._leftovers.append(draft)
         self._tidying.create(draft, b"".join(data))
-        # The next process may need what is dropped here. If it comes after this look, it deletes the draft.
+        # A successor may need the dropped records. If it takes over after this check, it deletes the draft.
         self._check_owner()
         fp("log.before_truncate")
         with self._lock:
@@ -527,7 +557,7 @@ class LogFiles:
             self._segments[at : at + len(spans)] = [Segment(last.name, header, beginning)]
         self._leftovers.remove(draft)
         self._tidying.remove(())
-        self._leftovers += [each.segment.name for each in spans[:-1]]
+        self._leftovers += [merged.segment.name for merged in spans[:-1]]
 
     def _check_owner(self) -> None:
         if self._owner is not None:

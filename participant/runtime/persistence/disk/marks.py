@@ -1,10 +1,11 @@
-"""The file in which a process notes which turns are open, for the next process (`participant.agents.failures.deaths`).
+"""Records which turns are running, so that after a crash the next process can find a poison message.
 
-It is mapped into memory and never synced: a note costs no system call, and the system keeps it when the process is killed.
-After a power cut the file may be old, empty or damaged. That only delays a verdict.
+Each running turn has a `Mark` (`participant.agents.failures.deaths`) in a file that is memory-mapped and never synced.
+An update needs no system call, and survives a kill. After a power failure the file may be stale, empty or corrupt,
+which only delays the detection.
 
-A file system that copies on write, such as btrfs, needs free space for each change. When it is full, a write to a mapped
-page ends the process with SIGBUS. There each note is written with a system call, which can fail without harm.
+A copy-on-write file system, such as btrfs, needs free space for each change. When it is full, a write to a mapped
+page ends the process with SIGBUS. There each mark is written with a system call, which can fail without harm.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Slot:
         _LAYOUT.pack_into(self._view, 0, *mark)
 
     def opened(self, message: bytes) -> None:
-        """The same for a message that is no suspect. Each turn comes here, so this makes no `Mark`."""
+        """Mark a turn as running for a message that is not a crash suspect. Hot path: avoids creating a `Mark`."""
         _LAYOUT.pack_into(self._view, 0, message, 1, 0, 0xFFFF, 0xFFFF)
 
     def set_state(self, state: int) -> None:
@@ -112,14 +113,14 @@ class Marks:
         self._handle: int | None = None
         self._mapped = True
         self._writing = threading.RLock()
-        """Threads write one after the other, and none while the handle is closed: another file may get its number."""
+        """Serializes writes with closing the descriptor, whose number could be reused for another file."""
         self.left: list[Mark] = []
-        """What the process before has left."""
+        """The marks left by the previous process."""
         try:
             with suppress(FileNotFoundError):
                 data = read_large(self._path)
                 whole = data[: len(data) - len(data) % _LAYOUT.size]
-                self.left = [Mark(*each) for each in _LAYOUT.iter_unpack(whole) if any(each[0])]
+                self.left = [Mark(*fields) for fields in _LAYOUT.iter_unpack(whole) if any(fields[0])]
                 self._path.unlink()
             self._handle = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
             self._mapped = not _copies_on_write(self._handle)
@@ -146,17 +147,19 @@ class Marks:
 
     def _close_handle(self) -> None:
         with self._writing:
-            handle, self._handle = self._handle, None
+            handle = self._handle
+            self._handle = None
         if handle is not None:
             os.close(handle)
 
     def _more(self, size: int) -> list[Slot]:
-        offset, self._size = self._size, self._size + size
-        places = range(0, size, _LAYOUT.size)
+        offset = self._size
+        self._size = self._size + size
+        positions = range(0, size, _LAYOUT.size)
         if not self._mapped:
-            return [_WrittenSlot(partial(self._write_out, offset + at)) for at in reversed(places)]
+            return [_WrittenSlot(partial(self._write_out, offset + at)) for at in reversed(positions)]
         view = memoryview(self._map(offset, size))
-        return [Slot(view[at : at + _LAYOUT.size]) for at in places]
+        return [Slot(view[at : at + _LAYOUT.size]) for at in positions]
 
     def _write_out(self, offset: int, data: memoryview) -> None:
         with self._writing:
@@ -172,7 +175,7 @@ class Marks:
     def _map(self, offset: int, size: int) -> mmap.mmap:
         if self._handle is not None:
             try:
-                # Write zeros, and leave no hole: on a full disk, the first write to a mapped hole would end the process.
+                # Avoid a sparse file: on a full disk, the first write to a mapped hole would kill the process.
                 written = 0
                 while written < size:
                     written += os.pwrite(self._handle, bytes(size - written), offset + written)
@@ -189,5 +192,5 @@ class Marks:
 
 
 def _copies_on_write(handle: int) -> bool:
-    """Btrfs has no table of inodes, and so reports none. Unlike its name, that also shows through a container's overlay."""
+    """Detect btrfs by its inode count of zero. Unlike the file system's name, that shows through an overlay mount."""
     return os.fstatvfs(handle).f_files == 0

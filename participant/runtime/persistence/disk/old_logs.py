@@ -1,10 +1,10 @@
-"""Reads the three logs of earlier versions, ``input/``, ``turns/`` and ``effects/``, and makes one log of them.
+"""Migrates the three logs of earlier versions (``input/``, ``turns/`` and ``effects/``) into the combined log.
 
-Their segments have the form of today's, but a batch's items are the records of one part. Records keep their numbers, since
-epochs and the base of the turns name them.
+Their segments have the current format, except that a batch holds the records of a single part. Records keep their
+numbers, because epochs and the turn log's base refer to them.
 
-The new log is made in a folder of another name, and renamed when it is whole. Only then the old ones are deleted, and last of
-all the file in the new log that says that they may be. So a process may be killed at any point, and the next one goes on.
+The new log is built in a temporary folder and renamed when complete. Then the old logs are deleted, and finally the
+marker file that permits their deletion. So the migration can be killed at any point, and the next process resumes it.
 """
 
 from __future__ import annotations
@@ -54,12 +54,13 @@ def old_batches(files: Files, part: PartName, identity: LogIdentity | None) -> I
         raise CorruptLog(f"{files.where}/{segments[-1].name}", 0, "the segments before it are gone")
     while segments:
         name, header, start = segments.pop()
-        path, following = f"{files.where}/{name}", segments[-1].header if segments else None
+        path = f"{files.where}/{name}"
+        following = segments[-1].header if segments else None
         if header.kind != str(part):
             raise CorruptLog(path, 0, f"it belongs to a log of {header.kind}, not of {part}")
         batches, end = read_batches(files.read(name), start, path, size=None if following is None else following.size)
         if following is not None and (end.chain, end.next) != (following.chain, following.first):
-            raise CorruptLog(path, end.size, "the segment after it was begun behind other records")
+            raise CorruptLog(path, end.size, "the next segment does not continue from this segment's records")
         yield from batches
 
 
@@ -68,9 +69,9 @@ def take_over_old_logs(folder: LocalFolder, identity: LogIdentity, *, input_byte
 
     Args:
         folder: The participant's folder.
-        identity: To whom it must belong.
+        identity: The expected cluster and participant.
         input_bytes_max: The setting ``input_log_bytes_max``.
-        turn_base: The file without which turns do not count.
+        turn_base: Name of the turn log's base file. Deleting it invalidates the logged turns.
 
     Raises:
         CorruptLog: The old input or steps are damaged. They stay as they are.
@@ -85,7 +86,7 @@ def take_over_old_logs(folder: LocalFolder, identity: LogIdentity, *, input_byte
             old = [path for name in OLD_LOG_NAMES if (path := folder.path / name).is_dir()]
             if old and not new.exists():
                 _copy(folder, identity, input_bytes_max, turn_base)
-                log.info("%s: input, turns and steps are in one log from now on", folder.path)
+                log.info("%s: migrated the input, turn and step logs into one log", folder.path)
             if (new / COPIED_NAME).exists():
                 sync(folder.path)
                 for path in old:
@@ -102,9 +103,9 @@ def take_over_old_logs(folder: LocalFolder, identity: LogIdentity, *, input_byte
 
 
 def _remove_leftover(path: Path, new: Path) -> None:
-    """An earlier version names its effect ledger before it finds that it must refuse the folder. That is no log."""
-    if any(each.name != "name.json" and not each.name.startswith(".tmp-") for each in path.iterdir()):
-        why = f"it is the log of an earlier version, and {new} has a later one. Move away the one that does not count"
+    """Remove an old-style folder that holds only a ledger name, left by an earlier version that refused to start."""
+    if any(entry.name != "name.json" and not entry.name.startswith(".tmp-") for entry in path.iterdir()):
+        why = f"it is the log of an earlier version, and {new} has a later one. Move the obsolete one away"
         raise StoreError("open", str(path), why)
     shutil.rmtree(path)
 
@@ -114,9 +115,8 @@ def _copy(folder: LocalFolder, identity: LogIdentity, input_bytes_max: int, turn
     if (owner := folder.get(OWNER_NAME)) is not None:
         for path in filter(os.path.isdir, (paths[PartName.INPUTS], paths[PartName.EFFECTS])):
             files = FolderFiles(path)
-            next(
-                newest_first(files.names(), files.read_head, identity, files.where), None
-            )  # refuses another one's folder
+            # Raises if the folder belongs to another cluster or participant.
+            next(newest_first(files.names(), files.read_head, identity, files.where), None)
         folder.replace(OWNER_NAME, owner)  # a process of the earlier version that still runs acknowledges nothing more
     draft = folder.path / _DRAFT
     try:
@@ -150,7 +150,7 @@ def _fill(draft: Path, paths: list[Path], identity: LogIdentity, input_bytes: in
             except CorruptLog as error:
                 if part is not PartName.TURNS:
                     raise
-                log.error("everybody goes back to an epoch, since the log of turns is of no use: %s", error)  # noqa: TRY400 - its sentence says it all
+                log.error("the turn log is unusable, so the cluster will roll back to an epoch: %s", error)  # noqa: TRY400 - no traceback needed
                 return False
     finally:
         home.close()
@@ -158,16 +158,22 @@ def _fill(draft: Path, paths: list[Path], identity: LogIdentity, input_bytes: in
 
 
 def joined(batches: Iterator[Batch], size: int) -> Iterator[Stretch]:
-    """The same records, in runs of about this size. The part begins with the first."""
-    data, count, end, anew = bytearray(), 0, 0, True
+    """Regroup records into runs of about `size` bytes. The first run resets the part."""
+    data = bytearray()
+    count = 0
+    end = 0
+    is_first = True
     for batch in batches:
         data += batch.body[len(array_header(batch.records_count)) :]
-        count, end = count + batch.records_count, batch.first + batch.records_count
+        count = count + batch.records_count
+        end = batch.first + batch.records_count
         if len(data) >= size:
-            yield Stretch(end - count, count, bytes(data), anew)
-            data, count, anew = bytearray(), 0, False
+            yield Stretch(end - count, count, bytes(data), is_first)
+            data = bytearray()
+            count = 0
+            is_first = False
     if count:
-        yield Stretch(end - count, count, bytes(data), anew)
+        yield Stretch(end - count, count, bytes(data), is_first)
 
 
 def _link(path: Path, to: Path) -> None:

@@ -1,4 +1,7 @@
-"""Keeps the file that tells a participant's folder from a copy (`protocol.system.original`), and warns of a copy."""
+"""Warns if a participant's folder is a copy, such as a restored backup.
+
+A marker file records its own file system metadata, which copying does not preserve (`protocol.system.original`).
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ _ATTEMPTS: Final = 3
 
 
 class Original(Part):
-    """The file of one folder. Where it cannot be read or written, nothing is said."""
+    """Maintains one folder's marker file. I/O errors silently disable the detection."""
 
     def __init__(self, folder: Path, tasks: TaskSet) -> None:
         self._path = folder / ORIGINAL_NAME
@@ -35,9 +38,10 @@ class Original(Part):
     def begin(self) -> None:
         """Warn if the folder is a copy. From now on it is the original. Blocks."""
         with suppress(OSError):
-            written, found = read_small(self._path).split(), self._path.stat()
-            if is_copy(written, found):
-                self._warn(found)
+            written = read_small(self._path).split()
+            status = self._path.stat()
+            if is_copy(written, status):
+                self._warn(status)
         with suppress(OSError):
             self._path.unlink(missing_ok=True)
             self._path.touch(0o600)
@@ -45,7 +49,7 @@ class Original(Part):
         self._stamp()
 
     def committed(self, epoch: int) -> None:
-        """See `Part`. With a new mtime the file is put back, too, by a program that skips files which have not changed."""
+        """Update the marker's mtime, so that a restore tool that skips unchanged files overwrites it too."""
         self._tasks.spawn(asyncio.to_thread(self._stamp), name=f"note the time of epoch {epoch}")
 
     def _stamp(self) -> None:
@@ -55,15 +59,15 @@ class Original(Part):
                 if is_stamped(self._path.stat()):
                     return
         with suppress(OSError):
-            self._path.unlink()  # this file system keeps other times, as a server with its own clock does
+            self._path.unlink()  # Timestamps are unreliable here, as on a file server with its own clock.
 
-    def _warn(self, found: os.stat_result) -> None:
-        kept_its_time = found.st_ctime_ns - found.st_mtime_ns > APART_NS
-        moment = datetime.fromtimestamp((found.st_mtime_ns + APART_NS) / 1e9, UTC)
+    def _warn(self, status: os.stat_result) -> None:
+        kept_its_time = status.st_ctime_ns - status.st_mtime_ns > APART_NS
+        moment = datetime.fromtimestamp((status.st_mtime_ns + APART_NS) / 1e9, UTC)
         log.warning(
-            "%s is a copy, such as a backup%s. If the original has run since, this process knows nothing of that: steps "
-            "that were done there may be done again, also those with a key, outputs may leave again, and input that was "
-            "acknowledged there is lost. If the folder was only moved, all is well",
+            "%s is a copy, such as a backup%s. If the original has run since, this process knows nothing of that: "
+            "steps that were done there may be done again, also those with a key, outputs may leave again, and input "
+            "that was acknowledged there is lost. If the folder was only moved, all is well",
             self._path.parent,
             f", and its last epoch or start was at {moment:%Y-%m-%d %H:%M:%S} UTC" if kept_its_time else "",
         )

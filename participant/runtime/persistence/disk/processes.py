@@ -15,11 +15,9 @@ if TYPE_CHECKING:
 
 FILE: Final = "processes.json"
 KEPT: Final = 1_000
-"""So many processes are kept. If one starts every second while no coordinator answers, that is enough for a quarter of
-an hour."""
+"""Maximum length of the list: enough for one restart per second during a 15-minute coordinator outage."""
 NOTED: Final = ".noted"
-"""Ends the boot ids of processes that write this list. Older versions do not write it, so it need not have their
-processes."""
+"""Boot id suffix of processes that maintain the list. Those of older versions do not, and are not expected in it."""
 
 
 class FolderProcesses:
@@ -46,7 +44,7 @@ class FolderProcesses:
         self.add(self._boot_id)
 
     def add(self, boot_id: str) -> None:
-        """Add a process: the logs here have what it did, or their gap was dealt with. Blocks, and raises as `begin`."""
+        """Add a process whose work is in these logs, or whose loss was handled. Blocking; raises like `begin`."""
         known = [*(self._known or ()), boot_id][-KEPT:]
         self._folder.replace(FILE, msgspec.json.encode(known))
         if self._known is not None:
@@ -57,6 +55,6 @@ class FolderProcesses:
         return boot_id in (self._known or ())
 
     def missed(self, boot_id: str) -> bool:
-        """Whether the process that had registered before this one has used another folder, as far as the list can tell."""
+        """Whether the list proves that the previously registered process used a different folder."""
         known = self._known
         return boot_id.endswith(NOTED) and known is not None and len(known) < KEPT and boot_id not in known

@@ -1,6 +1,6 @@
-"""The base of a participant's log of turns: the state to which a replay applies the log. It is a small file beside the log.
+"""The base of a participant's turn log: a small file that identifies the state from which replay starts.
 
-There are three kinds of base: fresh agents (`fresh`), a restore order that was carried out (`order`), and the
+There are three kinds of base: fresh agents (`fresh`), a completed restore command (`order`), and the
 participant's own part of a committed epoch (`snapshot`). The base, the log after its `position` and the store are
 enough to restore the participant.
 """
@@ -34,7 +34,7 @@ TURNS_FORMAT: Final = 2
 
 
 class Outline(NamedTuple):
-    """What makes a program the member that it is. Another one cannot go on from its log."""
+    """A program's declared agents, hosted kinds and targets. Only a program with the same ones can resume its log."""
 
     declared: tuple[str, ...]
     hosts: tuple[str, ...]
@@ -51,7 +51,7 @@ class TurnBase(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     session: int
     """The session that wrote the log last."""
     line: int
-    """The line of that session (`protocol.channels.resumption`)."""
+    """Identifies the lineage of sessions that resumed each other from this log (`protocol.channels.resumption`)."""
     position: int
     at: int
     """Wall clock in nanoseconds when the agents had this state."""
@@ -62,7 +62,7 @@ class TurnBase(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     fresh: int = 0
     """For fresh agents: the number from which the ids of their first messages are derived."""
     fresh_of: dict[str, int] = {}
-    """Agents that have another such number."""
+    """Per-agent overrides of `fresh`."""
     identity: str = ""
     """The cluster's identity, from which these ids are derived, too. "": the cluster has only a name."""
     was: dict[str, str] = {}
@@ -75,9 +75,9 @@ class TurnBase(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     snapshot: str = ""
     """Digest of this participant's local snapshot of `epoch`; "": no epoch was committed in this incarnation."""
     repeated: Positions | None = None
-    """Those at the cut of `epoch`, if the snapshot was written for an earlier one."""
+    """Channel positions at the cut of `epoch`, if it reuses the snapshot of an earlier epoch."""
     lines: dict[str, int] = {}
-    """Peer -> its line at that position."""
+    """Each peer's session lineage at `position`."""
     ledgers: tuple[str, ...] = ()
     """Effect ledgers that this participant has had since then (`participant.effects.reach`), without the one in the
     local snapshot. There are several if a ledger was lost and the log of turns was not."""
@@ -88,9 +88,9 @@ class TurnBase(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     left: bool = False
     """The participant has handed its agents over, so the log is not replayed."""
     format: int = 1
-    """Of the first records after `position`."""
+    """Format of the first records after `position`."""
     outline: Outline | None = None
-    """Of the program that wrote the log last; None: an earlier release did."""
+    """Describes the program that last wrote the log. None if an earlier release wrote it."""
 
     @property
     def clocks(self) -> Clocks:
@@ -111,13 +111,13 @@ class Recovered(NamedTuple):
     input_position: int
     """Position in the input log up to which everything has entered."""
     input_tokens: Sequence[TokenPair]
-    """Outside input with tokens that the agents have received."""
+    """The external inputs with idempotency keys that the agents have received."""
     stepped: frozenset[tuple[int, bytes]]
     """See `Replayed.stepped`."""
     agents: tuple[str, ...]
     """The named agents of the base, and those that were resumed here since; sorted."""
     hosts: list[AgentHost]
-    """Of these, and of the agents on demand."""
+    """The hosts of `agents` and of the on-demand agents."""
     shards: ReplayedShards
     resumed: str
     """See `protocol.members.Member.resumed`."""
@@ -139,7 +139,7 @@ def decode_base(data: bytes, path: str) -> TurnBase:
     text, _, check = data.rpartition(b"\n")
     try:
         if hashlib.sha256(text).hexdigest().encode() != check:
-            raise CorruptLog(path, 0, "its checksum is another one")
+            raise CorruptLog(path, 0, "checksum mismatch")
         return _decode(text)
     except msgspec.MsgspecError as error:
         raise CorruptLog(path, 0, str(error)) from None

@@ -1,4 +1,4 @@
-"""The state that agents got from their ``__init__``. A log of turns builds on it until an epoch has these agents."""
+"""The initial state that agents get from ``__init__``. The turn log builds on it until an epoch contains them."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ if TYPE_CHECKING:
     from participant.state.encoding.serializers import PickleAllowed
 
 BEGINNING_NAME: Final = "beginning"
-"""A file that each process writes beside its log. A stand-in makes the declared agents with other arguments, so it
-needs their first state."""
+"""A file that each process writes beside its log. A worker that recovers a failed participant constructs its agents
+with different arguments, so it needs their original initial state."""
 
 
 class Beginning(msgspec.Struct, dict=True):
-    """That state of some agents. A restore to the start of the cluster gives it back to them."""
+    """An in-memory snapshot of agents' initial state, used to restore to the start of the cluster."""
 
     snapshots: dict[str, AgentSnapshot]
     packs: dict[str, bytes]
 
     @classmethod
     def of(cls, hosts: Sequence[AgentHost], clock: CutClock) -> Beginning:
-        """Of these hosts, before their first turn. The clock, which counts the participant's cuts, is left as it was."""
+        """Capture these agents before their first turn, without advancing the participant's cut counter `clock`."""
         own = CutClock()
         for host in hosts:
             _on_clock(host, own)
@@ -53,14 +53,14 @@ class Beginning(msgspec.Struct, dict=True):
 
     @classmethod
     def decode(cls, data: bytes) -> Beginning:
-        """Of what `encode` has returned. Raises `RecoveryError`."""
+        """Deserialize the result of `encode`. Raises `RecoveryError`."""
         try:
             return msgspec.msgpack.decode(data, type=cls)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-            raise RecoveryError(f"the first state of its agents cannot be read: {error}") from None
+            raise RecoveryError(f"the agents' initial state cannot be read: {error}") from None
 
     def encode(self) -> bytes:
-        """For a process with other agents of the same ids."""
+        """Serialize the state for another process that hosts the same agents."""
         return msgspec.msgpack.encode(self)
 
     @cached_property
@@ -71,7 +71,7 @@ class Beginning(msgspec.Struct, dict=True):
         return ChunkReader(store)
 
     def load(self, host: AgentHost, *, now: int, allowed: PickleAllowed | None) -> None:
-        """Give an agent its first state back."""
+        """Reset an agent to its initial state."""
         read = partial(self._reader.join, size_max=CONTENT_BYTES_MAX)
         load_agent(host, self.snapshots[host.id], read, now=now, allowed=allowed)
 

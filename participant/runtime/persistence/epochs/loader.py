@@ -1,8 +1,12 @@
 """Loads agents from an epoch. Threads read the epoch's objects, and the event loop loads a few agents at a time.
 
 Each object is checked against the digest that names it, from the manifest down to each chunk. The manifest's digest
-comes with the order, from the ledger. No message is delivered before everything is loaded. If something cannot be
+comes with the leader's restore command. No message is delivered before everything is loaded. If something cannot be
 loaded, the restore fails and names it.
+
+Idle on-demand agents stay *asleep*: only their snapshot records are kept, in memory (`asleep`) or in index files
+(`filed`). The local effect ledger *covers* another ledger if it has all of that ledger's steps. Agents and shards are
+tagged with the uncovered ledgers that they have used, so that steps recorded only there are not silently repeated.
 """
 
 from __future__ import annotations
@@ -66,7 +70,7 @@ log = logging.getLogger("cleancut.participant")
 T = TypeVar("T")
 
 BATCH_AGENTS: Final = 32
-"""A thread reads so many agents at once, before the event loop loads them."""
+"""Maximum number of agents that a thread reads before the event loop loads them."""
 BATCH_BYTES: Final = 512 * KIB
 """Limit for the bytes of such a batch, which has at least one agent. Small batches are still in the processor's cache
 when they are decoded. That saves an eighth of the work, compared with batches of 8 MiB. Two batches are in memory at
@@ -87,14 +91,14 @@ class Loaded(NamedTuple):
     """Position in this participant's input log up to which the epoch holds the input; None: the epoch does not have
     this participant."""
     input_tokens: Sequence[TokenPair]
-    """Outside input with tokens that the agents here have received, and other agents of their former hosts."""
+    """External inputs with idempotency keys received by these agents, or by others on their former hosts."""
     notes: ShardNotes
     asleep: dict[str, AgentSnapshot]
-    """Agents on demand that stay in the store. Their timers count in this driver's time."""
+    """On-demand agents that stay in the store. Their timers are converted to this driver's clock."""
     filed: Filed
-    """More of them."""
+    """Sleeping agents whose records are in files instead of `asleep`."""
     carried_samples: Sequence[AgentHost] = ()
-    """Throwaway copies of the sleeping agents that were tried, and that will be carried when they wake."""
+    """Throwaway copies of sampled sleeping agents whose class is missing or too old to run in this process."""
 
 
 class Own(NamedTuple):
@@ -110,7 +114,7 @@ class Own(NamedTuple):
 
 
 class EpochLoader:
-    """Loads one restore order after the other."""
+    """Executes restore and resume commands, one at a time."""
 
     def __init__(
         self,
@@ -143,14 +147,14 @@ class EpochLoader:
             clock: The participant's clock.
             host_of: Returns the host of an agent that is placed here, and makes it if there is none. Raises
                 `RecoveryError` if the agent's kind is not known here.
-            fresh: Lets an agent begin from its start. Called with its host, and the time now.
-            make: See `Program.make`; None: no shards are placed here.
-            sleeps: Agents on demand that have nothing to do are not loaded.
-            new_scratch: Where copies of sleeper files go.
-            covers: Whether the effect ledger at hand knows all steps of the one with this name.
-            digests: Computes the digests by which repeated outside input is recognised.
+            fresh: Resets an agent to its initial state. Called with its host and the current time.
+            make: See `Program.make`. None if no shards are placed here.
+            sleeps: Whether idle on-demand agents are left unloaded.
+            new_scratch: Creates the scratch files for local copies of sleeper files.
+            covers: Whether the local effect ledger has all steps of the named ledger.
+            digests: Computes the digests that identify duplicate external input.
             run: Runs blocking work on the store, in a thread.
-            sleep: Waits for so many seconds.
+            sleep: Waits for the given number of seconds.
             begin: Starts work that goes on in the background; None: everything is done one after the other.
         """
         self._store = store
@@ -178,7 +182,7 @@ class EpochLoader:
         self.migrates = True
         """See `AgentHost.load`. False while a log of turns is replayed."""
         self.state_bytes = 0
-        """Of the local snapshots that agents came from last."""
+        """Total state size of the local snapshots that were loaded last."""
         self.damaged: list[str] = []
         """Sleeping agents of the last restore whose state cannot be read."""
 
@@ -187,7 +191,7 @@ class EpochLoader:
 
         Raises:
             ObjectCorrupt: An object is damaged or missing.
-            RecoveryError: The code here does not fit the state.
+            RecoveryError: The code is incompatible with the saved state.
             StoreError: The store does not answer.
         """
         with collector_off():
@@ -201,15 +205,17 @@ class EpochLoader:
             return await self._load(_as_restore(order), await self._retried(lambda: self._sources.of_suspended(order)))
 
     def load_suspended_now(self, order: Resume, ledger: str) -> Loaded:
-        """As `load_suspended`, for the thread that replays a log of turns. The agents then ran with this effect ledger. Blocks."""
+        """Blocking `load_suspended`, for turn log replay. `ledger` is the effect ledger that the agents then used."""
         if not order.part.snapshot:
             return self._undeclared(order)
-        sources, reader, restore = self._sources.of_suspended(order), ChunkReader(self._store), _as_restore(order)
+        sources = self._sources.of_suspended(order)
+        reader = ChunkReader(self._store)
+        restore = _as_restore(order)
         hosts = {agent: self._host_of(agent) for agent in order.agents}
         asleep, filed = self._sleepers(sources, restore)
         if ledger and not self._covers(ledger):
             filed.add_ledger(ledger, order.shards)
-            asleep = {agent: with_ledgers(each, (ledger,)) for agent, each in asleep.items()}
+            asleep = {agent: with_ledgers(record, (ledger,)) for agent, record in asleep.items()}
         batches = list(_batches(sources, asleep))
         for number, batch in enumerate(batches):
             for (source, snapshot), saved in zip(batch, _read_batch(batches, number, reader), strict=True):
@@ -223,7 +229,7 @@ class EpochLoader:
 
     async def _load(self, order: Restore, sources: Sources) -> Loaded:
         state = StateHash()
-        self.state_bytes = sum(each.state_bytes for each in sources.snapshots.values())
+        self.state_bytes = sum(local.state_bytes for local in sources.snapshots.values())
         renames = sources.renames
         hosts = {
             agent: self._host_of(renames.get(agent, agent))
@@ -239,23 +245,23 @@ class EpochLoader:
             await self._check_sleepers(asleep, filed, named, order)
         carried_samples = await self._try_samples(asleep, filed, reader, sources.allowed)
         batches = list(_batches(sources, asleep))
-        ahead: asyncio.Future[list[SavedAgent]] | None = None
+        prefetch: asyncio.Future[list[SavedAgent]] | None = None
         try:
             for number, batch in enumerate(batches):
-                saved = await (ahead or self._retried(partial(_read_batch, batches, number, reader)))
-                ahead = None
+                saved = await (prefetch or self._retried(partial(_read_batch, batches, number, reader)))
+                prefetch = None
                 if self._begin is not None and number + 1 < len(batches):
                     # A thread reads the next batch while the event loop loads this one.
-                    ahead = self._begin(self._retried(partial(_read_batch, batches, number + 1, reader)))
-                    ahead.add_done_callback(_retrieve)
+                    prefetch = self._begin(self._retried(partial(_read_batch, batches, number + 1, reader)))
+                    prefetch.add_done_callback(_retrieve)
                 for (source, snapshot), part in zip(batch, saved, strict=True):
                     hosts[snapshot.id] = hosts.get(snapshot.id) or self._on_demand(snapshot)
                     self._load_one(hosts[snapshot.id], source, snapshot, part, sources, order)
                     state.agent(snapshot, sources.flying.get(snapshot.id, ()))
                     await self._sleep(0)
         finally:
-            if ahead is not None:
-                ahead.cancel()
+            if prefetch is not None:
+                prefetch.cancel()
         for host in fresh:
             # The epoch may be older than the agent, and the agent may have been renamed since. It does the same work
             # again, so it needs the positions of its first name.
@@ -280,43 +286,46 @@ class EpochLoader:
 
     def _sleepers(self, sources: Sources, order: Restore) -> tuple[dict[str, AgentSnapshot], Filed]:
         """See `Loaded.asleep` and `Loaded.filed`. They get the effect ledgers that `_load_one` would give them."""
-        found: dict[str, AgentSnapshot] = {}
+        asleep: dict[str, AgentSnapshot] = {}
         filed = Filed()
         for source, shards in sources.plan.shards.items():
             cut = self._clock.now() - order.elapsed_ns - sources.older.get(source, 0)
-            found |= self._quiet(sources.snapshots[source], sources.filed[source], shards, cut, sources.need_ledger)
+            asleep |= self._quiet(sources.snapshots[source], sources.filed[source], shards, cut, sources.need_ledger)
             filed.extend(sources.filed[source])
         for agent in sources.flying:
-            found.pop(agent, None)
+            asleep.pop(agent, None)
         for stay in sources.stays:
             if stay.shards and not self._covers(name := unnamed(stay.host, 0)):
-                found |= {agent: with_ledgers(each, (name,)) for agent, each in found.items() if agent in stay.shards}
+                asleep |= {
+                    agent: with_ledgers(record, (name,)) for agent, record in asleep.items() if agent in stay.shards
+                }
                 filed.add_ledger(name, stay.shards)
-        return found, filed
+        return asleep, filed
 
     def _quiet(
         self, part: LocalSnapshot, filed: Filed, shards: Shards, cut: int, need_ledger: Iterable[str] | None = None
     ) -> dict[str, AgentSnapshot]:
         """The agents of these shards that stay asleep. `cut` is the instant of the cut in this driver's time.
 
-        The records in `filed` change as theirs do.
+        The records in `filed` receive the same timer and ledger adjustments.
         """
-        at_hand = part.ledger or unnamed(part.participant, part.session)
-        covered, needing = self._covers(at_hand), None if need_ledger is None else frozenset(need_ledger)
+        source_ledger = part.ledger or unnamed(part.participant, part.session)
+        covered = self._covers(source_ledger)
+        needing = None if need_ledger is None else frozenset(need_ledger)
         filed.restored(cut - (part.clock or 0), self._covers)
         if not covered and needing is None:
-            filed.add_ledger(at_hand, shards)
-        found: dict[str, AgentSnapshot] = {}
-        for each in part.agents if self._sleeps else ():
-            if each.id in shards and was_quiet(each):
+            filed.add_ledger(source_ledger, shards)
+        asleep: dict[str, AgentSnapshot] = {}
+        for agent in part.agents if self._sleeps else ():
+            if agent.id in shards and was_quiet(agent):
                 record = msgspec.structs.replace(
-                    each,
-                    timers_at=cut - part.timers_age(each) if each.timers_count or each.waits else None,
-                    ledgers=each.ledgers and tuple(name for name in each.ledgers if not self._covers(name)),
+                    agent,
+                    timers_at=cut - part.timers_age(agent) if agent.timers_count or agent.waits else None,
+                    ledgers=agent.ledgers and tuple(name for name in agent.ledgers if not self._covers(name)),
                 )
-                unheard = not covered and (needing is None or each.id in needing)
-                found[each.id] = with_ledgers(record, (at_hand,)) if unheard else record
-        return found
+                unreachable = not covered and (needing is None or agent.id in needing)
+                asleep[agent.id] = with_ledgers(record, (source_ledger,)) if unreachable else record
+        return asleep
 
     async def _check_sleepers(
         self, asleep: Mapping[str, AgentSnapshot], filed: Filed, named: list[str], order: Restore | None
@@ -341,14 +350,15 @@ class EpochLoader:
             if older := await self._retried(lambda: epoch_without(self._store, damage, epoch, ancestry)):
                 raise damage.error(older)
             log.error(
-                "%s. No recent epoch is free of that, so the other agents go on: see `cleancut store check`", damage
+                "%s. Every recent epoch has this damage, so the other agents will continue: see `cleancut store check`",
+                damage,
             )
             self.damaged = sorted(damage.agents)
 
     async def _try_samples(
         self, asleep: Mapping[str, AgentSnapshot], filed: Filed, reader: ChunkReader, allowed: PickleAllowed | None
     ) -> list[AgentHost]:
-        """Refuse code that does not fit now, and not when the agents wake. Returns `Loaded.carried_samples`."""
+        """Load sample sleeping agents to detect incompatible code early. Returns `Loaded.carried_samples`."""
         carried = []
         for record in samples(chain(filed.samples(), asleep.values())):
             try:
@@ -387,7 +397,7 @@ class EpochLoader:
         return forgotten_host(host.id, host.registry, host.state.clock) if is_forgotten(snapshot) else host
 
     def _notes(self, sources: Sources) -> ShardNotes:
-        """The notes of the shards that are loaded. They get the effect ledgers that an agent in their place would get."""
+        """Build the metadata of the loaded shards, tagged with the same effect ledgers that their agents would get."""
         notes = ShardNotes()
         for source, shards in sources.plan.shards.items():
             self._carry_notes(notes, sources.snapshots[source], shards, sources.need_ledger)
@@ -421,7 +431,7 @@ class EpochLoader:
         Raises:
             ObjectCorrupt: An object is damaged.
             ObjectMissing: An object is missing.
-            RecoveryError: The code here does not fit the state.
+            RecoveryError: The code is incompatible with the saved state.
             StoreError: The store does not answer.
         """
         cut = self._clock.now() - elapsed_ns
@@ -489,9 +499,10 @@ class EpochLoader:
         sources: Sources,
         order: Restore,
     ) -> None:
-        flying = sources.flying.get(snapshot.id, [])
+        in_flight = sources.flying.get(snapshot.id, [])
         renames = sources.renames
-        mailbox, letters = saved.mailbox, saved.letters
+        mailbox = saved.mailbox
+        letters = saved.letters
         elapsed_ns = order.elapsed_ns + sources.older.get(source, 0) + sources.snapshots[source].timers_age(snapshot)
         timers = [(left - elapsed_ns, data) for left, data in saved.timers]
         if renames:
@@ -500,9 +511,11 @@ class EpochLoader:
             timers = [(left, renamed_bytes(data, renames, where)) for left, data in timers]
             letters = [
                 msgspec.structs.replace(
-                    each, message=renamed_envelope(each.message, renames), steps=renamed_calls(each.steps, renames)
+                    letter,
+                    message=renamed_envelope(letter.message, renames),
+                    steps=renamed_calls(letter.steps, renames),
                 )
-                for each in letters
+                for letter in letters
             ]
         host.descend(snapshot.was or snapshot.id)
         part = sources.snapshots[source]
@@ -532,27 +545,27 @@ class EpochLoader:
             allowed=sources.allowed,
             migrate=self.migrates,
         )
-        what = Restoration(
+        restoration = Restoration(
             epoch=order.epoch,
             incarnation=order.incarnation,
             host=sources.snapshots[source].participant,
             session=sources.session,
             running=snapshot.running,
             waiting=snapshot.mailbox_count,
-            in_flight=len(flying),
+            in_flight=len(in_flight),
             timers=sum(left > 0 for left, _ in timers),
             overdue=sum(left <= 0 for left, _ in timers),
             was=snapshot.id if host.id != snapshot.id else "",
         )
-        host.come_back(identity_of(order.ancestry, self._cluster), what, flying)
+        host.come_back(identity_of(order.ancestry, self._cluster), restoration, in_flight)
 
     def _note_ledgers(self, host: AgentHost, part: LocalSnapshot, snapshot: AgentSnapshot) -> None:
-        """Note effect ledgers that may know of steps of this agent, and that cannot be asked here."""
-        at_hand = part.ledger or unnamed(part.participant, part.session)
-        host.has_done(name for name in (*snapshot.ledgers, at_hand) if not self._covers(name))
+        """Tag the agent with the unreachable effect ledgers that may hold its steps."""
+        source_ledger = part.ledger or unnamed(part.participant, part.session)
+        host.has_done(name for name in (*snapshot.ledgers, source_ledger) if not self._covers(name))
 
     def _note_stays(self, host: AgentHost, order: Restore) -> None:
-        """Note also the effect ledgers of hosts that the agent has had and no epoch names."""
+        """Tag the agent with the effect ledgers of former hosts that no epoch records."""
         names = (unnamed(participant, 0) for participant, agents in order.elsewhere.items() if host.id in agents)
         host.has_done(name for name in names if not self._covers(name))
 
@@ -574,7 +587,7 @@ class EpochLoader:
 
 
 def _as_restore(order: Resume) -> Restore:
-    """To resume agents is to restore them from their last epoch, without any other agent."""
+    """Express a resume command as a restore of only these agents from their last epoch."""
     return Restore(
         term=order.term,
         session=order.session,
@@ -590,7 +603,7 @@ def _as_restore(order: Resume) -> Restore:
 
 
 def _aged(question: OpenQuestion, elapsed_ns: int) -> OpenQuestion:
-    """Subtract the time since the cut from a question's time limit. It runs on while the participant is down, as timers do."""
+    """Subtract the time since the cut from a question's timeout, which, like a timer, keeps running during downtime."""
     if question.left_ns < 0:
         return question
     return msgspec.structs.replace(question, left_ns=max(0, question.left_ns - elapsed_ns))
@@ -611,13 +624,13 @@ def _retrieve(ahead: asyncio.Future[Any]) -> None:
 
 def _with_shards(sources: Sources, asleep: Mapping[str, AgentSnapshot]) -> dict[str, tuple[str, ...]]:
     """`Plan.agents`, with the agents of the plan's shards that are awake."""
-    found = dict(sources.plan.agents)
+    by_source = dict(sources.plan.agents)
     for source, shards in sources.plan.shards.items():
         on_demand = (
             agent.id for agent in sources.snapshots[source].agents if agent.id not in asleep and agent.id in shards
         )
-        found[source] = (*found.get(source, ()), *on_demand)
-    return found
+        by_source[source] = (*by_source.get(source, ()), *on_demand)
+    return by_source
 
 
 def _batches(sources: Sources, asleep: Mapping[str, AgentSnapshot]) -> Iterator[Batch]:
@@ -637,7 +650,8 @@ def _batches(sources: Sources, asleep: Mapping[str, AgentSnapshot]) -> Iterator[
             size += sum(ref.bytes for field in snapshot.fields for segment in field.segments for ref in segment)
             if len(batch) == BATCH_AGENTS or size >= BATCH_BYTES:
                 yield batch
-                batch, size = [], 0
+                batch = []
+                size = 0
     if batch:
         yield batch
 
@@ -646,7 +660,7 @@ def _read_batch(batches: Sequence[Batch], number: int, reader: ChunkReader) -> l
     """Read one batch of agents. Runs in a thread."""
 
     def refs(start: int, end: int) -> Iterator[ChunkRef]:
-        return (ref for each in range(start, end) for _, snapshot in batches[each] for ref in loaded_refs(snapshot))
+        return (ref for index in range(start, end) for _, snapshot in batches[index] for ref in loaded_refs(snapshot))
 
     reader.expect(refs(number, number + 1), refs(number + 1, len(batches)))
     return [read_agent(snapshot, partial(joined, reader)) for _, snapshot in batches[number]]

@@ -1,6 +1,8 @@
-"""Finds what a restore or an arrival takes from the store: local snapshots, messages in flight and tokens of input.
+"""Reads what a restore or handover needs from the store: local snapshots, in-flight messages and idempotency keys.
 
-It blocks, and touches no agent. `participant.runtime.persistence.epochs.loader` runs it in a thread, and then loads the agents.
+All calls block, and none touches an agent. `EpochLoader` runs them in a thread and then loads the agents.
+A *source* is a participant whose local snapshot holds agents that are now placed here. *Sleeper files* hold the records
+of idle on-demand agents. *Unrouted* messages are those whose target had no host.
 """
 
 from __future__ import annotations
@@ -53,8 +55,9 @@ class Sources(NamedTuple):
     manifest: Manifest | None
     snapshots: dict[str, LocalSnapshot]
     filed: dict[str, Filed]
-    """The agents of the plan's shards that are not among the `agents` of these."""
+    """By source: the sleeping agents of the plan's shards that are not listed in its snapshot's `agents`."""
     flying: dict[str, list[Delivery]]
+    """In-flight messages, by target agent."""
     unrouted: list[Delivery]
     allowed: PickleAllowed | None
     tokens: list[TokenPair]
@@ -64,7 +67,7 @@ class Sources(NamedTuple):
     session: int = 0
     """See `Restoration.session`."""
     need_ledger: tuple[str, ...] | None = None
-    """See `SuspendedPart.need_ledger`. After a rollback all do, since they may have run on with that ledger."""
+    """See `SuspendedPart.need_ledger`. After a rollback all agents need it, since they may have kept running."""
     stays: tuple[Stay, ...] = ()
     """See `Restore.stays`; without the hosts whose effect ledgers the epoch names."""
 
@@ -79,8 +82,9 @@ def _targets(part: LocalSnapshot, reader: ChunkReader) -> Iterator[str]:
 
 
 def _placement_for(me: str, stored: StoredEpoch, order: Restore) -> Manifest:
-    """The manifest with the agents of those rows that concern this participant. Mostly that is its own row alone."""
-    renames, members = dict(order.renames), {member.id: member for member in order.members}
+    """Return the manifest, with agent lists loaded for the members that `me` needs: usually only itself."""
+    renames = dict(order.renames)
+    members = {member.id: member for member in order.members}
     sought = set(members[me].agents if me in members else ())
     likely = {str(name): member.agents for name, member in members.items()}
     concerned = [name for name, row in stored.rows.items() if name == me or name not in members or row.shards]
@@ -98,7 +102,7 @@ def _host_by_shard(order: Restore, agent: str) -> str:
 def _released(
     snapshot: LocalSnapshot, reader: ChunkReader, before: ManifestMember, after: SuspendedPart | None
 ) -> list[Delivery]:
-    """The unrouted messages that are sent on when a snapshot counted for the agents `before`, and `after` stay suspended."""
+    """Return the unrouted messages that were held for the agents in `before`, but not for those suspended `after`."""
     name = f"unrouted messages of {snapshot.participant}"
     held = ((decode_envelope(data, name), data) for data in split_envelopes(joined(reader, snapshot.unrouted), name))
     waited = kept_with(snapshot, before.agents, before.shards or NO_SHARDS)
@@ -108,18 +112,18 @@ def _released(
 
 def _shared_refs(snapshots: Iterable[LocalSnapshot]) -> Iterator[ChunkRef]:
     """The chunks that belong to no agent."""
-    for each in snapshots:
-        yield from each.input_tokens or ()
-        yield from each.unrouted
-        yield from (ref for channel in each.incoming for ref in channel.chunks)
+    for snapshot in snapshots:
+        yield from snapshot.input_tokens or ()
+        yield from snapshot.unrouted
+        yield from (ref for channel in snapshot.incoming for ref in channel.chunks)
 
 
 def read_tokens(snapshot: LocalSnapshot, reader: ChunkReader) -> list[TokenPair]:
-    """The inputs that the snapshot's agents have had."""
-    found: list[TokenPair] = []
+    """Read the ids and digests of the keyed inputs that the snapshot's agents have received."""
+    tokens: list[TokenPair] = []
     for ref in snapshot.input_tokens or ():
-        found += decode_tokens(joined(reader, (ref,)), f"input tokens of {snapshot.participant}")
-    return found
+        tokens += decode_tokens(joined(reader, (ref,)), f"input tokens of {snapshot.participant}")
+    return tokens
 
 
 def joined(reader: ChunkReader, refs: Iterable[ChunkRef]) -> bytes:
@@ -128,7 +132,7 @@ def joined(reader: ChunkReader, refs: Iterable[ChunkRef]) -> bytes:
 
 
 class SourceReader:
-    """Its arguments are those of the `EpochLoader` that has it."""
+    """Reads the `Sources` for one participant. See `EpochLoader` for the arguments."""
 
     def __init__(
         self,
@@ -152,7 +156,7 @@ class SourceReader:
     def with_sleepers(
         self, part: LocalSnapshot, shards: Shards, needed: Iterable[str] = ()
     ) -> tuple[LocalSnapshot, Filed]:
-        """Copy the sleeper files for these shards. The agents that are `needed` move from there into the snapshot's `agents`."""
+        """Copy the sleeper files of these shards, and move the `needed` agents into the snapshot's `agents`."""
         if not part.sleepers:
             return part, Filed()
         filed = Filed.copy_of(part.sleepers, shards, self._store, self._new_scratch)
@@ -164,7 +168,9 @@ class SourceReader:
 
     def of_restore(self, order: Restore) -> Sources:
         """What this participant takes from the order's epoch."""
-        stored, manifest, allowed = None, None, None
+        stored = None
+        manifest = None
+        allowed = None
         if order.epoch:
             key = manifest_key(Epoch(order.epoch))
             fp_store("restore.before_read", key)
@@ -177,7 +183,7 @@ class SourceReader:
         wanted = plan(self._participant, order.members, manifest, renames)
         rows = {} if manifest is None else {member.participant: member for member in manifest.members}
         snapshots = {} if stored is None else stored.snapshots(wanted.sources())
-        stay = {part.snapshot: part for part in order.suspended}
+        suspended = {part.snapshot: part for part in order.suspended}
         older = {
             name: order.ages.get(row.left.epoch, max(0, manifest.started_at - row.left.started_at))
             for name, row in rows.items()
@@ -185,26 +191,26 @@ class SourceReader:
         }
         placed = {agent: str(member.id) for member in order.members for agent in member.agents}
         own = next((member.shards for member in order.members if member.id == self._participant), NO_SHARDS)
-        beginning: list[Delivery] = []
+        to_new_agents: list[Delivery] = []
         flying: dict[str, list[Delivery]] = {}
         unrouted: list[Delivery] = []
         tokens: list[TokenPair] = []
         reader = ChunkReader(self._store).expect(_shared_refs(snapshots.values()))
         filed: dict[str, Filed] = {}
-        for source, found in snapshots.items():
+        for source, stored_snapshot in snapshots.items():
             here = Placed(frozenset(wanted.agents.get(source, ())), wanted.shards.get(source, NO_SHARDS))
             # A sleeping turn may have called an agent that is renamed.
-            turns = (each.agent for each in stored.sleeping(source)) if stored is not None and renames else ()
+            turns = (turn.agent for turn in stored.sleeping(source)) if stored is not None and renames else ()
             snapshot, filed[source] = self.with_sleepers(
-                found, here.shards, chain(own.named, _targets(found, reader), turns)
+                stored_snapshot, here.shards, chain(own.named, _targets(stored_snapshot, reader), turns)
             )
             if renames:
-                awake = tuple(msgspec.structs.replace(each, waits=None) for each in snapshot.agents)
+                awake = tuple(msgspec.structs.replace(record, waits=None) for record in snapshot.agents)
                 snapshot = msgspec.structs.replace(snapshot, agents=awake)
             snapshots[source] = snapshot
             read = read_tokens(snapshot, reader)
             tokens += read
-            had = HadInputs(read, self._digests)
+            seen_inputs = HadInputs(read, self._digests)
             heir = source in wanted.inherits
             theirs = Placed(frozenset(agent.id for agent in snapshot.agents), snapshot.shards or NO_SHARDS)
             self._refuse_foreign_pickles(source, snapshot, filed[source], here)
@@ -212,7 +218,7 @@ class SourceReader:
             for agent in own.named:
                 if agent in here.shards and agent in theirs.agents:
                     raise RecoveryError(f"epoch {order.epoch} holds {agent} as an agent on demand: do not declare it")
-            released = _released(snapshot, reader, rows[source], stay.get(rows[source].snapshot))
+            released = _released(snapshot, reader, rows[source], suspended.get(rows[source].snapshot))
             senders: dict[str, str] = {
                 agent: placed.get(renames.get(agent, agent)) or _host_by_shard(order, agent)
                 for agent in {message.source for message, _ in released}
@@ -227,34 +233,34 @@ class SourceReader:
                 for delivery in mine:
                     message = delivery[0]
                     if message.target not in theirs.agents or message.target in forgotten:
-                        beginning.append(delivery)  # the router begins its agent
+                        to_new_agents.append(delivery)  # The router will create the target agent.
                         continue
                     if came_with_token(message.source, message.id):
-                        # Its former host would have dropped it, too: the input had come there by another way before the
-                        # cut.
-                        if not had.add(message):
+                        # Drop a duplicate input, as the former host would have: it had arrived there before the cut.
+                        if not seen_inputs.add(message):
                             continue
                         tokens.append((message.id, message_digest(message, self._digests)))
                     flying.setdefault(message.target, []).append(delivery)
                 if heir:
                     unrouted += others
-        unrouted[:0] = beginning
+        unrouted[:0] = to_new_agents
         if renames:
-            # A repeated input may name the agent by its new name, and still be the same. So the old digests are left out.
+            # A retried input may address the agent by its new name, so the old digests no longer apply.
             tokens = [(message, NO_DIGEST) for message, _ in tokens]
-            flying = {agent: [renamed_delivery(each, renames) for each in held] for agent, held in flying.items()}
-            unrouted = [renamed_delivery(each, renames) for each in unrouted]
+            flying = {agent: [renamed_delivery(pending, renames) for pending in held] for agent, held in flying.items()}
+            unrouted = [renamed_delivery(pending, renames) for pending in unrouted]
         stays = tuple(
-            msgspec.structs.replace(each, shards=(each.shards & own) - wanted.shards.get(each.host, NO_SHARDS))
-            for each in order.stays
+            msgspec.structs.replace(visit, shards=(visit.shards & own) - wanted.shards.get(visit.host, NO_SHARDS))
+            for visit in order.stays
         )
         return Sources(
             wanted, manifest, snapshots, filed, flying, unrouted, allowed, tokens, renames, older, stays=stays
         )
 
     def of_suspended(self, order: Resume) -> Sources:
-        """What it takes from the last local snapshot of a participant that has left."""
-        part, allowed = order.part, None
+        """Read what is needed to resume agents from the last snapshot of a participant that has shut down."""
+        part = order.part
+        allowed = None
         if self._allow_cloudpickle:
             key = manifest_key(Epoch(part.epoch))
             data = self._store.get(key, size_max=MANIFEST_BYTES_MAX)
@@ -265,7 +271,8 @@ class SourceReader:
         snapshot, filed = self.with_sleepers(self.snapshot(part.snapshot), order.shards, part.need_ledger or ())
         reader = ChunkReader(self._store)
         reader.expect((*snapshot.unrouted, *(snapshot.input_tokens or ())))
-        rest, here = part.without(order.agents, order.shards), Placed(frozenset(order.agents), order.shards)
+        rest = part.without(order.agents, order.shards)
+        here = Placed(frozenset(order.agents), order.shards)
         self._refuse_foreign_pickles(part.participant, snapshot, filed, here)
         return Sources(
             plan=Plan(
@@ -285,8 +292,8 @@ class SourceReader:
         )
 
     def _refuse_foreign_pickles(self, writer: str, snapshot: LocalSnapshot, filed: Filed, here: Placed) -> None:
-        """Also for those that sleep on: the next snapshot of this participant would pass them off as its own."""
-        taken = (each for each in snapshot.agents if each.id in here)
+        """Check sleeping agents too, or our next snapshot would present their pickles as our own."""
+        taken = (agent for agent in snapshot.agents if agent.id in here)
         refuse_foreign_pickles(self._keys, writer, chain(taken, filed.records()))
 
     def snapshot(self, named: str) -> LocalSnapshot:

@@ -128,7 +128,7 @@ class EpochWriter(Part):
     ) -> None:
         self._hosts = hosts
         self._ledger = ledger
-        """Name of the effect ledger at hand, for the local snapshots."""
+        """Returns the name of the current effect ledger, which local snapshots record."""
         self._before_report = before_report
         self._history = history
         """Waits for the history up to an epoch's cut, which is stored beside the epoch's own objects."""
@@ -138,8 +138,8 @@ class EpochWriter(Part):
         self._limits = EncodingLimits(salt=secrets.token_bytes(16) if getattr(store, "encrypted", False) else b"")
         self.capturer = Capturer(cut_clock, self._limits)
         self.hurries = False
-        """Many turns wait for an epoch to leave memory. A slice is then as long as the work of others before it, since
-        steady input would otherwise leave an epoch no time at all."""
+        """Set when many turns need an epoch before they can be evicted from memory. Each encoding slice then runs as
+        long as the other work before it did, so that steady input cannot starve the epoch."""
         self._cluster = cluster
         self._participant = participant
         self._store = store
@@ -165,9 +165,9 @@ class EpochWriter(Part):
         """Take the cut now. Everything else follows in the background.
 
         Args:
-            record: The machine's order.
-            began: Instant at which the driver began to carry it out.
-            input_position: Position of the newest outside input that has entered.
+            record: The state machine's command.
+            began: When the driver started to execute it.
+            input_position: Log position of the newest delivered external input.
             shards: As in `LocalSnapshot`.
             shard_notes: As in `LocalSnapshot`.
         """
@@ -181,7 +181,8 @@ class EpochWriter(Part):
             tracked=True,
         )
         part = self._parts[record.epoch] = _Part(record, frozen, began)
-        part.shards, part.shard_notes = shards, dict(shard_notes or {})
+        part.shards = shards
+        part.shard_notes = dict(shard_notes or {})
         self._counts["parts_begun"] += 1
         part.task = self._tasks.spawn(self._complete(part), name=f"epoch {record.epoch}")
         part.timings["record"] = self._clock.now() - began
@@ -191,7 +192,8 @@ class EpochWriter(Part):
         """All markers have arrived, so the channel states are known."""
         part = self._parts.get(effect.epoch)
         if part is not None:
-            part.channels, part.started_at = effect.channels, effect.started_at
+            part.channels = effect.channels
+            part.started_at = effect.started_at
             part.timings["channels"] = self._clock.now() - part.began
             part.channels_closed.set()
 
@@ -283,7 +285,8 @@ class EpochWriter(Part):
 
         The caller holds `_encoding`.
         """
-        began, length = self._stopwatch(), CAPTURE_SLICE_NS
+        began = self._stopwatch()
+        length = CAPTURE_SLICE_NS
         for pack in slices:
             if pack is not None:
                 part.uploads.append(self._upload(part, pack.key, pack.parts))
@@ -295,14 +298,15 @@ class EpochWriter(Part):
                 began, length = await self.next_slice(began, took)
 
     async def next_slice(self, began: int, took: int) -> tuple[int, int]:
-        """Let others work. Returns when the next slice begins, and how long it is."""
+        """Yield to the event loop. Returns the start time and length of the next slice."""
         await asyncio.sleep(0)
         now = self._stopwatch()
         return now, max(CAPTURE_SLICE_NS, min(now - began - took, _HURRIED_SLICE_NS) if self.hurries else 0)
 
     async def in_slices(self, steps: Generator[None, None, _T]) -> _T:
         """Run small steps in slices of `CAPTURE_SLICE_NS` of real time, and return their result."""
-        began, length = self._stopwatch(), CAPTURE_SLICE_NS
+        began = self._stopwatch()
+        length = CAPTURE_SLICE_NS
         while True:
             try:
                 next(steps)
@@ -314,7 +318,7 @@ class EpochWriter(Part):
                 began, length = await self.next_slice(began, took)
 
     def _upload(self, part: _Part, key: str, data: list[bytes]) -> asyncio.Task[None]:
-        # This is none of the driver's tasks, whose errors end the participant. The epoch awaits it and handles its error.
+        # Not in the driver's task set, where an error would stop the participant. The epoch handles the error.
         upload = asyncio.get_running_loop().create_task(self._put(part, key, data), name=f"upload {key}")
         upload.add_done_callback(_retrieve)
         return upload
@@ -350,7 +354,7 @@ class EpochWriter(Part):
             snapshot, shards=part.shards or msgspec.UNSET, shard_notes=part.shard_notes or msgspec.UNSET
         )
         name, objects = await self.in_slices(part.frozen.objects(snapshot, may_repeat=record.may_repeat))
-        part.uploads += [self._upload(part, snapshot_key(each), [data]) for each, data in objects.items()]
+        part.uploads += [self._upload(part, snapshot_key(digest), [data]) for digest, data in objects.items()]
         for upload in part.uploads:
             await upload
         if self._history is not None:
@@ -417,7 +421,7 @@ class EpochWriter(Part):
 
 
 def _give_up_at(record: RecordLocal, now: int) -> int:
-    """Early enough for the epoch to fail with the store's error, and not by its deadline."""
+    """Return a retry deadline early enough that the epoch fails with the store's error instead of a timeout."""
     return now + min(UPLOAD_RETRY_NS, max(0, record.deadline - now) // 2)
 
 

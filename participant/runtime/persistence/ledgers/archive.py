@@ -1,9 +1,12 @@
-"""The older entries of a participant's effect ledger, in a SQLite file beside its log. A start reads none of them.
+"""Stores the older entries of a participant's effect ledger in SQLite, so that startup need not read them.
 
-An entry that the log has counts in place of its row. Every method blocks. Lookups take microseconds and are made on the event loop.
-All other methods have a connection of their own, and run in any thread.
+An entry records one step or question, and its *token* is its id. It is *closed* once its turn commits
+(``closed_after`` is then an epoch number instead of -1). It is *loose* if it is not closed, or has been reused at
+another position in a turn. ``lasts`` is its retention class. An entry in the log overrides its archived row.
 
-Methods raise `ObjectCorrupt` for damage, and `Unreachable` if the disk fails: then nothing has changed, and they may be called again.
+Every method blocks. Lookups take microseconds and run on the event loop. All other methods open their own connection
+and may run in any thread. They raise `ObjectCorrupt` for corruption, and `Unreachable` for a disk failure, after which
+nothing has changed and the call can be retried.
 """
 
 from __future__ import annotations
@@ -30,10 +33,10 @@ if TYPE_CHECKING:
     from participant.effects.undone import Wanted
 
 _ROWS_AT_ONCE: Final = 500
-"""In one statement. A thread waits for the interpreter after each statement."""
+"""Rows per INSERT. Batching matters because the thread must reacquire the GIL after each statement."""
 _CHANGED_AT_ONCE: Final = 20_000
 _WAY_OUT: Final = (
-    "put the participant's folder back from a backup, or start with an empty one: steps are then resolved or in doubt"
+    "restore the participant's folder from a backup, or start with an empty one: steps are then resolved or in doubt"
 )
 
 _LOOSE: Final = "(closed_after < 0 OR moved)"
@@ -50,7 +53,8 @@ PRAGMA journal_mode = WAL;
 BEGIN IMMEDIATE;
 CREATE TABLE IF NOT EXISTS totals AS SELECT 0 AS generation, 0 AS entries;
 CREATE TABLE IF NOT EXISTS entries (
-    token, token_crc, closed_after, closed_in, lasts, is_step, moved, spent, claimed_at, agent, maker, message, call, crc, data
+    token, token_crc, closed_after, closed_in, lasts, is_step, moved, spent, claimed_at, agent, maker, message, \
+call, crc, data
 );
 CREATE UNIQUE INDEX IF NOT EXISTS by_token ON entries (token, token_crc);
 CREATE INDEX IF NOT EXISTS by_epoch ON entries (lasts, closed_after, closed_in, is_step);
@@ -60,22 +64,24 @@ CREATE INDEX IF NOT EXISTS by_message ON entries (message) WHERE {_LOOSE};
 CREATE INDEX IF NOT EXISTS by_call ON entries (call) WHERE closed_after < 0;
 CREATE TABLE IF NOT EXISTS aliases (token, alias, PRIMARY KEY (token, alias)) WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS by_alias ON aliases (alias);
-CREATE TRIGGER IF NOT EXISTS gone AFTER DELETE ON entries WHEN old.moved BEGIN DELETE FROM aliases WHERE token = old.token; END;
+CREATE TRIGGER IF NOT EXISTS gone AFTER DELETE ON entries WHEN old.moved BEGIN DELETE FROM aliases \
+WHERE token = old.token; END;
 COMMIT;
 """
-"""``maker``, ``message``, ``call`` and ``alias`` are hashes. Aliases are the tokens and messages of an entry's other places."""
+"""``maker`` (the original agent), ``message``, ``call`` and ``alias`` are hashes. Aliases are the step ids and message
+ids of the other positions at which an entry was reused."""
 # ruff: noqa: S608 - statements are made of constants
 
 _decode: Final = msgspec.msgpack.Decoder(Entry).decode
 
 
 class Archive:
-    """One file.
+    """One archive file.
 
     Args:
-        path: The file.
-        generation: The log knows of so many calls of `add`. A file that has seen fewer is refused.
-        check: Raises unless the folder is still ours. None: the file is only read.
+        path: The SQLite file.
+        generation: The number of `add` calls recorded in the log. A file with fewer is stale, and is refused.
+        check: Raises unless this process still owns the folder. If None, the file is opened read-only.
     """
 
     def __init__(self, path: Path, generation: int, check: Callable[[], None] | None = None) -> None:
@@ -97,22 +103,22 @@ class Archive:
                 raise
 
     def close(self) -> None:
-        """Let go of the file."""
+        """Close the lookup connection."""
         self._lookups.close()
 
     # --- lookups ------------------------------------------------------------------------------------------------------
 
     def get(self, token: str) -> Entry | None:
         """The entry with this token."""
-        # A damaged token would look like a step that was never done. So both neighbours of its position must be whole.
+        # A corrupt token would make a completed step look new. So verify both of its neighbours in the index.
         try:
-            found = dict(self._lookups.execute(_NEIGHBOURS, (token, token)))
+            neighbours = dict(self._lookups.execute(_NEIGHBOURS, (token, token)))
         except sqlite3.DatabaseError as error:
             raise self._failure(error) from error
-        for each, crc in found.items():
-            if not isinstance(each, bytes) or zlib.crc32(each) != crc:
-                raise self._damaged("a token has changed")
-        if token.encode() not in found:
+        for neighbour, crc in neighbours.items():
+            if not isinstance(neighbour, bytes) or zlib.crc32(neighbour) != crc:
+                raise self._damaged("checksum mismatch in a step id")
+        if token.encode() not in neighbours:
             return None
         entries = list(self._select(self._lookups, "token = ?", token))
         if entries and entries[0].token != token:
@@ -150,7 +156,7 @@ class Archive:
         return self._search(f"{_BY_EPOCH} BETWEEN ? AND ?", first, last)
 
     def newest(self, until: int, agent: str) -> Iterator[Entry]:
-        """Entries that were claimed by that time, the newest first. With an agent, hardly any of others."""
+        """Yield entries claimed up to `until`, newest first. `agent` filters by hash, so collisions may slip in."""
         order = "ORDER BY claimed_at DESC, token DESC"
         return self._search(f"claimed_at <= ? AND (? OR maker = ?) {order}", until, not agent, _hash(agent))
 
@@ -163,13 +169,14 @@ class Archive:
 
     def unspent_agents(self, without: Collection[str]) -> set[str]:
         """Agents with an entry that is not `Entry.spent`, leaving these tokens out."""
-        found, later = [""], f"SELECT agent, token FROM entries WHERE agent > ? AND {_UNSPENT} ORDER BY agent"
+        agents = [""]
+        query = f"SELECT agent, token FROM entries WHERE agent > ? AND {_UNSPENT} ORDER BY agent"
         with self._errors(), closing(self._connect()) as database:
             while agent := next(
-                (a for a, token in database.execute(later, found[-1:]) if token.decode() not in without), b""
+                (a for a, token in database.execute(query, agents[-1:]) if token.decode() not in without), b""
             ):
-                found.append(agent.decode())
-        return set(found[1:])
+                agents.append(agent.decode())
+        return set(agents[1:])
 
     # --- changes ------------------------------------------------------------------------------------------------------
 
@@ -190,7 +197,8 @@ class Archive:
 
     def remove(self, tokens: Iterable[str]) -> None:
         """Delete the rows of these tokens."""
-        where, listed = f"token {_AMONG}", json.dumps(list(tokens))
+        where = f"token {_AMONG}"
+        listed = json.dumps(list(tokens))
         if self._any(where, listed):
             with self._transaction() as database:
                 _delete(database, where, listed)
@@ -236,8 +244,8 @@ class Archive:
         assert self._check is not None, "it is writable"
         with self._errors(), closing(self._connect()) as database:
             database.executescript(
-                "PRAGMA synchronous = FULL; PRAGMA fullfsync = ON; PRAGMA journal_size_limit = 0; PRAGMA cache_size = -16000;"
-                "PRAGMA temp_store = MEMORY; BEGIN IMMEDIATE"
+                "PRAGMA synchronous = FULL; PRAGMA fullfsync = ON; PRAGMA journal_size_limit = 0; "
+                "PRAGMA cache_size = -16000;PRAGMA temp_store = MEMORY; BEGIN IMMEDIATE"
             )
             yield database
             totals = database.execute("SELECT generation, entries FROM totals").fetchone()
@@ -247,7 +255,7 @@ class Archive:
             self.generation, self.count = totals
 
     def _any(self, where: str, *values: object) -> bool:
-        """A change that finds nothing to do needs neither room nor the lock."""
+        """Whether any row matches. Checked first, so that a no-op needs neither disk space nor the write lock."""
         with self._errors(), closing(self._connect()) as database:
             return bool(database.execute(f"SELECT 1 FROM entries WHERE {where} LIMIT 1", values).fetchall())
 
@@ -262,7 +270,7 @@ class Archive:
         ):
             for closed_after, crc, data in rows:
                 if not isinstance(data, bytes) or zlib.crc32(data) != crc:
-                    raise self._damaged("an entry has changed")
+                    raise self._damaged("checksum mismatch in an entry")
                 entry = _decode(data)
                 if closed_after == -1:
                     entry.closed_after = -1
@@ -294,13 +302,27 @@ def _call(agent: str, call: Entry | Wanted) -> int:
 
 
 def _row(entry: Entry, lasts: Lasts) -> tuple[Any, ...]:
-    data, agent = msgspec.msgpack.encode(entry), entry.had_by[-1].agent
+    data = msgspec.msgpack.encode(entry)
+    agent = entry.had_by[-1].agent
     is_step = entry.kind is Kind.STEP and entry.state is not State.RELEASED
     call = _call(agent, entry) if not entry.key and entry.state in {State.DONE, State.FAILED} else None
     return (
-        entry.token, zlib.crc32(entry.token.encode()), entry.closed_after, entry.closed_in, int(lasts), is_step, bool(entry.places),
-        entry.spent or rests(entry), entry.claimed_at, agent, _hash(entry.agent), _hash(entry.message_id), call, zlib.crc32(data), data,
-    )  # fmt: skip
+        entry.token,
+        zlib.crc32(entry.token.encode()),
+        entry.closed_after,
+        entry.closed_in,
+        int(lasts),
+        is_step,
+        bool(entry.places),
+        entry.spent or rests(entry),
+        entry.claimed_at,
+        agent,
+        _hash(entry.agent),
+        _hash(entry.message_id),
+        call,
+        zlib.crc32(data),
+        data,
+    )
 
 
 def _some(where: str) -> str:
@@ -308,10 +330,10 @@ def _some(where: str) -> str:
 
 
 def _insert(database: sqlite3.Connection, table: str, rows: Sequence[tuple[Any, ...]]) -> None:
-    for at in range(0, len(rows), _ROWS_AT_ONCE):
-        some = rows[at : at + _ROWS_AT_ONCE]
-        marks = ",".join([f"({','.join('?' * len(some[0]))})"] * len(some))
-        database.execute(f"INSERT INTO {table} VALUES {marks}", [value for row in some for value in row])
+    for start in range(0, len(rows), _ROWS_AT_ONCE):
+        batch = rows[start : start + _ROWS_AT_ONCE]
+        marks = ",".join([f"({','.join('?' * len(batch[0]))})"] * len(batch))
+        database.execute(f"INSERT INTO {table} VALUES {marks}", [value for row in batch for value in row])
 
 
 def _delete(database: sqlite3.Connection, where: str, *values: object) -> int:

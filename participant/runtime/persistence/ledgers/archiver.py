@@ -1,7 +1,8 @@
-"""Keeps the memory and the log of a local effect ledger small: ended entries move to its `Archive`, and back when they change.
+"""Keeps a local effect ledger's memory and log small by moving finished entries to its `Archive`.
 
-An entry is durable in the log, then in the archive, and only then the log begins anew without it. So a crash leaves it in one of
-them or in both. No step waits for a move, and one that fails is tried again.
+An entry is made durable in the log, then in the archive, and only then is the log compacted without it. So after a
+crash it is in at least one of them. An archived entry moves back when it changes. Steps never wait for archiving, and
+failed attempts are retried.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class Archiver:
         log: The steps in the log.
         folder: The participant's folder. A simulated one gets no archive, nor does one in a database: the next host
             would not have the file.
-        lock: Held while the archive changes, and while the ledger is opened. So a caller's fencing token stays the newest.
+        lock: Held while the archive changes or the ledger is opened, so that a caller's fencing token stays current.
     """
 
     def __init__(self, ledger: EffectLedger, log: LogPart, folder: LocalFolder, lock: asyncio.Lock) -> None:
@@ -55,7 +56,7 @@ class Archiver:
         self.expiring: Pruned | None = None
         """What is still to be deleted in the archive."""
         self.live_bytes = 0
-        """Bytes with which the log last began anew."""
+        """Size of the log after its last compaction."""
         self._stayed = 0
         """Entries that the last move has left in memory."""
         self._task: asyncio.Task[None] | None = None
@@ -100,7 +101,10 @@ class Archiver:
                 log.warning("the rollback to epoch %d undoes many steps; new ones wait until all are marked", base)
 
     async def forget(self, pruned: Pruned) -> int:
-        """Delete rows before the log forgets the same. The caller holds the lock. Returns how many entries have gone by now."""
+        """Delete archived rows before the log drops the same entries. The caller holds the lock.
+
+        Returns the number deleted so far. Expiry continues in the background.
+        """
         if self.archive is None:
             return 0
         # An older row would count again once the log has lost its entry.
@@ -110,12 +114,12 @@ class Archiver:
             self.work_if_due()
             return 0
         count = 0
-        while some := await asyncio.to_thread(self.archive.forget_some, pruned.oldest, pruned.up_to):
-            count += some
+        while deleted := await asyncio.to_thread(self.archive.forget_some, pruned.oldest, pruned.up_to):
+            count += deleted
         return count
 
     async def rewrite(self) -> None:
-        """Begin the log anew with what is in memory."""
+        """Compact the log, replacing its records with the in-memory entries."""
         records = [encode_change(change) for change in self._ledger.dump()]
         self.live_bytes = sum(map(len, records))
         if self.live_bytes > LOG_RECORD_BYTES_MAX:
@@ -125,10 +129,10 @@ class Archiver:
         try:
             await self._log.drop(0)
         except StoreError as error:
-            log.warning("old records of steps stay on the disk for now: %s", error)
+            log.warning("cannot delete old step records from the disk yet: %s", error)
 
     def closed(self, count: int) -> None:
-        """So many entries were closed. They may be among those that the last move had to leave in memory."""
+        """Record that the turns of `count` entries have committed, which may make them archivable."""
         self._stayed = max(0, self._stayed - count)
         self.work_if_due()
 
@@ -152,14 +156,15 @@ class Archiver:
             self._retry_at = 0.0
         except SnapshotError as error:
             level = logging.DEBUG if self._retry_at else logging.WARNING
-            log.log(level, "old steps stay in memory, and it is tried again: %s", error)
+            log.log(level, "archiving failed and will be retried; old steps stay in memory: %s", error)
             self._retry_at = asyncio.get_running_loop().time() + _RETRY_SECONDS
         finally:
             self._task = None
 
     async def _expire_some(self) -> None:
         async with self._lock:
-            pruned, archive = self.expiring, self.archive
+            pruned = self.expiring
+            archive = self.archive
             if self._closed or not (
                 pruned and archive and await asyncio.to_thread(archive.forget_some, pruned.oldest, pruned.up_to) > 0
             ):
@@ -183,6 +188,7 @@ class Archiver:
             if self._closed:
                 return
             if self.archive is not None:
+                # Entries that changed while they were being archived must stay in memory.
                 same = (e.token for e, lasts in moved if ledger.entries.get(e.token) is e and ledger.lasts(e) is lasts)
                 change = Archived(self.archive.generation, tuple(same))
                 ledger.apply(change)
@@ -191,7 +197,10 @@ class Archiver:
             await self.rewrite()
 
     def _at_rest(self, entry: Entry) -> bool:
-        """Whether it has an end, and its turn does not run. A log of turns may yet turn out to have lost an open turn."""
+        """Whether an entry can be archived: it has an outcome and its turn is not running.
+
+        An open turn's entries stay, because the turn log may yet turn out to have lost that turn.
+        """
         if entry.state is State.CLAIMED:
             return rests(entry)
         last = entry.had_by[-1]
@@ -210,4 +219,5 @@ def _batches(entries: list[Entry]) -> Iterator[list[Entry]]:
         size += len(entry.result)
         if end == len(entries) or end - first == _MOVED_AT_ONCE or size >= EFFECTS_RECENT_BYTES:
             yield entries[first:end]
-            first, size = end, 0
+            first = end
+            size = 0

@@ -1,4 +1,4 @@
-"""The members that an `EffectBackend` may lack, each with what stands in for it."""
+"""Access to the optional members of an effect ledger backend (`EffectBackend`), with defaults for missing ones."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class BackendExtras:
     def __init__(self, backend: EffectBackend) -> None:
         self._backend = backend
         self.has_places = hasattr(backend, "place")
-        """A user's own backend may be older than that method. Then a step is found only at its own place."""
+        """A custom backend may predate ``place``. Its steps then match only at their original position in a turn."""
         self.prepare: Callable[[], None] = getattr(backend, "prepare", _nothing)
         self.came_late: Callable[[], None] = getattr(backend, "came_late", _nothing)
         self.is_a_copy: Callable[[], None] = getattr(backend, "is_a_copy", _nothing)
@@ -31,7 +31,7 @@ class BackendExtras:
         self.close_gaps: Callable[[Sequence[str]], None] = getattr(backend, "close_gaps", lambda _names: None)
         self.losses: Callable[[FencingToken], Coroutine[None, None, list[Alert]]] | None
         self.losses = getattr(backend, "losses", None)
-        """Only the ledgers on servers have gaps of their own. This closes those that `close_gaps` has named, and tells the rest."""
+        """Closes the gaps (periods of lost writes) named by `close_gaps`, and reports the rest. Server ledgers only."""
         self.archived_view: Callable[[], LedgerView | None] = getattr(backend, "archived_view", _nothing)
         self.perhaps_undone: Callable[..., Coroutine[None, None, list[Entry]]] | None
         self.perhaps_undone = getattr(backend, "perhaps_undone", None)
@@ -41,7 +41,7 @@ class BackendExtras:
         self.spare = getattr(backend, "spare", None)
 
     def settled_with(self, reason: str) -> dict[str, str]:
-        """The keyword for ``settle``, if that takes one."""
+        """Return the ``reason`` keyword argument for the backend's ``settle``, if it accepts one."""
         return {"reason": reason} if "reason" in inspect.signature(self._backend.settle).parameters else {}
 
     @property

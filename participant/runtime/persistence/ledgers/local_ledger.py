@@ -1,15 +1,15 @@
-"""The effect ledger in the participant's log.
+"""The effect ledger (the durable record of steps and questions), stored in the participant's own log.
 
-A change is applied in memory at once. The caller gets its answer when this change and all before it are durable. So if
-two callers claim one position, the first one gets it, and both learn the same. If turns are logged, the end of a step
-waits only until it outlives the process. It shares the sync of the next claim or of its turn, before which nothing leaves.
+A change is applied in memory immediately, and the call returns once it and all earlier changes are durable. So if two
+callers claim the same step, the first wins and both see that. If turns are logged, a step's outcome is only written,
+not synced. It shares the sync of the next claim or of its turn, and nothing leaves the process before that.
 
-This ledger cannot follow an agent to another host, and does not survive its disk. Redis can do both. `covers` tells
-which ledgers' steps are known here. Any other step is resolved or in doubt, and never repeated in silence.
+Unlike Redis, this ledger cannot follow an agent to another host or survive its disk. `covers` reports which ledgers'
+steps are known here. Any other step is resolved or reported in doubt, and never silently repeated.
 
-Entries that have ended move to an archive (`participant.runtime.persistence.ledgers.archiver`), so the log stays short.
+Finished entries move to an archive (`Archiver`), so the log stays short.
 
-The ledger's name is a file beside the log's segments, so that both are lost together. It is written before the first step.
+The ledger's name is written before the first step, to a file beside the log's segments, so both are lost together.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ NAME_FILE: Final = "name.json"
 LATE_FILE: Final = "late"
 """A file that says that the participant had other folders before."""
 COPY_FILE: Final = "copy"
-"""A file in the participant's folder, if that was an older copy. Its hex digits tell the folder from the original."""
+"""Marks a folder that was restored from an older copy. Its random hex digits distinguish it from the original."""
 CLUSTER_FILE: Final = "cluster"
 """A file in the participant's folder, with the identity of the cluster to which the ledger's entries belong."""
 _NAME_BYTES: Final = 8
@@ -81,7 +81,7 @@ class LocalEffects(RuledEffects):
         participant: The participant's id.
         identity: Returns the cluster's identity, once the participant is a member; None: the cluster has only a name.
         rewrite_bytes_min: A smaller log is not rewritten.
-        log: The participant's log; None: nothing else writes to the folder, and the ledger opens and closes the log itself.
+        log: The participant's log. If None, the ledger is the only writer, and opens and closes the log itself.
     """
 
     shared = False
@@ -131,7 +131,8 @@ class LocalEffects(RuledEffects):
                 self._ledger = await asyncio.to_thread(_recovered, part)
                 archiver = Archiver(self._ledger, part, self._folder, self._opening)
                 await archiver.open()
-                self._log, self._archiver = part, archiver
+                self._log = part
+                self._archiver = archiver
             self._life = life
             fenced = self._ledger.admit(fence)
         if fenced is not None:
@@ -154,21 +155,21 @@ class LocalEffects(RuledEffects):
                 # If the file exists by now, another process of this participant was first. It is the same ledger.
                 with contextlib.suppress(FileExistsError):
                     files.create(NAME_FILE, msgspec.json.encode(named))
-            found = _decode_named(files.read(NAME_FILE))
+            stored = _decode_named(files.read(NAME_FILE))
         except OSError as error:
             raise store_error("open", files.where, error) from error
         except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
-            raise CorruptLog(f"{files.where}/{NAME_FILE}", 0, f"not what it must be: {error}") from None
+            raise CorruptLog(f"{files.where}/{NAME_FILE}", 0, f"invalid content: {error}") from None
         copy = self._folder.get(COPY_FILE)
-        self._id = found.id
+        self._id = stored.id
         if copy is None:
-            name = f"{self._participant}/{found.id}"
-            self._reach = Reach(name, self._participant, adopted=found.adopted, late=LATE_FILE in names)
+            name = f"{self._participant}/{stored.id}"
+            self._reach = Reach(name, self._participant, adopted=stored.adopted, late=LATE_FILE in names)
         else:
             self._reach = self._reach_of_copy(copy.decode("ascii", "replace"))
 
     async def _leave_others(self, part: LogPart, fence: FencingToken) -> None:
-        """Begin anew if the ledger belongs to another cluster of the same name. Its results are not ours."""
+        """Reset the ledger if it belongs to another cluster of the same name, whose results must not be reused."""
         identity = self._identity.cluster if self._cluster is None else self._cluster()
         if identity == self._identity.cluster:
             return
@@ -181,7 +182,7 @@ class LocalEffects(RuledEffects):
                 self._folder.path,
                 self._identity.cluster,
             )
-            # The name goes first. It must never stand for a ledger that has lost its steps.
+            # Delete the name first: it must never identify a ledger that has lost its steps.
             await asyncio.to_thread(self._folder.set_aside, str(PartName.EFFECTS), without=COPY_FILE)
             await asyncio.to_thread(self._remove, NAME_FILE, LATE_FILE)
             fenced = Fenced(fence.participant, fence.incarnation, fence.session)
@@ -198,7 +199,7 @@ class LocalEffects(RuledEffects):
             raise store_error("delete", files.where, error) from error
 
     def is_a_copy(self) -> None:
-        """See `StepRunner.is_a_copy`. Gives the ledger a new name, since it does not know all steps of the original. Blocks.
+        """Rename the ledger of a restored folder, since it may lack some of the original's steps. Blocking.
 
         Raises:
             StoreError: The system's error.
@@ -247,14 +248,16 @@ class LocalEffects(RuledEffects):
         if what == "claim":
             self._open_archiver().work_if_due()
         changes, answer = rule(self._with(token))
-        part, kind, records = self._open_log(), answer.entry.kind, map(encode_change, changes)
+        part = self._open_log()
+        kind = answer.entry.kind
+        records = map(encode_change, changes)
         if what == "claim" and kind is Kind.TRAIL:
-            # This starts no write: the claim that follows takes the page along, in the same sync.
+            # Replay history needs no write of its own: it shares the sync of the claim that follows.
             part.append(*records, start=False)
         elif what == "claim":
             await part.keep(*records)
         elif what == "end" and kind is Kind.STEP and part.log.has_turns:
-            # Not so the answer to a question: the person is told that it is taken, and will not give it again.
+            # Steps only. A question's answer is synced, since it is acknowledged and will not be given again.
             await part.wait_written(part.append(*records, start=False))
         else:
             await self._keep(changes)
@@ -265,19 +268,19 @@ class LocalEffects(RuledEffects):
         return answer
 
     async def entry(self, token: str) -> Entry | None:
-        found = self._view().get(token)
-        if found is not None or not token:  # no crash can bring an entry that is not there; "" only waits for the disk
+        entry = self._view().get(token)
+        if entry is not None or not token:  # no crash can bring an entry that is not there; "" only waits for the disk
             await self._keep(())
-        return found
+        return entry
 
     async def entries(self, states: Collection[State] = (State.CLAIMED,)) -> list[Entry]:
         view = self.archived_view()
         if view is None or set(states) == {State.CLAIMED}:
-            found = by_time(self._ledger.entries.values(), states)
+            matches = by_time(self._ledger.entries.values(), states)
         else:
-            found = await asyncio.to_thread(by_time, view._replace(recent=dict(view.recent)).all(), states)
+            matches = await asyncio.to_thread(by_time, view._replace(recent=dict(view.recent)).all(), states)
         await self._keep(())
-        return found
+        return matches
 
     async def loose(self) -> list[Entry]:
         return [entry for entry in await self.entries(tuple(State)) if entry.loose]
@@ -328,7 +331,8 @@ class LocalEffects(RuledEffects):
             await self._close()
 
     async def _close(self) -> None:
-        part, archiver = self._log, self._archiver
+        part = self._log
+        archiver = self._archiver
         self._log = self._archiver = self._life = None
         if part is not None and archiver is not None:
             await archiver.close()
@@ -362,7 +366,7 @@ class LocalEffects(RuledEffects):
         return self._archiver
 
     def _admitted(self, fence: FencingToken) -> Archiver:
-        """The archiver, for a caller that is no zombie."""
+        """Check the caller's fencing token, and return the archiver."""
         if (fenced := self._ledger.admit(fence)) is not None:
             self._append([fenced])
         return self._open_archiver()
@@ -395,5 +399,5 @@ def _recovered(part: LogPart) -> EffectLedger:
         except (ValueError, KeyError) as error:
             # The checksums are right, so a later version wrote this, or we have a bug. In both cases nothing may be
             # guessed.
-            raise CorruptLog(part.where, 0, f"records from {batch.first} on are none of ours: {error!r}") from None
+            raise CorruptLog(part.where, 0, f"records from {batch.first} on cannot be decoded: {error!r}") from None
     return ledger

@@ -1,15 +1,15 @@
-"""The effect ledger of all participants whose logs are in one PostgreSQL database.
+"""The effect ledger (the durable record of steps) shared by all participants that log to one PostgreSQL database.
 
-The rules are those of `EffectLedger`, applied here to the one entry in question. The server takes the new entry only if its row is
-still the one that the rules have seen. Otherwise it sends its own, and the rules are applied again.
+Updates are optimistic. The rules of `EffectLedger` are applied locally to one entry, and the server accepts the result
+only if the row's version is unchanged. Otherwise it returns the current row, and the rules are applied again.
 
-Changes go through the participant's log, in place of its records of steps. So they keep their order with input and turns, share
-their commits, and are fenced with them. If turns are logged, a handler does not wait for the end of a short step: nothing that rests
-on it leaves the process before the commit that has it, and that commit fails as a whole if the claim has changed. This ends the
-process, so an end waits for its answer whenever anybody but an operator may have changed the claim (see `_Held`).
+Changes are sent through the participant's log, so they are ordered, committed and fenced together with its inputs and
+turns. If turns are logged, a handler does not wait for a short step's outcome to commit. Nothing that depends on it
+leaves the process before that commit, which fails as a whole if the claim has changed. Such a failure stops the
+process, so the handler does wait whenever anyone but an operator may have changed the claim (see `_Held`).
 
-The server's fence rises only once an incarnation has begun, when all of its members have entered it. If the first one that gets its
-restore order raised it, the server would refuse healthy hosts whose orders are still on their way.
+The server's fence is raised only once an incarnation has *begun*, meaning that all its members have entered it. If the
+first member raised it, the server would refuse healthy hosts whose restore commands are still in flight.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 SHORT_STEP_SECONDS: Final = 1.0
-"""The end of a longer step waits for its commit, which costs it little. Somebody else may have settled it meanwhile."""
+"""A longer step waits for its outcome to commit. That adds little, and someone may have settled it meanwhile."""
 _CALL: Final = "cleancut_change_steps(log, %(ledger)s, %(alone)s, convert_from(%(changes)b, 'UTF8')::json, %(entries)b)"
 _UNKNOWN: Final = ("unknown",)
 """The outcome of each change in a commit whose answer was lost."""
@@ -60,8 +60,8 @@ _decode: Final = msgspec.msgpack.Decoder(list[Change]).decode
 class _Held(msgspec.Struct):
     """The claim of a step that no other host has a reason to change or delete.
 
-    Another host has one after a rollback, which may move the agent, and after the end of the step's turn. So this is noted when
-    the claim is sent, and not when it is answered: what is sent in between removes it, too.
+    That stops being true after a rollback, which may move the agent, or once the step's turn ends. The claim is
+    recorded when it is sent rather than when it is confirmed, so that either event in between also removes it.
     """
 
     since: float
@@ -100,12 +100,12 @@ class PostgresEffects(RuledEffects):
         """The incarnation to which this process has raised the server's fence."""
         self._has_begun: Callable[[], bool] = lambda: True
         self._reading = asyncio.Lock()
-        """While the server is away, only one thread of the event loop's pool waits for it."""
+        """Ensures that at most one pool thread is blocked while the server is unavailable."""
         self._held: dict[str, _Held] = {}
         self._outcomes: dict[int, list[Any]] = {}
-        """By the number of a change for which somebody waits. The log's thread fills them; empty: it was made."""
+        """Outcomes of awaited changes, by record number. Filled by the log's thread; empty means applied."""
 
-    # --- which ledgers it stands for ------------------------------------------------------------------------------------
+    # --- ledger names and gaps (periods in which commits may have been lost)
 
     def prepare(self) -> None:
         """See `EffectBackend`. Blocks."""
@@ -114,7 +114,7 @@ class PostgresEffects(RuledEffects):
 
     @property
     def ledger_name(self) -> str:
-        """See `EffectBackend`. An empty database has another one."""
+        """See `EffectBackend`. The name is random, so a recreated database has a different one."""
         return self._names[0]
 
     def covers(self, ledger: str) -> bool:
@@ -139,9 +139,9 @@ class PostgresEffects(RuledEffects):
         async with self._reading:
             gap, lags = await asyncio.to_thread(database.losses, self._closed)
         lost = f"{database.where} has lost commits in a failover or a restore"
-        found = [Alert(kind=GAP, gap=gap, detail=lost)] if gap else []
+        alerts = [Alert(kind=GAP, gap=gap, detail=lost)] if gap else []
         lagging = f"{database.where} has a standby for which commits do not wait"
-        return [*found, Alert(kind=ASYNC_STANDBY, detail=lagging)] if lags else found
+        return [*alerts, Alert(kind=ASYNC_STANDBY, detail=lagging)] if lags else alerts
 
     def follow(self, has_begun: Callable[[], bool]) -> None:
         """Take a function that says whether the participant's incarnation has begun."""
@@ -174,7 +174,7 @@ class PostgresEffects(RuledEffects):
         return answer
 
     def _end_without_waiting(self, token: str, fence: FencingToken, rule: Rule) -> Claimed | None:
-        """End a short step whose claim is held here. None: it is no such step."""
+        """Record the outcome of a short step whose claim is held here. Returns None for any other step."""
         held = self._held.get(token, _NOT_HELD)
         short = asyncio.get_running_loop().time() - held.since < SHORT_STEP_SECONDS
         if held.row is None or not (short and self._log.log.has_turns):
@@ -184,14 +184,15 @@ class PostgresEffects(RuledEffects):
             return None
         del self._held[token]
         change.what = "end"
-        # This usually shares the commit of the next claim, or of the turn. A crash before that commit leaves the claim without an
-        # end, and nothing that rests on the result. After it, the end and what followed it are both there.
+        # This usually shares the commit of the next claim or of the turn. A crash before that commit loses the outcome
+        # together with everything that depends on it.
         self._log.append(_encode(change))
         return answer
 
     async def _until_taken(self, what: Operation, token: str, fence: FencingToken, rule: Rule) -> Claimed | Known:
-        """Apply a rule to an entry until the server takes the result. For a claim, the first guess is that there is none."""
-        row, held = self._held.get(token, _NOT_HELD).row, _Held(asyncio.get_running_loop().time())
+        """Apply a rule to an entry until the server accepts the result. A claim first assumes that no row exists."""
+        row = self._held.get(token, _NOT_HELD).row
+        held = _Held(asyncio.get_running_loop().time())
         # Until an incarnation has begun, only steps of undone turns come here, and their agents may be moving.
         begun = self._has_begun()
         if row is None and what != "claim":
@@ -237,8 +238,8 @@ class PostgresEffects(RuledEffects):
 
         def read(rows: StepRows) -> list[Entry]:
             entries = chain(rows.loose(), () if closed_from is None else rows.closed(closed_from, 2**63 - 1))
-            found = {entry.token: entry for entry in entries if of is None or of(entry.agent)}
-            return by_time(found.values(), tuple(State))
+            by_token = {entry.token: entry for entry in entries if of is None or of(entry.agent)}
+            return by_time(by_token.values(), tuple(State))
 
         return await self._read(read)
 
@@ -275,17 +276,18 @@ class PostgresEffects(RuledEffects):
 
     async def _until_none(self, change: Change, fence: FencingToken) -> int:
         self._admit(fence)
-        count, some = 0, change.most
+        count = 0
+        changed = change.most
         # After a rollback here the rest is for the new incarnation to do. The server would refuse the old one.
-        while some == change.most and fence.incarnation == self._fence.incarnation:
-            some = (await self._change(change, fence))[1]
-            count += some
+        while changed == change.most and fence.incarnation == self._fence.incarnation:
+            changed = (await self._change(change, fence))[1]
+            count += changed
         return count
 
     async def aclose(self) -> None:
         await self._log.wait_settled()
 
-    # --- the way to the server ----------------------------------------------------------------------------------------
+    # --- server access
 
     def _rows(self) -> StepRows:
         return StepRows(self._database, self._identity())
@@ -312,7 +314,7 @@ class PostgresEffects(RuledEffects):
                 del self._outcomes[number]
             if outcome[:1] == ["fenced"]:
                 if fence.incarnation < max(self._fence.incarnation, self._database.entered):
-                    raise Unreachable("a rollback has come between")  # the caller asks again, with its new token
+                    raise Unreachable("the request was interrupted by a rollback")  # Retried with the new fence.
                 raise FencedError(
                     f"the effect ledger refuses {fence.participant}: it is of incarnation {fence.incarnation}, and "
                     f"incarnation {outcome[1]} has begun"
@@ -323,19 +325,21 @@ class PostgresEffects(RuledEffects):
     def _carry(self, run: Stretch, commit: Callable[..., list[tuple[Any, ...]] | None]) -> None:
         """See `LogRows.carry_steps`. Runs in the log's thread."""
         changes = _decode(array_header(run.records_count) + run.data)
-        alone = any(each.what in {"open", "reopen"} for each in changes)
+        exclusive = any(change.what in {"open", "reopen"} for change in changes)
         entries = bytearray()
-        for each in changes:
-            if each.what == "end" and each.incarnation < self._database.entered:
+        for change in changes:
+            if change.what == "end" and change.incarnation < self._database.entered:
                 # A rollback here has undone its turn, so nothing rests on it. Its result is still worth keeping.
-                each.what, each.incarnation = "put", self._database.entered
-            if each.data is not None:
-                each.at, each.size = len(entries) + 1, len(each.data)
-                entries += each.data
-                each.data = None
+                change.what = "put"
+                change.incarnation = self._database.entered
+            if change.data is not None:
+                change.at = len(entries) + 1
+                change.size = len(change.data)
+                entries += change.data
+                change.data = None
         text = msgspec.json.encode(changes)
-        rows = commit(call=_CALL, ledger=self._identity(), alone=alone, changes=text, entries=entries)
-        for number, *outcome in [(each, *_UNKNOWN) for each in range(len(changes))] if rows is None else rows:
+        rows = commit(call=_CALL, ledger=self._identity(), alone=exclusive, changes=text, entries=entries)
+        for number, *outcome in [(index, *_UNKNOWN) for index in range(len(changes))] if rows is None else rows:
             if number is not None:
                 self._outcomes.get(run.first + number, []).extend(outcome)
 
@@ -347,11 +351,12 @@ def _claims_for_an_open_turn(answer: Claimed | Known) -> bool:
 
 
 def _apply(rule: Rule, row: Row | None, fence: FencingToken) -> tuple[Change, Claimed | Known]:
-    """What a rule makes of one row, and its answer."""
+    """Apply a rule to one row. Returns the change to send to the server, and the rule's result."""
     changes, answer = applied(rule, None if row is None else row.entry)
     expected = None if row is None else row.version
     same = row is not None and answer.entry is row.entry
-    version, claims = expected if same else secrets.randbits(63), any(isinstance(each, Put) for each in changes)
+    version = expected if same else secrets.randbits(63)
+    claims = any(isinstance(item, Put) for item in changes)
     change = Change(
         "put", fence.incarnation, expected=expected, version=version, reopens=claims, **columns_of(answer.entry)
     )

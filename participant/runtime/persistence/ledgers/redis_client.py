@@ -1,4 +1,4 @@
-"""The connection to a Redis server: its URL, the settings that it must have, its errors, and the wait for its replicas."""
+"""The effect ledger's Redis connection: URL parsing, durability checks, error mapping and waiting for replicas."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ log = logging.getLogger("cleancut.participant.steps")
 
 _TIMEOUT_SECONDS: Final = 5.0
 WAIT_MS: Final = 3_000
-"""So long one attempt waits for replicas. It is less than the time-out of the socket."""
+"""How long one attempt waits for replicas. Must be less than the socket timeout."""
 _FOR_NOW: Final = ("MISCONF", "BUSY", "NOREPLICAS", "UNBLOCKED")
 """Errors that mean that Redis cannot write at the moment, and for which the client has no class."""
 _DURABLE: Final = {"appendonly": "yes", "appendfsync": "always", "no-appendfsync-on-rewrite": "no"}
@@ -29,12 +29,12 @@ _WRONG_SETTINGS: Final = {
     "ALERT_UNKNOWN_CA": "the server does not trust the certificate in ssl_certfile",
     "DB index is out of range": "check the number at the end of the URL's path",
 }
-"""Words in an error that no waiting mends -> the way out."""
-_RELAX: Final = "or say ?fsync=relaxed and lose claims with its power"
+"""Maps text in a non-transient error to its remedy."""
+_RELAX: Final = "or add ?fsync=relaxed and accept losing step claims in a power failure"
 
 
 class _WrongSetting(Unreachable):
-    """The server and the URL do not fit together. A start fails. Later on steps wait, because the server may be mended."""
+    """The URL does not match the server's setup. Fatal at startup; later, steps wait for the server to be fixed."""
 
 
 @cache
@@ -69,15 +69,15 @@ class RedisClient:
         try:
             from redis.asyncio import Redis
         except ImportError:
-            raise ConfigError("effects", "redis is not installed: pip install 'cleancut[redis]'") from None
+            raise ConfigError("effects", "redis is not installed: pip install redis") from None
         parts = urlsplit(url)
         options = dict(parse_qsl(parts.query))
         self._relaxed = options.pop("fsync", "") == "relaxed"
         replicas = options.pop("replicas", None)
         if replicas is not None and not replicas.isdecimal():
-            raise ConfigError("effects", f"replicas={replicas!a} is no number; write for example ?replicas=1")
+            raise ConfigError("effects", f"replicas={replicas!a} is not a number; write for example ?replicas=1")
         self.replicas = None if replicas is None else int(replicas)
-        """So many replicas must confirm each write; None: those that are connected."""
+        """Number of replicas that must confirm each write, or None for all connected replicas."""
         self.shown = f"{parts.scheme}://{parts.hostname}:{parts.port or 6379}{parts.path}"
         """The URL without its password, for messages."""
         for name in ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile"):
@@ -134,7 +134,7 @@ class RedisClient:
                 "effects", f"{self.shown} does not say whether it syncs what it writes; allow CONFIG GET, {_RELAX}"
             )
         if wrong := [name for name, value in _DURABLE.items() if settings.get(name, value) != value]:
-            has, needs = (" and ".join(f"{name} {each[name]}" for name in wrong) for each in (settings, _DURABLE))
+            has, needs = (" and ".join(f"{name} {source[name]}" for name in wrong) for source in (settings, _DURABLE))
             raise ConfigError("effects", f"{self.shown} has {has}; set {needs} there, {_RELAX}")
 
     async def _told(self, request: Awaitable[Any]) -> dict[str, Any]:
@@ -181,7 +181,8 @@ class RedisClient:
             wanted = 0 if self.replicas == 0 else max(connected, self.replicas or 0)
             if wanted and (have := await ask("WAIT", wanted, WAIT_MS)) < wanted:
                 raise Unreachable(
-                    f"{self.shown}: {have} of {wanted} replicas confirm writes; bring the others back, or lower ?replicas="
+                    f"{self.shown}: {have} of {wanted} replicas confirm writes; "
+                    "bring the others back, or lower ?replicas="
                 )
         except ReadOnlyError:
             await connection.disconnect()  # after a failover the name leads to another server
@@ -206,8 +207,8 @@ class RedisClient:
                 raise _WrongSetting(f"{self.shown} cannot be used: {printable(text).rstrip('.')}; {hint}") from error
             if isinstance(error, errors.ConnectionError | errors.TimeoutError | OSError):
                 raise Unreachable(f"{self.shown} does not answer: {printable(text)}") from error
-            passing = errors.ReadOnlyError, errors.OutOfMemoryError, errors.MasterDownError
-            if isinstance(error, passing) or text.startswith(_FOR_NOW):
+            transient = errors.ReadOnlyError, errors.OutOfMemoryError, errors.MasterDownError
+            if isinstance(error, transient) or text.startswith(_FOR_NOW):
                 raise Unreachable(f"{self.shown} cannot write at the moment: {printable(text)}") from error
             if isinstance(error, errors.AskError | errors.ClusterDownError):
                 raise self._no_cluster() from None
@@ -215,7 +216,7 @@ class RedisClient:
 
 
 async def check_at_start(url: str) -> None:
-    """Refuse a server with wrong settings before any work is taken. One that does not answer is checked at its first use."""
+    """Refuse a misconfigured server before accepting work. An unreachable one is checked on first use instead."""
     client = RedisClient(url, "")
     try:
         await client.check()

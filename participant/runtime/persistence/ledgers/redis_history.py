@@ -1,14 +1,14 @@
-"""Notices that a Redis server has lost writes: in a failover, with a backup that was put back, or with FLUSHALL.
+"""Detects that a Redis server has lost effect ledger writes, through a failover, a restored backup or FLUSHALL.
 
 The ledger counts its operations. Each *run* has a counter of its own; a new run begins when the server's run id or
 replication id changes. A client sends the highest count that it has seen with each operation. If the server has less,
 it has lost writes, and the ledger notes a *gap*. From then on an unknown step may have been done before.
 
-A process that has died cannot tell what it saw. So a failover makes a gap too, unless each write had waited for a fixed
-number of replicas. A process that lives through it and misses nothing is not concerned by this gap until its next rollback.
-The gap closes when all participants have missed nothing.
+A crashed process cannot report what it saw. So a failover also opens a gap, unless every write waited for a fixed
+number of replicas. A process that survives the failover with no writes missing ignores that gap until its next
+rollback. The gap closes once every participant has confirmed that nothing is missing.
 
-A gap has the name ``redis/<run>``. An operator's word closes it for all participants.
+A gap is named ``redis/<run>``. An operator can close it for all participants.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class SeenCounters:
     Args:
         shown: The server, for messages.
         fixed: Each write waits for a fixed number of replicas.
-        settled: Names of gaps that somebody has seen to.
+        settled: Names of gaps that the configuration declares resolved.
         file: Keeps the newest count for the next process. It is not synced: an older count is still true.
     """
 
@@ -107,7 +107,7 @@ class SeenCounters:
         """More such names, which an operator has given to the coordinators."""
         self._file = file
         self._seen: dict[str, int] = {}
-        """Run -> count. There are several while answers of two servers overtake each other."""
+        """Highest count seen per run. Holds several runs while responses from two servers are interleaved."""
         self.gaps = ""
         """Names of the open gaps."""
 
@@ -118,14 +118,14 @@ class SeenCounters:
         return seen, msgspec.json.encode({**client, "fixed": self._fixed, "settled": [*self._settled, *self.closed]})
 
     def answered(self, key: str, compared: dict[str, int], run: str, count: int, gaps: str) -> None:
-        """The server has compared these counts, and stands at this one now."""
+        """Record that the server verified the counts in `compared`, and is now at `count` in `run`."""
         self._seen = {name: seen for name, seen in self._seen.items() if compared.get(name) != seen}
         self._seen[run] = max(count, self._seen.get(run, 0))
         self._write(key)
         if gaps and gaps != self.gaps:
             log.warning(
                 "%s may have lost writes in a failover or a restore, so steps that it does not know can be in doubt. "
-                "When you have checked the steps of that time, close each gap with `cleancut effects close-gap`: %s",
+                "When you have checked the steps of that time, close each gap with `cleancut steps close-gap`: %s",
                 self._shown,
                 gaps,
             )

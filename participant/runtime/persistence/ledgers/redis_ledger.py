@@ -1,21 +1,23 @@
 """The effect ledger in Redis, for agents that may move to another host or lose their disk.
 
-The rules are those of `EffectLedger`, applied here to the one entry in question. A script, which Redis runs without
-interruption, compares the fencing token, and writes only if the entry is still the one that the rules have seen. Otherwise it
-sends its own, and the rules are applied again. So of two callers that claim one position, one gets it (I22, I29, T13).
+Updates are optimistic. The rules of `EffectLedger` are applied locally to one entry. An atomic Lua script checks the
+fencing token, and writes the result only if the entry is unchanged. Otherwise it returns the current entry, and the
+rules are applied again. So only one of two callers can claim a step.
+
+An entry's *token* is the id of its step or question. An entry is *closed* once its turn has committed.
 
 A server that loses a claim would have its step done twice. `redis_client` refuses settings that allow this, and waits
 for replicas. `redis_history` notices a loss that happens anyway.
 
 Keys::
 
-    cleancut:{<cluster>}:fence         hash    incarnation, s:<participant> -> session, the last reopening, and where it was moved
+    cleancut:{<cluster>}:fence         hash    incarnation, s:<participant> -> session, last reopening, migration target
     cleancut:{<cluster>}:e:<token>     hash    one entry
     cleancut:{<cluster>}:all           zset    token by time of its claim
-    cleancut:{<cluster>}:open          zset    the same, of those without end
+    cleancut:{<cluster>}:open          zset    the same, for entries without an outcome
     cleancut:{<cluster>}:closed        zset    token by the newest epoch that can bring its position back
     cleancut:{<cluster>}:closed:not    set     all other tokens, so that nobody has to read both lists to find them
-    cleancut:{<cluster>}:moved         set     tokens that other places have had
+    cleancut:{<cluster>}:moved         set     tokens of entries that were reused at another position in a turn
     cleancut:{<cluster>}:history       hash    counters and gaps (`redis_history`)
 
 If the cluster has an identity, it comes after ``{<cluster>}:``, with a colon. So several clusters of one name may use a
@@ -50,7 +52,7 @@ if TYPE_CHECKING:
 _PRUNED_AT_ONCE: Final = 1_000
 _READ_AT_ONCE: Final = 500
 _NEVER: Final = FencingToken("", 2**52, 0)
-"""Closes a ledger that was moved, also for earlier versions."""
+"""A fencing token above all real ones. It locks every writer, even an earlier version, out of a migrated ledger."""
 _NOBODY: Final = b"gap"
 """The claim id of a step whose earlier claim the server may have lost."""
 
@@ -88,7 +90,8 @@ if op == 'close' then
   return {'ok'}
 end
 if op == 'reopen' then
-  -- Each participant that joins asks again. But the fence lets no older incarnation close anything after the first time.
+  -- Each participant that joins asks again. \
+But the fence lets no older incarnation close anything after the first time.
   local last = redis.call('HMGET', fence, 'reopened_in', 'reopened_from')
   if last[1] == incarnation and tonumber(last[2]) <= tonumber(ARGV[5]) then return {'ok'} end
   for _, token in ipairs(redis.call('ZRANGEBYSCORE', closed, ARGV[5], '+inf')) do
@@ -109,7 +112,8 @@ if op == 'spare' then
   return {'ok'}
 end
 if op == 'prune' or op == 'expire' then
-  local old, stay = redis.call('ZRANGEBYSCORE', closed, ARGV[7] or '0', '(' .. ARGV[5], 'LIMIT', ARGV[8] or 0, ARGV[6]), 0
+  local old, stay = redis.call('ZRANGEBYSCORE', closed, ARGV[7] or '0', '(' .. ARGV[5], 'LIMIT', ARGV[8] or 0, \
+ARGV[6]), 0
   for _, token in ipairs(old) do
     local keyed = ARGV[9] ~= '1' and redis.call('HSTRLEN', prefix .. token, 'key') > 0
     if op == 'expire' and (keyed or redis.call('SISMEMBER', spared, token) == 1) then
@@ -147,7 +151,8 @@ if doubtful and field('kind') == 'step' then redis.call('HSET', key, 'claim_id',
 if all_gaps ~= '' and (op == 'end' or op == 'settle') then redis.call('HSET', key, 'ended_with', all_gaps) end
 
 if anew then redis.call('ZADD', all, field('claimed_at'), token) end
-if field('state') == 'claimed' then redis.call('ZADD', open, 'NX', field('claimed_at'), token) else redis.call('ZREM', open, token) end
+if field('state') == 'claimed' then redis.call('ZADD', open, 'NX', field('claimed_at'), token) \
+else redis.call('ZREM', open, token) end
 if places() ~= '' then redis.call('SADD', moved, token) end
 if anew or op == 'place' then
   redis.call('ZREM', closed, token)
@@ -202,22 +207,23 @@ class RedisEffects(RuledEffects):
         folder: Path | None = None,
     ) -> None:
         self._client = client = RedisClient(url, _SCRIPT)
-        self._redis, self._call = client.redis, client.call
+        self._redis = client.redis
+        self._call = client.call
         self.shown = client.shown
         self._cluster = cluster
         self._identity = identity
         self._expired_before = 0
-        """What is left before this epoch stays, and need not be looked at again."""
+        """Expiry has already processed all entries before this epoch."""
         file = None if folder is None else folder / "redis-seen.json"
         self._history = redis_history.SeenCounters(
             client.shown, fixed=bool(client.replicas), settled=settled, file=file
         )
         self._open: dict[str, tuple[Entry, FencingToken]] = {}
-        """Claims without an end that turns here have met. If the server loses one, it is put back."""
+        """Unfinished claims seen by local turns. If the server loses one, it is written again."""
 
     @property
     def _keys(self) -> list[str]:
-        """Names of all keys. An ACL can allow them by the cluster's name. The identity tells clusters of one name apart."""
+        """All key names. ACLs can match the cluster's name, and the identity separates clusters of the same name."""
         identity = self._cluster if self._identity is None else self._identity()
         base = f"cleancut:{{{self._cluster}}}:" + ("" if identity == self._cluster else f"{identity}:")
         return [base + name for name in ("fence", "all", "open", "closed", "e:", "moved", "history")]
@@ -237,14 +243,16 @@ class RedisEffects(RuledEffects):
 
     async def _decide(self, what: Operation, token: str, fence: FencingToken, rule: Rule) -> Claimed | Known:
         # The first guess saves a read: the claim as it was last seen, or no entry.
-        entry, is_a_guess = self._open[token][0] if token in self._open and what != "claim" else None, True
+        entry = self._open[token][0] if token in self._open and what != "claim" else None
+        is_a_guess = True
         while True:
             try:
                 answer = applied(rule, entry)[1]
             except Refused:
                 if not is_a_guess:
                     raise
-                entry, is_a_guess = (await self._swap(what, token, fence, entry, entry))[1], False
+                entry = (await self._swap(what, token, fence, entry, entry))[1]
+                is_a_guess = False
                 continue
             if answer.entry is entry and not is_a_guess:
                 break
@@ -268,8 +276,8 @@ class RedisEffects(RuledEffects):
     ) -> tuple[bool, Entry | None]:
         """Write `new` if the server has `old`. Returns whether it had, and what it has now.
 
-        Entries have no version, since earlier releases may write beside this one. So the server compares the fields by which rules
-        decide, and only what has changed is written.
+        Entries have no version number, since earlier releases may write concurrently. So the server compares the fields
+        that the rules depend on, and only changed fields are written.
         """
         seen = ("",) * 4 if old is None else (old.state, old.claim_id, old.claimed_at, old.places or "")
         fields: list[object] = []
@@ -283,8 +291,8 @@ class RedisEffects(RuledEffects):
             ):
                 fields += (name, value)
         outcome, pairs = await self._run(what, fence, token, EFFECTS_MAX, *map(_flat, (*seen, *fields)))
-        now = self._note(_entry(dict(zip(pairs[::2], pairs[1::2], strict=True)))) if pairs else None
-        return outcome == b"taken", now
+        current = self._note(_entry(dict(zip(pairs[::2], pairs[1::2], strict=True)))) if pairs else None
+        return outcome == b"taken", current
 
     async def end(
         self, token: str, fence: FencingToken, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = ""
@@ -292,15 +300,16 @@ class RedisEffects(RuledEffects):
         """See `EffectBackend.end`. After a lost answer it can be called again, and gives the same answer."""
         if len(result) > REDIS_RESULT_BYTES_MAX:
             reason = f"{DONE_BUT}its result has {len(result)} bytes, and Redis keeps at most {REDIS_RESULT_BYTES_MAX}"
-            state, result = State.FAILED, b""
-        found = await super().end(token, fence, claim_id, state, result=result, reason=reason)
-        entry = found.entry
+            state = State.FAILED
+            result = b""
+        answer = await super().end(token, fence, claim_id, state, result=result, reason=reason)
+        entry = answer.entry
         same = (entry.state, entry.result, entry.reason, entry.claim_id) == (state, result, reason, claim_id)
-        return Claimed(entry) if same and not entry.settled else found
+        return Claimed(entry) if same and not entry.settled else answer
 
     async def entry(self, token: str) -> Entry | None:
-        found = await self._call(self._redis.hgetall(self._keys[4] + token))
-        return self._note(_entry(found)) if found else await self._put_back(token)
+        fields = await self._call(self._redis.hgetall(self._keys[4] + token))
+        return self._note(_entry(fields)) if fields else await self._put_back(token)
 
     async def _put_back(self, token: str) -> Entry | None:
         """Write an open claim again that the server has lost, so that its result or answer has a place."""
@@ -317,20 +326,20 @@ class RedisEffects(RuledEffects):
 
     async def entries(self, states: Collection[State] = (State.CLAIMED,)) -> list[Entry]:
         index = self._keys[2] if set(states) == {State.CLAIMED} else self._keys[1]
-        found = await self._read(await self._call(self._redis.zrange(index, 0, -1)))
-        return by_time(found, states)
+        entries = await self._read(await self._call(self._redis.zrange(index, 0, -1)))
+        return by_time(entries, states)
 
     async def _read(self, tokens: list[bytes]) -> list[Entry]:
-        found: list[Entry] = []
+        entries: list[Entry] = []
         prefix = self._keys[4]
         for start in range(0, len(tokens), _READ_AT_ONCE):
             pipe = self._redis.pipeline(transaction=False)
             for token in tokens[start : start + _READ_AT_ONCE]:
                 pipe.hgetall(prefix + token.decode())
             # An entry may have been deleted in between.
-            found += [_entry(fields) for fields in await self._call(pipe.execute()) if fields]
+            entries += [_entry(fields) for fields in await self._call(pipe.execute()) if fields]
         # Sort here, since the score in Redis is a float and not exact to the nanosecond.
-        return by_time(found, tuple(State))
+        return by_time(entries, tuple(State))
 
     async def loose(self) -> list[Entry]:
         return await self.perhaps_undone(None)
@@ -346,8 +355,9 @@ class RedisEffects(RuledEffects):
         return await self._read(sorted(tokens) if of is None else await self._of_agents(sorted(tokens), of))
 
     async def _unclosed(self, fence: FencingToken | None) -> set[bytes]:
-        """Tokens whose turns are not closed. Older builds do not keep their set; with a fence it is mended."""
-        every, closed = self._keys[1], self._keys[3]
+        """Return the tokens whose turns are not closed. With a fence, repair their index, which older builds omit."""
+        every = self._keys[1]
+        closed = self._keys[3]
         unclosed = f"{closed}:not"
         pipe = self._redis.pipeline(transaction=False)
         pipe.zcard(every)
@@ -358,23 +368,24 @@ class RedisEffects(RuledEffects):
             return set(listed)
         # This is not done in a script, since the server would answer nobody else meanwhile.
         ended = set(await self._call(self._redis.zrange(closed, 0, -1)))
-        found = set(await self._call(self._redis.zrange(every, 0, -1))) - ended
+        actual = set(await self._call(self._redis.zrange(every, 0, -1))) - ended
         if fence is not None:
-            wrong = sorted(found.symmetric_difference(listed))
+            wrong = sorted(actual.symmetric_difference(listed))
             for start in range(0, len(wrong), _READ_AT_ONCE):
                 await self._run("index", fence, *wrong[start : start + _READ_AT_ONCE])
-        return found
+        return actual
 
     async def _of_agents(self, tokens: list[bytes], wanted: Callable[[str], bool]) -> list[bytes]:
-        found: list[bytes] = []
+        matches: list[bytes] = []
         prefix = self._keys[4]
         for start in range(0, len(tokens), _READ_AT_ONCE):
-            some, pipe = tokens[start : start + _READ_AT_ONCE], self._redis.pipeline(transaction=False)
-            for token in some:
+            batch = tokens[start : start + _READ_AT_ONCE]
+            pipe = self._redis.pipeline(transaction=False)
+            for token in batch:
                 pipe.hget(prefix + token.decode(), "agent")
             agents = await self._call(pipe.execute())
-            found += [token for token, agent in zip(some, agents, strict=True) if agent and wanted(_text(agent))]
-        return found
+            matches += [token for token, agent in zip(batch, agents, strict=True) if agent and wanted(_text(agent))]
+        return matches
 
     async def close_turn(self, tokens: Iterable[str], after: int, fence: FencingToken) -> None:
         tokens = tuple(tokens)
@@ -394,10 +405,13 @@ class RedisEffects(RuledEffects):
                 return gone
 
     async def expire(self, oldest: int, fence: FencingToken, *, keys: bool = False) -> None:
-        first, stay, count = self._expired_before, 0, _PRUNED_AT_ONCE
+        first = self._expired_before
+        stay = 0
+        count = _PRUNED_AT_ONCE
         while count == _PRUNED_AT_ONCE:
             answer = await self._run("expire", fence, oldest, _PRUNED_AT_ONCE, first, stay, int(keys))
-            count, stay = int(answer[1]), stay + int(answer[2])
+            count = int(answer[1])
+            stay = stay + int(answer[2])
         self._expired_before = oldest
 
     async def spare(self, tokens: Iterable[str], fence: FencingToken) -> None:
@@ -407,52 +421,57 @@ class RedisEffects(RuledEffects):
         await self._redis.aclose()
 
     async def identities(self) -> dict[str, str]:
-        """The clusters of this name that have a ledger here, each with the place to which all of it was moved, or ""."""
-        base, found = f"cleancut:{{{self._cluster}}}:", {}
+        """Map the identity of each same-named cluster on this server to its completed migration's target, or ""."""
+        base = f"cleancut:{{{self._cluster}}}:"
+        targets = {}
 
         async def scan() -> list[bytes]:
             return [key async for key in self._redis.scan_iter(f"{base}*fence", count=10_000)]
 
         for key in await self._call(scan()):
             identity = _text(key).removeprefix(base).removesuffix("fence").removesuffix(":") or self._cluster
-            found[identity] = _text(await self._call(self._redis.hget(key, "whole_in")) or b"")
-        return found
+            targets[identity] = _text(await self._call(self._redis.hget(key, "whole_in")) or b"")
+        return targets
 
     async def hand_over(self, to: str) -> tuple[list[Entry], set[str], bool]:
-        """Refuse all writers from now on. Returns the entries, the spared tokens, and whether writes may have been lost."""
+        """Fence all writers. Returns the entries, the tokens exempt from expiry, and whether writes may be lost."""
         await self._call(self._redis.hset(self._keys[0], "moved_to", to))
         await self.open(_NEVER)
         spared = await self._call(self._redis.smembers(f"{self._keys[3]}:spared"))
         return await self.entries(tuple(State)), set(map(_text, spared)), bool(self._history.gaps)
 
     async def handed_over(self, to: str) -> None:
-        """All has arrived. A later copy to another place would lack what is done from now on."""
+        """Mark the migration complete. A later copy to another target would lack all subsequent steps."""
         await self._call(self._redis.hset(self._keys[0], "whole_in", to))
 
     async def _run(self, operation: str, fence: FencingToken, *arguments: object) -> list[Any]:
         keys = self._keys
         seen, client = self._history.request(keys[6])
-        run, count, gaps, found = await self._client.run(
+        run, count, gaps, response = await self._client.run(
             keys, [operation, fence.incarnation, fence.participant, fence.session, *arguments, client]
         )
         self._history.answered(keys[6], seen, _text(run), count, _text(gaps))
-        what = found[0]
-        if what == b"fenced":
-            which, highest = _text(found[1]), _text(found[2])
+        status = response[0]
+        if status == b"fenced":
+            which = _text(response[1])
+            highest = _text(response[2])
             raise FencedError(
                 f"the effect ledger refuses {fence.participant}: it is of incarnation {fence.incarnation}, session "
                 f"{fence.session}, and {which} {highest} has begun"
             )
-        if what == b"moved":
+        if status == b"moved":
             raise StoreError(
-                "open", self.shown, f"its steps were moved to {_text(found[1])}: give log=, and no effects="
+                "open",
+                self.shown,
+                f"the effect ledger's steps were moved to {_text(response[1])}: set log= and remove effects=",
             )
-        if what == b"full":
+        if status == b"full":
             raise LimitExceeded(
-                f"{EFFECTS_MAX} effects are kept; they go with the epochs that could bring them back: keep "
-                "fewer (`cleancut policy set`, `epoch unpin`). Those with a key need the setting expire_keys"
+                f"the effect ledger is full ({EFFECTS_MAX} steps). Steps are kept while a retained epoch could replay "
+                "them, so retain fewer epochs (`cleancut policy set`, `epoch unpin`). Steps with a key expire only "
+                "with the setting expire_keys"
             )
-        return cast("list[Any]", found)
+        return cast("list[Any]", response)
 
 
 def _flat(value: object) -> bytes | int | str:
@@ -474,7 +493,7 @@ def _entry(fields: dict[bytes, bytes]) -> Entry:
     """Read an entry from its hash. Unknown fields are skipped.
 
     Raises:
-        StoreError: It is no entry of an effect ledger.
+        StoreError: The hash is not a valid effect ledger entry.
     """
     known: dict[str, Any] = {}
     try:
@@ -496,4 +515,4 @@ def _entry(fields: dict[bytes, bytes]) -> Entry:
                 known[name] = value.decode()
         return Entry(**known)
     except (ValueError, TypeError, msgspec.MsgspecError) as error:
-        raise StoreError("get", "effects", f"an entry that is none of ours: {printable(error)}") from None
+        raise StoreError("get", "effects", f"a ledger entry cannot be decoded: {printable(error)}") from None

@@ -1,4 +1,8 @@
-"""Answers questions about a whole effect ledger without having its archive in memory."""
+"""Queries over an effect ledger's in-memory entries and its archive, without loading the archive.
+
+An entry records one step or question. Its ``closed_after`` is the newest epoch that could replay it, or -1 while its
+turn has not committed.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ class LedgerView(NamedTuple):
     """A ledger to read. With an archive its methods block, and raise as `Archive` does."""
 
     recent: Mapping[str, Entry]
-    """By token. They count in place of archived ones, and include all without an end that do not `rest`."""
+    """In-memory entries by id, which override archived ones. Includes all unfinished ones unless `rests` holds."""
     archive: Archive | None = None
 
     def get(self, token: str) -> Entry | None:
@@ -38,27 +42,27 @@ class LedgerView(NamedTuple):
         return chain(self.recent.values(), self._older(self.archive.all() if self.archive else ()))
 
     def newest_steps(self, before: Cursor | None, agent: str, limit: int) -> list[Entry]:
-        """Steps before a cursor, the newest first: one more than a page of this limit has. With an agent, only its own."""
+        """Return a page of steps before a cursor, newest first, plus one to show whether more follow."""
         until = _LAST if before is None else min(before[0], _LAST)
         older = self._older(self.archive.newest(until, agent) if self.archive else ())
         merged = heapq.merge(sorted(self.recent.values(), key=cursor, reverse=True), older, key=cursor, reverse=True)
-        steps = (each for each in merged if each.kind is Kind.STEP and agent in {"", each.agent})
+        steps = (entry for entry in merged if entry.kind is Kind.STEP and agent in {"", entry.agent})
         return list(
             islice(
-                (each for each in steps if before is None or cursor(each) < before),
+                (step for step in steps if before is None or cursor(step) < before),
                 max(1, min(limit, CONSULT_ROWS_MAX)) + 1,
             )
         )
 
     def steps_after(self, epoch: int, limit: int) -> tuple[list[Entry], int]:
-        """Steps whose turns are in no cut up to this epoch: so many of them, and the number of all."""
-        found = [each for each in filter(_is_step, self.recent.values()) if not 0 <= each.closed_after < epoch]
-        count = len(found)
+        """Return up to `limit` steps whose turns had not committed by this epoch's cut, and their total count."""
+        steps = [entry for entry in filter(_is_step, self.recent.values()) if not 0 <= entry.closed_after < epoch]
+        count = len(steps)
         if self.archive:
             for first, last in ((-1, -1), (epoch, _LAST)):
-                found += islice(filter(_is_step, self._older(self.archive.closed(first, last))), limit)
+                steps += islice(filter(_is_step, self._older(self.archive.closed(first, last))), limit)
                 count += self.archive.count_steps(first, last, self.recent)
-        return by_time(found, tuple(State))[:limit], count
+        return by_time(steps, tuple(State))[:limit], count
 
     def unspent_agents(self, ignored: Collection[str] = ()) -> set[str]:
         """Agents with an entry that is not `Entry.spent`, apart from the `ignored` tokens."""
@@ -69,14 +73,17 @@ class LedgerView(NamedTuple):
     def not_closed_before(self, epoch: int | None) -> Iterator[Entry]:
         """Entries whose turns have not committed, or have since this epoch."""
         for first, last in ((-1, -1),) if epoch is None else ((-1, -1), (epoch, _LAST)):
-            yield from (each for each in self.recent.values() if first <= each.closed_after <= last)
+            yield from (entry for entry in self.recent.values() if first <= entry.closed_after <= last)
             yield from self._older(self.archive.closed(first, last) if self.archive else ())
 
     def first_closed(self, messages: Container[bytes], most: int) -> int:
         """The least `Entry.closed_after` of the committed turns of these messages, or `most`."""
         entries = chain(self.recent.values(), self._older(self.archive.closed(0, most - 1) if self.archive else ()))
         return min(
-            [most, *(each.closed_after for each in entries if each.message_id in messages and each.closed_after >= 0)]
+            [
+                most,
+                *(entry.closed_after for entry in entries if entry.message_id in messages and entry.closed_after >= 0),
+            ]
         )
 
     def perhaps_undone(self, lost_from: int | None) -> tuple[list[Entry], bool]:
@@ -86,17 +93,18 @@ class LedgerView(NamedTuple):
             lost_from: Turns since this epoch may be missing in a log of turns, although the ledger has their end.
         """
         assert self.archive, "only an archive can have too many"
-        found: dict[str, Entry] = {}
-        size, more = 0, False
+        by_token: dict[str, Entry] = {}
+        size = 0
+        more = False
         for entry in self.archive.loose():
-            found[entry.token] = entry
+            by_token[entry.token] = entry
             size += len(entry.result)
-            if more := len(found) > UNDONE_LOADED_MAX or size > UNDONE_LOADED_BYTES_MAX:
-                found.clear()
+            if more := len(by_token) > UNDONE_LOADED_MAX or size > UNDONE_LOADED_BYTES_MAX:
+                by_token.clear()
                 break
         if lost_from is not None:
-            found.update((entry.token, entry) for entry in self.archive.closed(lost_from, _LAST))
-        return by_time({**found, **self.recent}.values(), tuple(State)), more
+            by_token.update((entry.token, entry) for entry in self.archive.closed(lost_from, _LAST))
+        return by_time({**by_token, **self.recent}.values(), tuple(State)), more
 
     def _older(self, archived: Iterable[Entry]) -> Iterator[Entry]:
         return (entry for entry in archived if entry.token not in self.recent)

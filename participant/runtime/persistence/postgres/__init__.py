@@ -1,1 +1,1 @@
-"""The home of a participant's log in PostgreSQL. Only a participant with ``log=`` imports it."""
+"""The PostgreSQL backend of a participant's log. Imported only when ``log=`` is set."""

@@ -1,12 +1,14 @@
-"""One participant's connection to PostgreSQL, and the row that says who writes its log.
+"""A participant's PostgreSQL connection, and the head row that fences the writers of its log.
+
+A writer is ranked by its `Life`, an (incarnation, session) pair.
 
 Rules:
-    * Each transaction is one statement. So a host that freezes holds no lock, and a pooler may change the server's
-      connection at any time.
-    * Each commit of the writer compares and raises a counter in that row. A commit whose answer was lost is sent again: the
-      counter lets only one of the two count. A lower counter shows a database that has lost commits.
-    * A process that has lost the log never gets it back.
-    * All logs and steps under one cluster's name belong to one identity. That is checked before anything is written.
+    * Each transaction is one statement. So a frozen host holds no lock, and a pooler may switch the server connection
+      at any time.
+    * Each commit compares and increments a counter in the head row. A commit whose response was lost is resent, and
+      the counter ensures that it applies once. A lower counter than expected means that the database lost commits.
+    * A process that has been fenced never regains the log.
+    * All logs and steps under one cluster name belong to one cluster identity. This is checked before any write.
 """
 
 from __future__ import annotations
@@ -39,18 +41,20 @@ log = logging.getLogger("cleancut.participant.log")
 
 _RETRY_SECONDS: Final = 0.2
 SILENT_SECONDS: Final = 5.0
-"""After so long without an answer the server counts as away. The statement goes on waiting."""
+"""After this long without a response, the server is reported unavailable. The statement keeps waiting."""
 _COMMIT: Final = f"""
 WITH allowed AS (
   UPDATE cleancut_logs
   SET commits = commits + 1, incarnation = %(incarnation)s, session = %(session)s, steps = greatest(steps, %(steps)s)
-  WHERE ctid = %(place)s::text::tid AND log || '' = %(log)s AND writer = %(writer)s AND commits = %(commits)s AND {UNSAFE} = ''
+  WHERE ctid = %(place)s::text::tid AND log || '' = %(log)s AND writer = %(writer)s AND commits = %(commits)s \
+AND {UNSAFE} = ''
   RETURNING log, commits, ctid::text AS place
 )"""
-"""While a snapshot is open, such as that of pg_dump, the server keeps each version of the row, and the index leads through all of
-them. So the row is found by its place, and ``|| ''`` keeps the index out of the plan. If it has moved, `_HEAD` tells where to."""
+"""While a snapshot is open (as during pg_dump), the server keeps every version of the row, and an index scan visits all
+of them. So the row is addressed by ctid, and ``|| ''`` keeps the index out of the plan. `_HEAD` refreshes the ctid."""
 _TAKE_OVER: Final = """
-UPDATE cleancut_logs SET commits = commits + 1, writer = %(writer)s, incarnation = %(incarnation)s, session = %(session)s
+UPDATE cleancut_logs SET commits = commits + 1, writer = %(writer)s, incarnation = %(incarnation)s, \
+session = %(session)s
 WHERE log = %(log)s AND writer = %(before)s AND (incarnation, session) <= (%(incarnation)s, %(session)s)"""
 _HEAD: Final = f"""
 SELECT pg_is_in_recovery(), {UNSAFE}, format, writer, incarnation, session, commits, cleancut_logs.ctid::text
@@ -58,13 +62,14 @@ FROM (SELECT) AS one LEFT JOIN cleancut_logs ON log = %(log)s"""
 _OUR_LEDGER: Final = "cluster = split_part(%(log)s, '/', 1)"
 OF_CLUSTER: Final = "starts_with(log, split_part(%(log)s, '/', 1) || '/')"
 LEFT_NAME: Final = "left"
-"""A file in the log of a host that has left in order (`gone_logs`)."""
+"""Marker file in the log of a host that has shut down gracefully (`gone_logs`)."""
 _IS_BACK: Final = f"DELETE FROM cleancut_files WHERE log = %(log)s AND name = '{LEFT_NAME}'"
 _OWNER_ROW: Final = "split_part(%(log)s, '/', 1) || '/', 'cluster'"
 _OWNERS: Final = f"""
 SELECT coalesce(
   (SELECT ARRAY[convert_from(data, 'UTF8')] FROM {{0}}cleancut_files WHERE (log, name) = ({_OWNER_ROW})),
-  (SELECT array_agg(key ORDER BY key COLLATE "C") FROM {{0}}cleancut_ledgers, jsonb_object_keys(fences) AS key WHERE {_OUR_LEDGER}),
+  (SELECT array_agg(key ORDER BY key COLLATE "C") FROM {{0}}cleancut_ledgers, \
+jsonb_object_keys(fences) AS key WHERE {_OUR_LEDGER}),
   (SELECT ARRAY[]::text[] FROM {{0}}cleancut_logs WHERE {OF_CLUSTER} AND commits > 0 LIMIT 1)
 ), (SELECT coalesce(max(format), 0) FROM {{0}}cleancut_logs WHERE {OF_CLUSTER})"""
 """Format 1 names no owner, but each cluster that has kept its steps there has a fence."""
@@ -73,7 +78,8 @@ WITH raised AS (UPDATE cleancut_logs SET format = {DATA_FORMAT} WHERE {OF_CLUSTE
 INSERT INTO cleancut_files VALUES ({_OWNER_ROW}, %(owner)b) ON CONFLICT DO NOTHING"""
 _LATER_SCHEMAS: Final = """
 SELECT quote_ident(name), pg_table_is_visible(logs)
-FROM unnest(current_schemas(false)) WITH ORDINALITY AS path (name, place), to_regclass(format('%%I.cleancut_logs', name)) AS logs
+FROM unnest(current_schemas(false)) WITH ORDINALITY AS path (name, place), to_regclass(format('%%I.cleancut_logs', \
+name)) AS logs
 WHERE place > 1 AND has_table_privilege(logs, 'SELECT') ORDER BY place"""
 _WAY_OUT: Final = (
     "give each cluster a database, or a schema, of its own (CREATE SCHEMA staging, and ?schema=staging in log=). "
@@ -81,9 +87,10 @@ _WAY_OUT: Final = (
 )
 _GAP: Final = f"""
 WITH noted AS (UPDATE cleancut_ledgers SET gap = %(gap)s WHERE {_OUR_LEDGER} AND gap = '' RETURNING fences, gap),
-unsure AS (DELETE FROM cleancut_steps WHERE state = 'released' AND ledger IN (SELECT jsonb_object_keys(fences) FROM noted))
+unsure AS (DELETE FROM cleancut_steps WHERE state = 'released' \
+AND ledger IN (SELECT jsonb_object_keys(fences) FROM noted))
 SELECT gap FROM noted UNION SELECT gap FROM cleancut_ledgers WHERE {_OUR_LEDGER} ORDER BY 1 DESC"""
-"""A step that had not happened may have been claimed again in the lost commits."""
+"""Opens a gap. Released steps are deleted, because the lost commits may have claimed them again."""
 _LOSSES: Final = f"SELECT (SELECT gap FROM cleancut_ledgers WHERE {_OUR_LEDGER}), EXISTS ({ASYNC_REPLICAS})"
 
 
@@ -101,12 +108,12 @@ class _Standby(Exception):
 
 
 class Outage(DiskSpace):
-    """To the participant, a database that is away is a disk that fails: writes wait, and it reports that."""
+    """Treats an unavailable database like a failing disk: writes wait, and the participant reports why."""
 
     reason = ""
     """Why a statement waits now; "": none does."""
     asked: tuple[str, float] | None = None
-    """Whom a statement that is under way has asked, and when."""
+    """The server and start time of the running statement."""
 
     @property
     def lacking(self) -> str:
@@ -115,7 +122,7 @@ class Outage(DiskSpace):
         return self.reason or super().lacking
 
     def wait(self, where: str, reason: str) -> bool:
-        """Pause before the next attempt. False: there is none, since the participant starts or ends."""
+        """Sleep before a retry. Returns False if retries are disabled, during startup or shutdown."""
         if not self.may_wait:
             return False
         if not self.reason:
@@ -126,16 +133,17 @@ class Outage(DiskSpace):
 
 
 class Database:
-    """Any thread may use it. All methods block, wait while the server is away, and raise `StoreError`.
+    """Access to one log. Thread-safe. All methods block, wait out server outages, and may raise `StoreError`.
 
     Args:
         url: The setting ``log``.
-        name: Of the log, among those in the database.
-        belonging: Of the process; None: any cluster's rows will do.
-        reads_only: Only `run` will be used, and no log is opened. So nothing is made, and for reading a standby will do.
+        name: The log's name, ``<cluster>/<participant>``.
+        belonging: This process's cluster. If None, any cluster's rows are accepted.
+        reads_only: Only `run` will be used. No tables are created, no log is opened, and a standby is acceptable.
 
     Raises:
-        ConfigError: The URL is wrong, the server would lose commits, or the rows are another cluster's or a later version's.
+        ConfigError: The URL is invalid, the server could lose commits, or another cluster or a later version owns
+            the rows.
         StoreError: The server cannot be reached, or refuses us.
         ImportError: psycopg is not installed.
     """
@@ -149,14 +157,16 @@ class Database:
         """Held during each statement."""
         self._url = url
         self._name = name
-        self._belonging, self._owns = belonging, False
+        self._belonging = belonging
+        self._owns = False
         self._writer = secrets.token_hex(16)
         self._life: Life | None = None
         self._commits = 0
         self._place = ""
-        """Of the log's row, when it was last seen."""
+        """The last known ctid of the head row."""
         self._failure: StoreError | FencedError | None = None
-        self._closed, self._reads_only = False, reads_only
+        self._closed = False
+        self._reads_only = reads_only
         if reads_only:
             return
         try:
@@ -169,8 +179,8 @@ class Database:
         if unsafe := self.run(f"SELECT {UNSAFE}")[0][0]:
             raise ConfigError("log", f"{self.where}: {loses_commits(unsafe)}")
         if (isolation := self.run("SHOW transaction_isolation")[0][0]) != "read committed":
-            way_out = "ALTER ROLE ... SET default_transaction_isolation = 'read committed'"
-            raise ConfigError("log", f"{self.where}: a commit that is {isolation} may miss a rollback: {way_out}")
+            remedy = "ALTER ROLE ... SET default_transaction_isolation = 'read committed'"
+            raise ConfigError("log", f"{self.where}: a commit that is {isolation} may miss a rollback: {remedy}")
         if self.run(f"SELECT EXISTS ({ASYNC_REPLICAS})")[0][0]:
             log.warning(
                 "%s has a standby for which commits do not wait, so a failover may lose what was acknowledged. "
@@ -181,14 +191,15 @@ class Database:
             self.run(SCHEMA)
         self.refuse_others()
         self.run(_IS_BACK)
-        # The lowest number, since the coordinators may yet refuse this process. An earlier version must then find its way free.
+        # Use format 1 for now: if the coordinators refuse this process, an earlier version must still be able to start.
         self.run("INSERT INTO cleancut_logs (log, format) VALUES (%(log)s, %(n)s) ON CONFLICT DO NOTHING", n=1)
         self._head()
 
     def _is_in_a_later_schema(self) -> bool:
-        """Whether the cluster's rows are further down the ``search_path``. Another cluster's tables there are left alone."""
+        """Whether the cluster's rows are in a later schema of the ``search_path``. Ignores other clusters' tables."""
         for schema, is_visible in self.run(_LATER_SCHEMAS):
-            prefix, origin = f"{schema}.".replace("%", "%%"), self._belonging and self._belonging.origin
+            prefix = f"{schema}.".replace("%", "%%")
+            origin = self._belonging and self._belonging.origin
             # Tables that a fork made in front of its original's would hide these from the original.
             if is_visible and origin and self.owners(prefix, log=origin)[0] is not None:
                 return True
@@ -200,7 +211,7 @@ class Database:
         return False
 
     def owners(self, schema: str = "", **other: str) -> tuple[list[str] | None, int]:
-        """The identities that the rows under the cluster's name have, and their highest format. None: no log was written."""
+        """Return the identities using this cluster name (None if no log was written) and their highest data format."""
         owners, version = self.run(_OWNERS.format(schema), **other)[0]
         return owners, version
 
@@ -221,36 +232,38 @@ class Database:
             self._belonging.demand(owners, "log", self.where, _WAY_OUT, told=told)
 
     def _own(self) -> None:
-        """Make the rows the cluster's, and keep earlier versions from them, once the coordinators have admitted this process."""
-        if not self._owns and self._belonging is not None and (told := self._belonging.owner):
-            self.refuse_others(told)
-            self.run(_OWN, owner=told.encode())
-            self.refuse_others(told)  # of two clusters that begin at once, the first has it
+        """Once this process is admitted, mark the rows as this cluster's and lock out earlier versions."""
+        if not self._owns and self._belonging is not None and (identity := self._belonging.owner):
+            self.refuse_others(identity)
+            self.run(_OWN, owner=identity.encode())
+            self.refuse_others(identity)  # Another cluster may have won a concurrent insert.
             self._owns = True
 
     def run(self, statement: str, **values: object) -> list[tuple[Any, ...]]:
-        """The rows of a statement that may run twice. ``%(log)s`` in it is the log's name."""
+        """Run an idempotent statement with retries, and return its rows. ``%(log)s`` is bound to the log's name."""
         with self.lock:
             if self._closed:
                 raise StoreError("open", self.where, "the log is closed")
             try:
                 while True:
-                    was_open, self.outage.asked = self._connection.is_open, (self.where, time.monotonic())
+                    was_open = self._connection.is_open
+                    self.outage.asked = (self.where, time.monotonic())
                     try:
                         rows = self._attempt(statement, {"log": self._name, **values})
                     except (self._connection.error, _Standby) as error:
                         self._connection.close()
-                        reason, may_pass, is_away = self._explain(error)
+                        reason, transient, unavailable = self._explain(error)
                         # A server or pooler may have closed an idle connection. That is no outage.
-                        if not (may_pass and (was_open or self.outage.wait(self.where, reason))):
-                            name = SERVER_AWAY if is_away else None
+                        if not (transient and (was_open or self.outage.wait(self.where, reason))):
+                            name = SERVER_AWAY if unavailable else None
                             raise StoreError("open", self.where, reason, errno_name=name, definite=False) from None
                     else:
                         if self.outage.reason:
                             log.warning("%s can be written again", self.where)
                         return rows
             finally:
-                self.outage.reason, self.outage.asked = "", None
+                self.outage.reason = ""
+                self.outage.asked = None
 
     def _attempt(self, statement: str, values: dict[str, object]) -> list[tuple[Any, ...]]:
         if not self._connection.is_open:
@@ -271,20 +284,22 @@ class Database:
         _, unsafe, version, writer, incarnation, session, commits, self._place = self.run(_HEAD)[0]
         if unsafe:
             raise StoreError("put", self.where, loses_commits(unsafe))
-        if version is None or commits < self._commits + (self._life is not None and writer != self._writer):
+        # A takeover is itself a commit, so a legitimate successor's counter is above ours.
+        was_replaced = self._life is not None and writer != self._writer
+        if version is None or commits < self._commits + was_replaced:
             self.note_gap()
             raise StoreError(
                 "put",
                 self.where,
-                f"the database has come back older: it had confirmed commit {self._commits} of this log, and has lost it. "
-                "Bring the server with the newest commits back before this participant starts again",
+                f"the database has come back older: it had confirmed commit {self._commits} of this log, and has lost "
+                "it. Bring the server with the newest commits back before this participant starts again",
                 errno_name=SERVER_OLDER,
             )
         if version > DATA_FORMAT:
             raise StoreError("open", self.where, too_new("it", version))
         return _Head(writer, Life(incarnation, session), commits)
 
-    # --- the cluster's effect ledger ------------------------------------------------------------------------------------
+    # --- the cluster's effect ledger
 
     def ledger_names(self, *, settled: Sequence[str] = ()) -> list[str]:
         """The ledger's name, then those of the ledgers that were moved into it. A gap among `settled` is closed."""
@@ -296,22 +311,22 @@ class Database:
         return list(self.run(f"SELECT names FROM cleancut_ledgers WHERE {_OUR_LEDGER}")[0][0])
 
     def stand_for(self, name: str) -> None:
-        """The ledger has got all steps of the one with this name."""
+        """Record that this ledger has imported all steps of the named ledger."""
         if name not in self.ledger_names():
             self.run(f"UPDATE cleancut_ledgers SET names = names || %(name)s::text WHERE {_OUR_LEDGER}", name=name)
 
     def note_gap(self) -> None:
-        """The database has lost commits. From now on a step that it does not know may have been done, at any participant."""
+        """Open a gap: commits were lost, so any participant may have run steps that the database does not know."""
         for (gap,) in self.run(_GAP, gap=f"postgresql/{secrets.token_hex(6)}")[:1]:
             log.warning(
-                "%s has lost commits in a failover or a restore, so steps that it does not know are resolved or in doubt. "
-                "When you have checked the steps of that time, close the gap: `cleancut effects close-gap %s`",
+                "%s has lost commits in a failover or a restore, so steps that it does not know are resolved or in "
+                "doubt. When you have checked the steps of that time, close the gap: `cleancut steps close-gap %s`",
                 self.where,
                 gap,
             )
 
     def losses(self, closed: Sequence[str]) -> tuple[str, bool]:
-        """The gap, unless it is among `closed`, which closes it; and whether a failover target may lag."""
+        """Close the gap if it is in `closed`. Returns the open gap or "", and whether a failover target may lag."""
         gap, lags = self.run(_LOSSES)[0]
         if gap in closed:
             self.ledger_names(settled=[gap])
@@ -344,7 +359,8 @@ class Database:
             while self._life is None:
                 head = self._head()
                 if head.writer == self._writer:
-                    self._life, self._commits = head.life, head.commits
+                    self._life = head.life
+                    self._commits = head.commits
                 elif head.life > life:
                     raise _fenced(self.where, life, head.life)
                 else:
@@ -370,7 +386,7 @@ class Database:
         """Make changes exactly once, all or none, if this process is the writer. Otherwise raise `FencedError`.
 
         Each change is a statement that selects from ``allowed``. That has one row (``log``, ``commits``) or none.
-        Returns the rows of `call`, a function of that row; None: they were lost on their way.
+        Returns the rows of `call`, an SQL function of that row, or None if the commit's response was lost.
         """
         with self.lock:
             if self._failure is not None:
@@ -378,7 +394,7 @@ class Database:
             try:
                 return self._commit(changes, call, {"steps": 0, **values})
             except (StoreError, FencedError) as error:
-                # It may yet be committed. The next one would then take its count for its own.
+                # This commit may still apply, and a later one would mistake its counter increment for its own.
                 self._failure = error
                 raise
 
@@ -388,11 +404,12 @@ class Database:
         values |= {"writer": self._writer, **self._life._asdict()}
         while not (rows := self.run(statement, commits=self._commits, place=self._place, **values)):
             if self._own_head().commits > self._commits:
-                # An attempt without an answer has counted. A server that was restarted shows it before its standbys have
-                # it, so one more commit waits for them.
+                # An attempt committed but its response was lost. A restarted server exposes it before the standbys
+                # have it, so make one more, empty commit to wait for them.
                 self._commits += 1
                 statement = f"{_COMMIT} SELECT commits, place FROM allowed"
-        self._commits, self._place = self._commits + 1, rows[0][-1]
+        self._commits = self._commits + 1
+        self._place = rows[0][-1]
         for receipts in receipts_for(self._url):
             receipts.log_committed(self._name, self._commits)
         return [row[:-1] for row in rows] if statement is first else None
@@ -417,7 +434,7 @@ def _statement(changes: tuple[str, ...], call: str) -> str:
 
 
 def connection_to(url: str) -> Connection:
-    """A connection that is not open yet. psycopg is imported here, so that the simulator runs all the rest without it."""
+    """Create an unopened connection. psycopg is imported lazily, so that the simulator can run without it."""
     from protocol.postgres.connection import Connection
 
     return Connection(url, tables=TABLES)

@@ -1,7 +1,7 @@
-"""What a participant keeps beside its log, in the log's database.
+"""Stores a participant's metadata files as rows in the database that holds its log.
 
-That is the base of its turns, the summary of its input, the name of its effect ledger and the list of its
-processes. They count only together with the records, so they are lost, restored and fenced together with them.
+These are the turn log's base, the input summary, the effect ledger's name and the process list. They are valid only
+together with the log's records, so they must be lost, restored and fenced together.
 """
 
 from __future__ import annotations
@@ -47,15 +47,15 @@ _NAMES: Final = "SELECT name FROM cleancut_files WHERE log = %(log)s AND starts_
 
 
 class DatabaseFolder(LocalFolder):
-    """A `LocalFolder` whose files are rows. Its `path` has only what no recovery needs, such as the marks of open turns.
+    """A `LocalFolder` whose files are rows. Its `path` holds only files that recovery does not need.
 
     Args:
         url: The setting ``log``.
-        root: The configured folder for local files. If there is none, or it cannot be written, `path` is a temporary one.
+        root: The configured folder for local files. If None or not writable, `path` is a temporary folder.
         cluster: The cluster's name.
-        participant: A checked id.
-        belonging: Of the process.
-        moving: The caller moves a log here.
+        participant: A validated participant id.
+        belonging: This process's cluster.
+        moving: Whether the caller is migrating a log into the database.
 
     Raises:
         ConfigError: The folder has a log that is not here, or not all of it; or as `Database`.
@@ -64,8 +64,8 @@ class DatabaseFolder(LocalFolder):
 
     in_database = True
     session_max: int | None = None
-    """For a stand-in. A writer with a later session is the participant itself, which may come back at any moment of the
-    stand-in's start. `highest` then raises `FencedError`, so that the log is not taken from it."""
+    """Set by a worker that recovers a failed participant. A writer with a later session means that the participant has
+    returned. `highest` then raises `FencedError`, so that the log is not taken from it."""
 
     def __init__(
         self,
@@ -77,14 +77,14 @@ class DatabaseFolder(LocalFolder):
         belonging: Belonging | None = None,
         moving: bool = False,
     ) -> None:
-        note = None if root is None else _refuse_own_log(root / participant)
+        redirect = None if root is None else _refuse_own_log(root / participant)
         self.database = Database(url, f"{cluster}/{participant}", belonging)
         self._connect_again = partial(Database, url, f"{cluster}/{participant}", reads_only=True)
         self._temporary: Path | None = None
         self._lacks_note = False
         try:
             if not moving:
-                self._refuse_half_a_move(note)
+                self._refuse_half_a_move(redirect)
             self._make(root, participant)
             self.entered = (self.highest() or Life(0, 0)).incarnation
             """The highest incarnation that an earlier process entered; 0: none."""
@@ -94,13 +94,13 @@ class DatabaseFolder(LocalFolder):
         self.space = self.database.outage
         self.home = LogRows(self.database, self.take_over)
 
-    def _refuse_half_a_move(self, note: Elsewhere | None) -> None:
+    def _refuse_half_a_move(self, redirect: Elsewhere | None) -> None:
         if self.get(MOVING_NAME) is not None:
-            raise ConfigError("log", f"{self.database.where} is not whole yet: run `cleancut log move` again")
-        if note is not None and note.move and self.get(MOVED_NAME) != note.move.encode():
+            raise ConfigError("log", f"the log in {self.database.where} is incomplete: run `cleancut log move` again")
+        if redirect is not None and redirect.move and self.get(MOVED_NAME) != redirect.move.encode():
             raise ConfigError(
                 "log",
-                f"the log in local= was moved to {note.log}, and {self.database.where} does not have it: name that "
+                f"the log in local= was moved to {redirect.log}, and {self.database.where} does not have it: name that "
                 "database, or move the folder away, which counts as a lost disk",
             )
 
@@ -134,11 +134,11 @@ class DatabaseFolder(LocalFolder):
         return rows[0][0] if rows else None
 
     def names(self, prefix: str) -> list[str]:
-        """The names that begin so, sorted."""
+        """Return the sorted file names with this prefix."""
         return sorted(name for (name,) in self.database.run(_NAMES, prefix=prefix))
 
     def has(self, name: str) -> bool:
-        return any(name in {each, each.partition("/")[0]} for each in self.names(name))
+        return any(name in {stored, stored.partition("/")[0]} for stored in self.names(name))
 
     def replace(self, name: str, data: bytes) -> None:
         self._change(_INSERT + "UPDATE SET data = excluded.data", name=name, data=data)
@@ -159,7 +159,7 @@ class DatabaseFolder(LocalFolder):
             if self.database.taken_over:
                 self.database.commit(change, **values)
             else:
-                # As in a folder, a process lists itself and names the ledger while the one before may still be the writer.
+                # Unfenced, as on disk: a process lists itself and names the ledger before it takes the log over.
                 self.database.run(f"WITH allowed AS (SELECT %(log)s::text AS log) {change}", **values)
 
     def set_aside(self, part: str, *, without: str, of: str = LOG_NAME) -> None:
@@ -168,7 +168,8 @@ class DatabaseFolder(LocalFolder):
         self.remove([without])
 
     def highest(self) -> Life | None:
-        life, most = self.database.highest(), self.session_max
+        life = self.database.highest()
+        most = self.session_max
         if life is not None and most is not None and life.session > most and not self.database.taken_over:
             raise FencedError(f"{self.path.name} is back")
         return life
@@ -207,7 +208,8 @@ class _Rows(FolderFiles):
 
     def __init__(self, folder: DatabaseFolder, prefix: str) -> None:
         super().__init__(folder.path / prefix, folder.space)
-        self._rows, self._prefix = folder, prefix
+        self._rows = folder
+        self._prefix = prefix
         self.where = f"{folder.home.where}/{prefix.rstrip('/')}"
 
     def names(self) -> list[str]:
@@ -231,15 +233,15 @@ class _Rows(FolderFiles):
 
 
 def _refuse_own_log(path: Path) -> Elsewhere | None:
-    note = elsewhere_of(path)
+    redirect = elsewhere_of(path)
     try:
-        found = any((path / name).exists() for name in (OWNER_NAME, *OLD_LOG_NAMES))
+        has_log = any((path / name).exists() for name in (OWNER_NAME, *OLD_LOG_NAMES))
     except OSError as error:
         raise store_error("open", str(path), error) from error
-    if found and note is None:
+    if has_log and redirect is None:
         raise ConfigError(
             "log",
             f"{path} has a log of its own, whose input and steps the database does not know: "
-            "take it along with `cleancut log move`, or start without log=",
+            "migrate it with `cleancut log move`, or start without log=",
         )
-    return note
+    return redirect

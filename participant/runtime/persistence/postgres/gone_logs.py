@@ -1,9 +1,12 @@
-"""Deletes the logs of hosts that have left in order, once no kept epoch is from their time. Ids need not be stable.
+"""Deletes the logs of hosts that shut down gracefully, once no retained epoch needs them.
+
+Without this, logs would accumulate wherever participant ids change between deployments.
 
 Rules:
-    * A process that has handed its agents over leaves a note in its log, and each start removes that before it reads anything.
-      Deleting takes the note first, so a start finds the whole log or none.
-    * A log goes only if every kept epoch has all its input. That of a lost host has no note, and stays until a stand-in has left.
+    * A process that has handed its agents over writes a marker to its log. Each start removes the marker before reading
+      anything, and deletion consumes it first, so a starting process finds either the complete log or none.
+    * A log is deleted only if every retained epoch includes all its input. A crashed host's log has no marker, and
+      stays until another worker has recovered it and handed its agents over.
 """
 
 from __future__ import annotations
@@ -26,29 +29,30 @@ _NOTES: Final = (
 _DELETE: Final = f"""
 WITH noted AS (DELETE FROM cleancut_files WHERE (log, name, data) = (%(gone)s, '{LEFT_NAME}', %(note)b) RETURNING log),
 head AS (
-  DELETE FROM cleancut_logs WHERE log IN (SELECT log FROM noted) AND (incarnation, session) <= (%(incarnation)s, %(session)s)
+  DELETE FROM cleancut_logs WHERE log IN (SELECT log FROM noted) AND (incarnation, session) <= (%(incarnation)s, \
+%(session)s)
   RETURNING log
 ), files AS (DELETE FROM cleancut_files WHERE log IN (SELECT log FROM head) AND name <> '{LEFT_NAME}')
 DELETE FROM cleancut_records WHERE log IN (SELECT log FROM head)"""
-"""A process that had started before the note was written may have taken the log over since. Then only the note goes."""
+"""A process that started before the marker was written may have taken the log over. Then only the marker is deleted."""
 
 
 class Left(msgspec.Struct, frozen=True):
-    """The note."""
+    """The marker of a graceful shutdown."""
 
     incarnation: int
     session: int
     epoch: int
-    """No later one has the process as a member, and those from this one on have all its input."""
+    """No later epoch has the process as a member, and this and later epochs include all its input."""
 
     def is_spent(self, horizon: int, ancestry: Ancestry) -> bool:
-        """Whether all kept epochs come from a later one, in which other hosts had its agents, and no rollback has undone that."""
+        """Whether all retained epochs (from `horizon` on) follow the handover, and no rollback has undone it."""
         counts_until = {**dict(ancestry.through), ancestry.incarnation: horizon}.get(self.incarnation, 0)
         return self.epoch < horizon and self.epoch <= counts_until
 
 
 def delete_spent(database: Database, horizon: int, ancestry: Ancestry) -> None:
-    """Look at all logs of the cluster. Blocks, and raises `StoreError`."""
+    """Delete all of the cluster's obsolete logs. Blocking; raises `StoreError`."""
     for name, note in database.run(_NOTES):
         try:
             left = msgspec.json.decode(note, type=Left)

@@ -1,4 +1,4 @@
-"""The records of a log in PostgreSQL: one row for each part of each group commit."""
+"""Stores a log's records in PostgreSQL: one row per group commit and log part (inputs, turns or effects)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from participant.runtime.persistence.postgres.database import Database
 
 PAGE_ROWS: Final = 2_000
-"""So many rows are read or deleted at once. Commits wait meanwhile."""
+"""Rows read or deleted per statement. Commits wait meanwhile."""
 _PAGE_BYTES: Final = 8 * MIB
 
 _EXTENTS: Final = """
@@ -26,7 +26,8 @@ UNION ALL SELECT 2::smallint, steps + 1, steps + 1, 0 FROM cleancut_logs WHERE l
 _PAGE: Final = """
 SELECT first, last, checksum, data FROM (
   SELECT *, sum(octet_length(data)) OVER (ORDER BY last) - octet_length(data) AS ahead FROM (
-    SELECT * FROM cleancut_records WHERE log = %(log)s AND part = %(part)s AND last > %(after)s ORDER BY last LIMIT %(rows)s
+    SELECT * FROM cleancut_records WHERE log = %(log)s AND part = %(part)s AND last > %(after)s \
+ORDER BY last LIMIT %(rows)s
   ) AS page
 ) AS sized WHERE ahead < %(bytes)s ORDER BY last"""
 _OLDEST: Final = """
@@ -50,13 +51,14 @@ class LogRows:
         self._extents = dict.fromkeys(PartName, Extent())
         self._begun = False
         self.carry_steps: Callable[[Stretch, Callable[..., Any]], None] | None = None
-        """Gets the records of steps, which are then only counted here, and makes the commit of the others with its own changes."""
+        """Set by the PostgreSQL effect ledger. Receives the step records, which are then not stored as log rows, and a
+        function that commits its changes atomically with the other records."""
 
     def open(self) -> None:
         with self._database.lock:
             if not self._begun:
-                found = {part: Extent(*numbers) for part, *numbers in self._database.run(_EXTENTS)}
-                self._extents = {part: found.get(part, Extent()) for part in PartName}
+                extents = {part: Extent(*numbers) for part, *numbers in self._database.run(_EXTENTS)}
+                self._extents = {part: extents.get(part, Extent()) for part in PartName}
 
     def begin(self, life: Life) -> None:
         with self._database.lock:
@@ -70,7 +72,7 @@ class LogRows:
     def read(self, part: PartName, after: int) -> Iterator[Batch]:
         end = self._extents[part].next
         if end <= after:
-            reason = f"its {part} end with record {end - 1}; an epoch was taken after record {after}"
+            reason = f"the log's {part} end with record {end - 1}; an epoch was taken after record {after}"
             raise CorruptLog(self.where, 0, reason)
         while after + 1 < end:
             rows = self._database.run(_PAGE, part=int(part), after=after, rows=PAGE_ROWS, bytes=_PAGE_BYTES)
@@ -78,12 +80,15 @@ class LogRows:
                 raise CorruptLog(self.where, 0, f"its {part} from record {after + 1} on are gone")
             for first, last, checksum, data in rows:
                 if first > after + 1:
-                    raise CorruptLog(self.where, 0, f"its {part} go on with record {first}; {after + 1} is needed")
+                    raise CorruptLog(
+                        self.where, 0, f"the log's {part} continue with record {first}; {after + 1} is needed"
+                    )
                 if first >= end:
                     return  # written after this read began
                 if zlib.crc32(data) != checksum:
-                    raise CorruptLog(self.where, 0, f"its {part} from record {first} on have another checksum")
-                count, after = last - first + 1, last
+                    raise CorruptLog(self.where, 0, f"checksum mismatch in the log's {part} from record {first}")
+                count = last - first + 1
+                after = last
                 yield Batch(first, count, 0, memoryview(array_header(count) + data))
 
     def write(self, runs: Mapping[PartName, Stretch], *, sync: bool) -> None:
@@ -96,7 +101,9 @@ class LogRows:
         steps = None if self.carry_steps is None else runs.get(PartName.EFFECTS)
         runs = {part: run for part, run in runs.items() if run is not steps}
         for part, run in runs.items():
-            changes += [each.format(part=int(part)) for each in ((_DELETE, _INSERT) if run.anew else (_INSERT,))]
+            changes += [
+                template.format(part=int(part)) for template in ((_DELETE, _INSERT) if run.anew else (_INSERT,))
+            ]
             last = run.first + run.records_count - 1
             row = {"first": run.first, "last": last, "checksum": zlib.crc32(run.data), "data": run.data}
             values |= {f"{column}{int(part)}": value for column, value in row.items()}
@@ -112,7 +119,7 @@ class LogRows:
                 self._extents[part] = Extent(old.first, run.first + run.records_count, old.size + len(run.data))
 
     def drop(self, part: PartName, before: int) -> None:
-        """See `LogHome.drop`. The newest row of a part stays, since it says where the numbers go on."""
+        """See `LogHome.drop`. A part's newest row is kept, because it determines the next record number."""
         self._database.check()
         while self._drop_some(part, before):
             pass
@@ -125,7 +132,7 @@ class LogRows:
             if last is None:
                 return False
             delete = _DELETE.format(part=int(part)) + " AND last BETWEEN %(first)s AND %(last)s"
-            # The row before may be one without records, which a move has left to say where the numbers go on.
+            # Include the preceding row, which may be an empty one that a migration left to preserve the numbering.
             self._database.commit(delete, first=old.first - 1, last=last)
             self._extents[part] = Extent(last + 1, old.next, old.size - size)
             return True

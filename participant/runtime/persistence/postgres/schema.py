@@ -1,4 +1,11 @@
-"""The tables, and the function that changes steps. The first participant makes them, in the first schema of its ``search_path``."""
+"""The tables for logs and the effect ledger, and the SQL function that applies a batch of ledger changes.
+
+The first participant creates them in the first schema of its ``search_path``.
+
+Columns of ``cleancut_steps``: ``token`` is the step id, and ``lasts`` its retention class. ``closed_after`` is the
+newest epoch that could replay the step, or -1 until its turn commits. ``closed_in`` is the incarnation of that commit.
+``moved`` is set if the result was reused at another position. A ledger's ``gap`` names a period of lost commits.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +39,10 @@ CREATE INDEX ON cleancut_steps (ledger, claimed_at, token) WHERE claimed_at IS N
 CREATE INDEX ON cleancut_steps (ledger, token) WHERE state = 'claimed';
 CREATE INDEX ON cleancut_steps (ledger, token) WHERE moved;
 
-CREATE OR REPLACE FUNCTION cleancut_change_steps(of_log text, of_ledger text, alone boolean, changes json, entries bytea = '')
-RETURNS TABLE (number integer, outcome text, amount bigint, closed_after bigint, closed_in bigint, checksum bigint, data bytea)
+CREATE OR REPLACE FUNCTION cleancut_change_steps(of_log text, of_ledger text, alone boolean, changes json, \
+entries bytea = '')
+RETURNS TABLE (number integer, outcome text, amount bigint, closed_after bigint, closed_in bigint, checksum bigint, \
+data bytea)
 LANGUAGE plpgsql SET enable_seqscan = off AS $function$
 #variable_conflict use_column
 DECLARE
@@ -46,8 +55,10 @@ BEGIN
   FROM cleancut_ledgers WHERE cluster = of_cluster;
   number := -1;
   FOR c IN SELECT * FROM json_to_recordset(changes) AS (
-    what text, incarnation bigint, token text, tokens text[], epoch bigint, most integer, expected bigint, version bigint,
-    kind text, state text, agent text, lasts smallint, moved boolean, claimed_at bigint, reopens boolean, checksum bigint,
+    what text, incarnation bigint, token text, tokens text[], epoch bigint, most integer, expected bigint, \
+version bigint,
+    kind text, state text, agent text, lasts smallint, moved boolean, claimed_at bigint, reopens boolean, \
+checksum bigint,
     at integer, size integer
   ) LOOP
     number := number + 1; outcome := NULL; amount := NULL; data := NULL;
@@ -60,7 +71,8 @@ BEGIN
           substr(entries, c.at, c.size)
         ) ON CONFLICT DO NOTHING;
       ELSE
-        UPDATE cleancut_steps SET version = c.version, state = c.state, agent = c.agent, lasts = greatest(lasts, c.lasts),
+        UPDATE cleancut_steps SET version = c.version, state = c.state, agent = c.agent, lasts = greatest(lasts, \
+c.lasts),
           moved = c.moved, claimed_at = c.claimed_at, checksum = c.checksum, data = substr(entries, c.at, c.size),
           closed_after = CASE WHEN c.reopens THEN -1 ELSE closed_after END
         WHERE ledger = of_ledger AND token = c.token AND version = c.expected;
@@ -76,7 +88,8 @@ BEGIN
     ELSIF c.what = 'close' THEN
       -- One by one: for ANY(tokens), a plan that was made for an empty table reads the whole ledger.
       FOREACH one IN ARRAY coalesce(c.tokens, '{}') LOOP
-        UPDATE cleancut_steps SET closed_after = c.epoch, closed_in = c.incarnation WHERE ledger = of_ledger AND token = one;
+        UPDATE cleancut_steps SET closed_after = c.epoch, closed_in = c.incarnation WHERE ledger = of_ledger \
+AND token = one;
       END LOOP;
     ELSIF c.what = 'spare' THEN
       FOREACH one IN ARRAY coalesce(c.tokens, '{}') LOOP
@@ -104,5 +117,5 @@ BEGIN
   END LOOP;
 END $function$"""
 SCHEMA: Final = making("cleancut_steps", _DEFINITIONS)
-"""``cleancut_logs.steps`` counts a log's changes of steps. ``cleancut_ledgers.names`` begins with the ledger's own name, and goes
-on with those that were moved into it. ``ledger`` is the cluster's identity. `step_rows.Change` says what the function does."""
+"""``cleancut_logs.steps`` counts a log's step changes. ``cleancut_ledgers.names`` lists the ledger's own name, then the
+ledgers imported into it. ``ledger`` is the cluster's identity. `step_rows.Change` describes the function's input."""

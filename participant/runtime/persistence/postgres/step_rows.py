@@ -1,4 +1,8 @@
-"""The steps and questions of a whole cluster in PostgreSQL: one row for each. How they are changed and searched."""
+"""Encoding and queries for ``cleancut_steps``, the effect ledger's table with one row per step or question.
+
+``token`` is the step id, and ``lasts`` its retention class. ``closed_after`` is the newest epoch that could replay the
+step, or -1 until its turn commits.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ if TYPE_CHECKING:
     from participant.runtime.persistence.postgres.database import Database
 
 PAGE_ROWS: Final = 1_000
-"""So many steps are read or deleted at once. The participant's commits wait meanwhile."""
+"""Steps read or deleted per statement. The participant's commits wait meanwhile."""
 _COLUMNS: Final = "version, closed_after, closed_in, checksum, data"
 _OURS: Final = "FROM cleancut_steps WHERE ledger = %(ledger)s"
 _PAGE: Final = f"""
@@ -40,23 +44,23 @@ SELECT %(ledger)s, token, version, kind, state, agent, lasts, moved, claimed_at,
   decode(convert_from(data, 'UTF8'), 'base64')
 FROM json_populate_recordset(NULL::cleancut_steps, convert_from(%(rows)b, 'UTF8')::json)
 ON CONFLICT (ledger, token) DO UPDATE SET
-  {", ".join(f"{each} = CASE WHEN {_NEWER} THEN excluded.{each} ELSE old.{each} END" for each in _CHANGING)},
+  {", ".join(f"{column} = CASE WHEN {_NEWER} THEN excluded.{column} ELSE old.{column} END" for column in _CHANGING)},
   lasts = greatest(old.lasts, excluded.lasts), closed_in = greatest(old.closed_in, excluded.closed_in),
   closed_after = CASE WHEN -1 IN (old.closed_after, excluded.closed_after) THEN -1
     ELSE greatest(old.closed_after, excluded.closed_after) END"""
-"""An agent that has changed hosts may have a step in two ledgers. A result counts before a claim, and a claim before the word that
-nothing has happened; then the later one. The row stays as long as either would have."""
+"""An agent that changed hosts may have a step in two ledgers. A result wins over a claim, and a claim over a release;
+ties go to the later claim. The merged row gets the longer retention."""
 # ruff: noqa: S608 - statements are made of constants
 
 _decode: Final = msgspec.msgpack.Decoder(Entry).decode
 
 
 class Change(msgspec.Struct, omit_defaults=True):
-    """What the server is to do with steps, unless a newer incarnation has opened the ledger. It may be sent twice."""
+    """An idempotent ledger operation. The server refuses it if a newer incarnation has opened the ledger."""
 
     what: Literal["open", "put", "end", "close", "spare", "reopen", "forget"]
-    """``put`` replaces a row that has the `expected` version, and otherwise answers with the row that is there. ``end`` is a put
-    for which nobody waits: if it fails, its whole commit does."""
+    """``put`` replaces a row that has the `expected` version, and otherwise returns the current row. ``end`` is a put
+    that nobody waits for: if it fails, its whole commit fails."""
     incarnation: int
     tokens: tuple[str, ...] = ()
     epoch: int | None = None
@@ -86,17 +90,23 @@ class Row(NamedTuple):
 
     entry: Entry
     version: int
-    """Each put draws a new one."""
+    """A random number that changes with each put."""
 
 
 def columns_of(entry: Entry) -> dict[str, Any]:
     """The columns that follow from an entry."""
     data = msgspec.msgpack.encode(entry)
     return {
-        "token": entry.token, "kind": entry.kind.value, "state": entry.state.value, "agent": _in_ascii(entry.agent),
-        "lasts": int(Lasts.KEYED if entry.key else Lasts.PLAIN), "moved": bool(entry.places),
-        "claimed_at": entry.claimed_at, "checksum": zlib.crc32(data), "data": data,
-    }  # fmt: skip
+        "token": entry.token,
+        "kind": entry.kind.value,
+        "state": entry.state.value,
+        "agent": _in_ascii(entry.agent),
+        "lasts": int(Lasts.KEYED if entry.key else Lasts.PLAIN),
+        "moved": bool(entry.places),
+        "claimed_at": entry.claimed_at,
+        "checksum": zlib.crc32(data),
+        "data": data,
+    }
 
 
 def _in_ascii(agent: str) -> str:
@@ -127,7 +137,8 @@ class StepRows:
         if zlib.crc32(data) != checksum:
             raise ObjectCorrupt("get", self._database.where, "a row of cleancut_steps has another checksum")
         entry = _decode(data)
-        entry.closed_after, entry.closed_in = closed_after, closed_in
+        entry.closed_after = closed_after
+        entry.closed_in = closed_in
         return Row(entry, version)
 
     def row(self, token: str) -> Row | None:
@@ -147,7 +158,7 @@ class StepRows:
         return self._search("true")
 
     def claimed(self) -> Iterator[Entry]:
-        """Entries without an end, but for the questions of turns that sleep or are dead letters."""
+        """Yield entries without an outcome, except the questions of sleeping turns and dead letters."""
         return self._search("state = 'claimed' AND NOT (kind = 'question' AND lasts = 2 AND closed_after >= 0)")
 
     def loose(self) -> Iterator[Entry]:
@@ -166,8 +177,8 @@ class StepRows:
         )
         # Format 1 has the names as they are.
         names = {"agent": agent.encode(errors="replace"), "ascii": _in_ascii(agent).encode()}
-        found = self._search(where, "claimed_at", down=True, until=until, **names)
-        return (entry for entry in found if agent in {"", entry.agent})
+        entries = self._search(where, "claimed_at", down=True, until=until, **names)
+        return (entry for entry in entries if agent in {"", entry.agent})
 
     def count_steps(self, first: int, last: int, without: Collection[str]) -> int:
         """How many of `closed` are steps that may have happened."""
@@ -178,7 +189,7 @@ class StepRows:
         return int(self._database.run(count, ledger=self._ledger, first=first, last=last)[0][0])
 
     def add(self, entries: Iterable[Entry], is_spared: Callable[[str], bool]) -> int:
-        """Take over the entries of another ledger, and return their number. To do it again changes nothing."""
+        """Import another ledger's entries, and return their number. Idempotent."""
         page: list[dict[str, Any]] = []
         count = size = 0
         for entry in chain(entries, (None,)):
@@ -188,14 +199,17 @@ class StepRows:
                 size += len(row["data"])
             if entry is None or len(page) == PAGE_ROWS or size > 8 * MIB:
                 self._database.run(_ADD, ledger=self._ledger, rows=msgspec.json.encode(page))
-                count, page, size = count + len(page), [], 0
+                count = count + len(page)
+                page = []
+                size = 0
         return count
 
     def _search(self, where: str, by: str = "", *, down: bool = False, **values: object) -> Iterator[Entry]:
         """Read page by page, in the order of a column and the token. No transaction stays open meanwhile."""
         key = [by, "token"] if by else ["token"]
-        order, names = ", ".join(f"{each} DESC" if down else each for each in key), ", ".join(key)
-        later = f" AND ({names}) {'<' if down else '>'} ({', '.join(f'%({each})s' for each in key)})"
+        order = ", ".join(f"{column} DESC" if down else column for column in key)
+        names = ", ".join(key)
+        later = f" AND ({names}) {'<' if down else '>'} ({', '.join(f'%({column})s' for column in key)})"
         last: dict[str, object] = {}
         while True:
             statement = _PAGE.format(key=names, order=order, where=where + (later if last else ""))

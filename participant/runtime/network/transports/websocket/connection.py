@@ -55,15 +55,15 @@ class WebSocket(asyncio.BufferedProtocol):
     Args:
         client: Whether this end has dialed.
         bytes_max: Limit of a message that arrives.
-        scramble: Whether a client draws a mask for each frame, which protects HTTP caches on the way. Otherwise its
-            mask is zero, which costs nothing at either end.
+        scramble: Whether a client uses a random mask for each frame, which protects intermediate HTTP caches.
+            Otherwise the mask is zero, which costs nothing at either end.
     """
 
     def __init__(self, *, client: bool, bytes_max: int, scramble: bool = True) -> None:
         self.stream: asyncio.Transport | None = None
         self.parser = Parser(masked=not client, bytes_max=bytes_max)
         self.headers: dict[str, str] = {}
-        """Of the server's answer, by their names in lower case."""
+        """The server's response headers, with lower-case names."""
         self.heard = False
         """Set whenever anything arrives. The owner may clear it."""
         self._mask = ZERO_MASK if client else b""
@@ -106,8 +106,9 @@ class WebSocket(asyncio.BufferedProtocol):
             self.stream.write("\r\n".join([*lines, "", ""]).encode())
 
     def begin(self) -> None:
-        """All that follows the HTTP head is frames."""
-        early, self._early = self._early, None
+        """Switch from HTTP to WebSocket framing."""
+        early = self._early
+        self._early = None
         self._parse(bytes(early or b""))
 
     # --- for the owner
@@ -142,7 +143,8 @@ class WebSocket(asyncio.BufferedProtocol):
         Raises:
             Closed: The connection has ended.
         """
-        stream, end = self.stream, self._end
+        stream = self.stream
+        end = self._end
         if end is not None:
             raise Closed(end.code, end.reason)
         if stream is None or stream.is_closing():
@@ -151,10 +153,12 @@ class WebSocket(asyncio.BufferedProtocol):
 
     async def send_bytes(self, data: bytes) -> None:
         """As `write`, but waits while the buffer is full."""
-        at, opcode = 0, BINARY
+        at = 0
+        opcode = BINARY
         while len(data) - at > _FRAGMENT_BYTES:
             self.write(data[at : at + _FRAGMENT_BYTES], opcode)
-            at, opcode = at + _FRAGMENT_BYTES, CONTINUATION
+            at = at + _FRAGMENT_BYTES
+            opcode = CONTINUATION
             await asyncio.sleep(0)
             await self._room.wait()
         self.write(data[at:], FINAL | opcode)
@@ -166,7 +170,7 @@ class WebSocket(asyncio.BufferedProtocol):
         return self._pings
 
     async def close(self, code: int = NORMAL, reason: str = "") -> None:
-        """End in order. The other end has `CLOSE_SECONDS` to read what is left and to answer."""
+        """Close gracefully, giving the other end `CLOSE_SECONDS` to read the remaining data and respond."""
         if self._early is None:
             self._say_close(code, reason)
         elif self.stream is not None:

@@ -50,7 +50,8 @@ class Closed(ConnectionResetError):
 
 def encode(first: int, payload: bytes, mask: bytes) -> bytes:
     """One frame. `first` is its opcode, with `FINAL` unless more fragments follow. A server's mask is empty."""
-    size, flag = len(payload), _MASKED if mask else 0
+    size = len(payload)
+    flag = _MASKED if mask else 0
     if size < _LENGTH_16:
         head = _SHORT(first, flag | size)
     elif size < 1 << 16:
@@ -117,10 +118,15 @@ class Parser:
             self._rest += data
             if len(self._rest) < self._needed:
                 return
-            data, self._rest, self._needed = memoryview(self._rest), bytearray(), 0
-        at, end, flag = 0, len(data), self._flag
+            data = memoryview(self._rest)
+            self._rest = bytearray()
+            self._needed = 0
+        at = 0
+        end = len(data)
+        flag = self._flag
         while (start := at + 2) <= end:
-            first, size = data[at], data[at + 1] ^ flag
+            first = data[at]
+            size = data[at + 1] ^ flag
             if size >= _LENGTH_16:
                 if size & _MASKED:
                     raise Closed(PROTOCOL_ERROR, "a frame without a mask" if flag else "a masked frame from a server")

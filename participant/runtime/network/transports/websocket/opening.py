@@ -92,7 +92,8 @@ def _locate(base: str, location: str) -> tuple[str, _Origin, str]:
     wrong = f"{location!r:.200} is not the URL of a WebSocket"
     try:
         parts = urlsplit(urljoin(base, location))
-        secure, host = _SECURE[parts.scheme], parts.hostname or ""
+        secure = _SECURE[parts.scheme]
+        host = parts.hostname or ""
         host = host if host.isascii() else host.encode("idna").decode()
         origin = _Origin(secure, host, (443 if secure else 80) if parts.port is None else parts.port)
     except (KeyError, ValueError):
@@ -194,11 +195,11 @@ async def connected_socket(host: str, port: int) -> socket.socket:
         OSError: None does, or the name is not known.
     """
     try:
-        found = socket.getaddrinfo(host.encode(), port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+        addresses = socket.getaddrinfo(host.encode(), port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
-        found = await _look_up(host, port)
-    delay = _NEXT_ADDRESS_SECONDS if len(found) > 1 else None
-    return await start_connection(found, happy_eyeballs_delay=delay, socket_factory=_private_socket)
+        addresses = await _look_up(host, port)
+    delay = _NEXT_ADDRESS_SECONDS if len(addresses) > 1 else None
+    return await start_connection(addresses, happy_eyeballs_delay=delay, socket_factory=_private_socket)
 
 
 def _look_up(host: str, port: int) -> asyncio.Future[Any]:
@@ -213,9 +214,9 @@ def _look_up(host: str, port: int) -> asyncio.Future[Any]:
 
 
 def _private_socket(address: tuple[Any, ...]) -> socket.socket:
-    made = socket.socket(*address[:3])
-    keep_from_children(made.fileno())
-    return made
+    sock = socket.socket(*address[:3])
+    keep_from_children(sock.fileno())
+    return sock
 
 
 def _bound_to(descriptor: int) -> tuple[str, int, bool] | None:
@@ -236,16 +237,19 @@ def _bound_to(descriptor: int) -> tuple[str, int, bool] | None:
 
 
 def _accepted_by(descriptors: list[int]) -> list[int]:
+    """Return the connections accepted by the listening sockets in `descriptors`, for a forked child to release."""
     # With a default timeout, a new socket object would make the descriptor non-blocking, in the parent too.
     timeout = socket.getdefaulttimeout()
     socket.setdefaulttimeout(None)
     try:
-        listening = {at[:2] for at in map(_bound_to, descriptors) if at and at[1] and not at[2]}
+        listening = {bound[:2] for bound in map(_bound_to, descriptors) if bound and bound[1] and not bound[2]}
         others = map(int, os.listdir("/dev/fd")) if listening and os.path.isdir("/dev/fd") else ()
         return [
-            each
-            for each in others
-            if (at := _bound_to(each)) and at[2] and listening & {at[:2], ("0.0.0.0", at[1]), ("::", at[1])}  # noqa: S104
+            descriptor
+            for descriptor in others
+            if (bound := _bound_to(descriptor))
+            and bound[2]
+            and listening & {bound[:2], ("0.0.0.0", bound[1]), ("::", bound[1])}  # noqa: S104
         ]
     finally:
         socket.setdefaulttimeout(timeout)

@@ -7,13 +7,14 @@ restarted, or its network came back before we noticed the loss.
 Frames may get lost, since the channel machine sends items again. So nothing here waits: if the send buffer of a
 connection is full, frames are dropped and counted.
 
-The dialer pings. Silence does not end a connection, because user code may hold the peer's event loop. Instead the dialer
-tries a second connection. If the peer answers there while the first is still silent, the first is broken and is replaced.
+The dialer sends pings. Silence does not close a connection, because user code may be blocking the peer's event loop.
+Instead the dialer opens a second connection. If that one responds while the first stays silent, the first is replaced.
 
-Large frames travel in pieces (`large_frames`). While they arrive, the acceptor shows that it lives (`protocol.system.slow_links`).
+Large frames are fragmented (`large_frames`). While receiving them, the acceptor sends unsolicited pongs to show that it
+is alive (`protocol.system.slow_links`).
 
-Clients' requests for the agents here come to the same port (`shared_port`). So do the peers of a stand-in, since no other port
-may be open to them.
+Client requests use the same port (`shared_port`). So do the peers of a recovery worker (a failed participant that is
+resumed inside this process), since they may be unable to reach any other port.
 
 There is no compression, and the dialer's mask is zero: both would cost much of the throughput.
 """
@@ -67,7 +68,7 @@ PING_SECONDS: Final = 2.0
 """Time between two pings. A broken connection is noticed after about 1.5 times this."""
 _MESSAGE_BYTES_MAX: Final = 4 * MIB
 _FILES_KEPT: Final = 512
-"""Open files that accepted connections leave for logs, store and the user's code; at most half of all."""
+"""File descriptors reserved for logs, the store and user code. At most half of the limit is reserved."""
 
 
 class _Connection:
@@ -140,7 +141,8 @@ class WebSocketTransport:
             cluster: Name of the cluster. Both ends of a connection must have the same.
             participant: This participant.
             keys: Prove who is at the other end.
-            listen: ``host:port``; port 0 takes a free one. Default: loopback if all coordinators are there, else `own_address`.
+            listen: ``host:port``; port 0 picks a free one. Default: loopback if all coordinators are on loopback,
+                otherwise `own_address`.
             advertise: ``host:port`` under which peers reach this participant; default: where it listens.
             coordinators: Their hosts.
             beside: A transport that has started, and whose port is used in place of `listen`.
@@ -188,7 +190,8 @@ class WebSocketTransport:
         loop = asyncio.get_running_loop()
         self._shortage = Shortage.of(loop)
         if self._beside is not None:
-            self._advertised, self._beside._guests[self._me] = self._beside._advertised, self  # noqa: SLF001 - same class
+            self._advertised = self._beside._advertised  # noqa: SLF001 - same class
+            self._beside._guests[self._me] = self  # noqa: SLF001 - same class
             return
         if not self._host:
             alone = all(map(is_loopback, self._coordinators))
@@ -209,14 +212,16 @@ class WebSocketTransport:
         self._advertised = host, port or self._port
         if not is_loopback(self._host) and not self._keys.separate:
             log.warning(
-                "listening on %s, as %s: frames are authenticated, not encrypted; whoever can watch this network reads the messages",
+                "listening on %s, as %s: frames are authenticated, not encrypted; "
+                "anyone who can observe this network can read the messages",
                 address_text(self._host, self._port),
                 self.address,
             )
 
     def set_peers(self, peers: dict[str, str]) -> None:
         """Connect to new peers that are ours to dial, and end connections to those that have left."""
-        before, self._peers = self._peers, dict(peers)
+        before = self._peers
+        self._peers = dict(peers)
         for peer, task in list(self._dialing.items()):
             if peers.get(peer) != before.get(peer):
                 task.cancel()
@@ -269,7 +274,7 @@ class WebSocketTransport:
         if self._beside is not None and self._beside._guests.get(self._me) is self:  # noqa: SLF001 - the same class
             del self._beside._guests[self._me]  # noqa: SLF001 - as above
             for connection in connections:
-                connection.socket.abort()  # those that were accepted have their tasks there
+                connection.socket.abort()  # The tasks of accepted connections belong to the port's owner.
         await self._tasks.close()
         for socket in self._accepted:  # their tasks were cancelled before they began
             socket.abort()
@@ -337,8 +342,11 @@ class WebSocketTransport:
 
     async def _serve(self, socket: WebSocket) -> None:
         try:
-            if await self._opens(socket) and (ends := await self._identify(socket)) and ends[0]._sink is not None:  # noqa: SLF001
-                await ends[0]._carry(_Connection(ends[1], socket))  # noqa: SLF001 - the same class
+            identified = await self._identify(socket) if await self._opens(socket) else None
+            if identified is not None:
+                target, peer = identified
+                if target._sink is not None:  # noqa: SLF001 - the same class
+                    await target._carry(_Connection(peer, socket))  # noqa: SLF001 - the same class
             await socket.close()
         finally:
             socket.abort()
@@ -349,10 +357,10 @@ class WebSocketTransport:
             async with asyncio.timeout(2 * HANDSHAKE_SECONDS):
                 return await accept(socket, PATH)
         except OSError:
-            return False  # coordinators connect without a word, to see whether this process lives
+            return False  # A coordinator's liveness check connects without sending anything.
 
     async def _identify(self, socket: WebSocket) -> tuple[WebSocketTransport, str] | None:
-        """The transport that is meant, and the peer that has dialed; None: it is refused."""
+        """Run the handshake. Returns the target transport and the peer's id, or None if the peer is refused."""
         if self._handshakes >= HANDSHAKES_MAX:
             self._counts["refused"] += 1
             await socket.close(TRY_AGAIN_LATER, "too many handshakes")
@@ -361,16 +369,17 @@ class WebSocketTransport:
         try:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
                 hello = await socket.receive_bytes()
-                meant = self._guests.get(handshake.target_of(hello), self)
-                return meant, await meant._welcome(socket, hello)  # noqa: SLF001 - the same class
+                target = self._guests.get(handshake.target_of(hello), self)
+                return target, await target._welcome(socket, hello)  # noqa: SLF001 - the same class
         except (WireError, OSError) as error:
             self._counts["refused"] += 1
             # A dialer gives up while this process is frozen. That is no reason to warn.
             level = logging.INFO if isinstance(error, Closed) and error.code == ABNORMAL else logging.WARNING
             problem = _handshake_problem(error)
             if self._keys.separate and isinstance(error, ForgedFrame | Closed):
-                # A peer that has just started often dials before its key has come here. `PeerWatch` warns if that lasts.
-                level, problem = logging.INFO, f"we have no key in common: {error}"
+                # A new peer often dials before its key has arrived here. `PeerWatch` warns if this persists.
+                level = logging.INFO
+                problem = f"we have no key in common: {error}"
             log.log(level, "refused a connection from %s: %s", _remote(socket), problem)
         finally:
             self._handshakes -= 1
@@ -454,7 +463,8 @@ class WebSocketTransport:
 
     async def _carry(self, connection: _Connection) -> None:
         """Carry frames in both directions until the connection ends."""
-        peer, socket = connection.peer, connection.socket
+        peer = connection.peer
+        socket = connection.socket
         older = self._connections.get(peer)
         if older is not None:
             self._drop(older, "replaced by a newer connection")
@@ -463,7 +473,8 @@ class WebSocketTransport:
         writer = self._tasks.spawn(self._write(connection), name=f"write to {peer}")
         if peer in self._peers:
             self._announce(connection)
-        reason, joiner = "closed", Joiner()
+        reason = "closed"
+        joiner = Joiner()
 
         def received(message: bytes) -> None:
             frame = joiner.add(message) if message[:4] == PIECE else message
@@ -525,7 +536,8 @@ def _handshake_problem(error: Exception) -> str:
 def _host_port(setting: str, text: str) -> tuple[str, int]:
     try:
         parts = urlsplit(f"//{text}")
-        host, port = parts.hostname, parts.port
+        host = parts.hostname
+        port = parts.port
     except ValueError:
         raise ConfigError(setting, f"{text!r} is not host:port") from None
     if not host or port is None or parts.path:

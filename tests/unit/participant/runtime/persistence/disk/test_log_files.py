@@ -106,7 +106,7 @@ def test_a_process_that_was_declared_dead_cannot_begin_the_segment_that_its_succ
     written(zombie, 1)
     successor, _ = opened(files, session=2)
     written(successor, 2)
-    with pytest.raises(FencedError, match="this life"):
+    with pytest.raises(FencedError, match="another process created this segment"):
         written(zombie, 666)
     assert found_in(files) == [1, 2]
 
