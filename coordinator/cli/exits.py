@@ -1,7 +1,7 @@
 """How commands end: one meaning for each exit code, and one place that maps errors to codes.
 
-A command that succeeds returns. One that fails raises `Failure`, or any error of `protocol.errors`. Nothing else calls ``sys.exit``. The
-user sees a line that names the problem, and a line that says what to do.
+A command that succeeds returns. One that fails raises `Failure`, or any error of `protocol.errors`. Nothing else calls
+``sys.exit``. The user sees a line that names the problem, and a line that says what to do.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ class Exit(IntEnum):
 
 
 class Failure(Exception):
-    """Why a command failed, in words.
+    """A command failure to report to the user.
 
     Attributes:
-        exit: Its code.
-        code: Stable word for programs.
+        exit: The exit code.
+        code: A stable, machine-readable error code.
         message: Names the problem.
         hint: Says what to do; may be "".
-        shown: The answer has already been printed as the command's document, and says the same.
+        shown: The command has already printed its JSON document, so no error document follows.
     """
 
     def __init__(self, exit_code: Exit, message: str, hint: str = "", *, code: str = "", shown: bool = False) -> None:
@@ -50,7 +50,7 @@ class Failure(Exception):
         return {"error": error}
 
 
-# The first that fits, so subclasses stand before their bases.
+# The first match wins, so subclasses precede their bases.
 _BY_CLASS: tuple[tuple[type[errors.SnapshotError], Exit, str], ...] = (
     (errors.ConfigError, Exit.USAGE, "correct this setting and run the command again"),
     (errors.ObjectMissing, Exit.NOT_FOUND, "is this the right store and cluster?"),
@@ -62,7 +62,7 @@ _BY_CLASS: tuple[tuple[type[errors.SnapshotError], Exit, str], ...] = (
     (errors.UnsupportedVersion, Exit.FAILED, "use a build that knows this version"),
     (errors.WireError, Exit.INCONSISTENT, "the bytes are damaged or not Cleancut's"),
     (errors.UnknownAgent, Exit.NOT_FOUND, "without an agent, `epoch state` lists those of an epoch"),
-    (errors.Unreachable, Exit.UNREACHABLE, "name the coordinators with --coordinators, and see that they run"),
+    (errors.Unreachable, Exit.UNREACHABLE, "name the coordinators with --coordinators, and check that they run"),
     (errors.Refused, Exit.REFUSED, ""),
     (errors.FencedError, Exit.REFUSED, ""),
     (errors.LimitExceeded, Exit.REFUSED, ""),
@@ -85,9 +85,9 @@ def from_http(status: int, code: str, message: str, hint: str) -> Failure:
 
     Args:
         status: HTTP status, 400 or more.
-        code: The API's word.
-        message: Its sentence; from the network.
-        hint: What it says to do; from the network.
+        code: The API's error code.
+        message: The error message (untrusted).
+        hint: The suggested remedy (untrusted).
     """
     from coordinator.cli.display.output import safe
 

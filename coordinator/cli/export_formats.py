@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 COLUMNS: Final = ("epoch", "agent", "kind", "field", "key", "value")
 _GROUP_BYTES: Final = 8 * MIB
 _GROUP_ROWS: Final = 50_000
-"""A row group of Parquet waits in memory until it has reached one of the two."""
+"""A Parquet row group is buffered until it reaches either limit."""
 
 
 def write_jsonl(rows: Iterable[dict[str, Any]], file: BinaryIO) -> None:
@@ -50,21 +50,23 @@ def write_sqlite(rows: Iterable[dict[str, Any]], path: Path) -> None:
 
 
 def write_parquet(rows: Iterable[dict[str, Any]], file: BinaryIO) -> None:
-    """The same table."""
+    """Write the rows as a Parquet table with `COLUMNS`."""
     try:
         import pyarrow as pa
         from pyarrow import parquet
     except ImportError:
-        raise Failure(Exit.FAILED, "Parquet needs pyarrow", "pip install 'cleancut[parquet]'") from None
+        raise Failure(Exit.FAILED, "Parquet needs pyarrow", "pip install pyarrow") from None
     schema = pa.schema([(name, pa.int64() if name == "epoch" else pa.string()) for name in COLUMNS])
     with parquet.ParquetWriter(file, schema, compression="zstd") as writer:
-        group, size = [], 0
+        group = []
+        size = 0
         for row in map(_flat, rows):
             group.append(row)
             size += len(row["value"])
             if size >= _GROUP_BYTES or len(group) >= _GROUP_ROWS:
                 writer.write_table(pa.Table.from_pylist(group, schema))
-                group, size = [], 0
+                group = []
+                size = 0
         if group:
             writer.write_table(pa.Table.from_pylist(group, schema))
 
@@ -79,7 +81,7 @@ def _text(key: object) -> str:
 
 
 def write_safetensors(rows: Iterable[Row], file: BinaryIO, folder: Path | None) -> None:
-    """All arrays in the state, named ``agent/field/key/...``. Their elements wait in `folder` until the header is known."""
+    """Write all arrays, named ``agent/field/key/...``. Data is spooled in `folder` until the header is known."""
     tensors: dict[str, tuple[arrays.Header, int]] = {}
     starts: dict[str, int] = {}
     with tempfile.TemporaryFile(dir=folder) as body:
@@ -96,9 +98,10 @@ def write_safetensors(rows: Iterable[Row], file: BinaryIO, folder: Path | None) 
                 else:
                     note(f"{name} is left out: safetensors has no dtype {header.dtype}")
         if not tensors:
-            raise Failure(Exit.NOT_FOUND, "the state has no arrays", "take another --format")
-        # The format allows no gaps. With the widest elements first, each array is aligned for a reader that maps the file.
-        tensors = dict(sorted(tensors.items(), key=lambda each: -_bits(each[1][0].dtype)))
+            raise Failure(Exit.NOT_FOUND, "the state has no arrays", "choose another --format")
+        # The format allows no gaps. With the widest elements first, each array is aligned for a reader that maps the
+        # file.
+        tensors = dict(sorted(tensors.items(), key=lambda item: -_bits(item[1][0].dtype)))
         file.write(arrays.safetensors_header(tensors, {"format": "pt"}))
         for name, (_, size) in tensors.items():
             body.seek(starts[name])
@@ -106,8 +109,8 @@ def write_safetensors(rows: Iterable[Row], file: BinaryIO, folder: Path | None) 
 
 
 def _bits(dtype: str) -> int:
-    found = re.search(r"\d+", dtype)
-    return int(found[0]) if found else 8
+    match = re.search(r"\d+", dtype)
+    return int(match[0]) if match else 8
 
 
 def _arrays(name: str, value: object) -> Iterator[tuple[str, arrays.Header, memoryview]]:

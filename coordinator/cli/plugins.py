@@ -1,8 +1,8 @@
-"""Commands that other packages bring: entry points of the group ``cleancut.commands``.
+"""Discovers plugin commands: entry points in the group ``cleancut.commands``.
 
-So the coordinator's package never imports the participant's or the simulations'. ``cleancut --help`` lists these commands, so it must be
-quick. This module reads ``entry_points.txt`` of the installed distributions, which takes 2 ms; `importlib.metadata` would take 30 ms to
-import. A command's code is loaded when it is named.
+So the coordinator's package never imports the participant's or the simulations'. ``cleancut --help`` lists these
+commands, so it must be quick. This module reads ``entry_points.txt`` of the installed distributions, which takes 2 ms;
+`importlib.metadata` would take 30 ms to import. A command's code is loaded when it is named.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ SUMMARIES: Final = {
     "quickstart": "Start here: a team of agents is killed, without Cleancut and with it.",
     "simulate": "Run seeded clusters under injected failures; replay and shrink what fails.",
 }
-"""One line each for the list, so that it needs none of their code."""
+"""Help summaries, kept here so that ``--help`` imports no plugin."""
 
 
 def plugin_commands(path: list[str] | None = None) -> dict[str, str]:
@@ -63,7 +63,7 @@ def load_plugin(name: str, target: str) -> click.Command:
     """The command behind an entry point.
 
     Raises:
-        Failure: It cannot be imported, or is no command.
+        Failure: It cannot be imported, or is not a click command.
     """
     module, _, attribute = target.partition(":")
     try:

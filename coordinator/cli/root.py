@@ -1,10 +1,11 @@
 """The root of ``cleancut``: the list of commands, and how they start and end.
 
-Start-up must be quick: ``cleancut --help`` loads click and little else. So the table below has one line for each command, and a command's
-module is imported when the command is named. Modules in this folder import heavy libraries inside the functions that use them.
+Start-up must be quick: ``cleancut --help`` loads click and little else. So the table below has one line for each
+command, and a command's module is imported when the command is named. Modules in this folder import heavy libraries
+inside the functions that use them.
 
-No command prints a traceback. An exception becomes a line that names the problem, a line that says what to do, and an exit code
-(`coordinator.cli.exits`). With ``CLEANCUT_DEBUG=1`` the traceback comes first.
+No command prints a traceback. An exception becomes a line that names the problem, a line that says what to do, and an
+exit code (`coordinator.cli.exits`). With ``CLEANCUT_DEBUG=1`` the traceback comes first.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ if TYPE_CHECKING:
 COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "agent": (
         "coordinator.cli.commands.agents.agent:agent",
-        "Single agents: where they are, what they did; move or resume one.",
+        "Inspect, move or resume individual agents.",
     ),
-    "audit": ("coordinator.cli.commands.security.audit:audit", "Who has ordered what, and who was refused."),
+    "audit": ("coordinator.cli.commands.security.audit:audit", "Show commands and refused requests."),
     "backup": ("coordinator.cli.commands.recovery.backup:backup", "Copy a folder or cluster, also while it runs."),
-    "check": ("coordinator.cli.commands.development.check:check", "Try new code on what is stored, before a deploy."),
+    "check": ("coordinator.cli.commands.development.check:check", "Test new code against stored data."),
     "completion": (
         "coordinator.cli.commands.development.completion:completion",
         "Print the completion script of a shell.",
@@ -44,7 +45,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "coordinator": ("coordinator.cli.commands.operations.serve:coordinator", "Run one coordinator."),
     "coordinators": (
         "coordinator.cli.commands.operations.coordinators:coordinators",
-        "The coordinators; add or remove one.",
+        "List, add or remove coordinators.",
     ),
     "dead-letters": (
         "coordinator.cli.commands.agents.dead_letters:dead_letters",
@@ -52,17 +53,17 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
     ),
     "doctor": (
         "coordinator.cli.commands.operations.doctor:doctor",
-        "Check what commonly goes wrong, and say what to do.",
+        "Diagnose common problems and suggest fixes.",
     ),
     "epoch": (
         "coordinator.cli.commands.epochs.epoch:epoch",
-        "Look at epochs; start, abort, name and verify them; go back to one.",
+        "Inspect, trigger, pin, verify and restore epochs.",
     ),
-    "events": ("coordinator.cli.commands.operations.events:events", "What happens in the cluster, as it happens."),
+    "events": ("coordinator.cli.commands.operations.events:events", "Stream cluster events."),
     "files": ("coordinator.cli.commands.agents.files:files", "An agent's files, at any kept epoch or input."),
     "keys": (
         "coordinator.cli.commands.security.keys:keys",
-        "Make a cluster's secret, certificates and tokens; revoke tokens.",
+        "Manage secrets, certificates and access tokens.",
     ),
     "log": ("coordinator.cli.commands.recovery.log:log", "Move participants' logs into PostgreSQL."),
     "move": ("coordinator.cli.commands.recovery.move:move", "Move a folder or a cluster into a database."),
@@ -73,39 +74,39 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
         "coordinator.cli.commands.operations.cluster:participants",
         "The participants and what they are doing.",
     ),
-    "policy": ("coordinator.cli.commands.epochs.policy:policy", "When epochs are started: show it, change it."),
-    "questions": ("coordinator.cli.commands.agents.questions:questions", "What agents ask of people; answer it."),
-    "recover": ("coordinator.cli.commands.recovery.recover:recover", "Go on after data was lost, or from a backup."),
+    "policy": ("coordinator.cli.commands.epochs.policy:policy", "Show or change the epoch policy."),
+    "questions": ("coordinator.cli.commands.agents.questions:questions", "List and answer agents' questions."),
+    "recover": ("coordinator.cli.commands.recovery.recover:recover", "Recover after data loss, or from a backup."),
     "rules": (
         "coordinator.cli.commands.epochs.rules:rules",
-        "What must hold over all agents; try a rule on old epochs.",
+        "Check invariants over all agents.",
     ),
-    "status": ("coordinator.cli.commands.operations.cluster:status", "Whether all is well, and what waits."),
+    "status": ("coordinator.cli.commands.operations.cluster:status", "Show health and pending decisions."),
     "steps": ("coordinator.cli.commands.agents.steps:effects", "List agents' steps, and settle those in doubt."),
     "store": (
         "coordinator.cli.commands.storage.store:store",
-        "The store of epochs: check it, see what fills it, copy it.",
+        "Check, measure, clean up or copy the epoch store.",
     ),
-    "task": ("coordinator.cli.commands.agents.task:task", "All that came of one input, as a tree."),
+    "task": ("coordinator.cli.commands.agents.task:task", "Trace the work caused by one input."),
     "timers": ("coordinator.cli.commands.agents.timers:timers", "The timers and schedules that come next."),
     "topology": ("coordinator.cli.commands.operations.cluster:topology", "Members and channels."),
-    "ui": ("coordinator.cli.commands.operations.ui:ui", "Open the page: see what agents do and did, and answer them."),
-    "verify": ("coordinator.cli.commands.epochs.verify:verify", "Prove exported epochs whole and genuine."),
+    "ui": ("coordinator.cli.commands.operations.ui:ui", "Open the web UI."),
+    "verify": ("coordinator.cli.commands.epochs.verify:verify", "Verify exported epochs with the public key."),
 }
-"""Name -> where it is, and its line in the list."""
+"""Command name -> its ``module:attribute`` and its summary in ``--help``."""
 
 ALIASES: Final = {"effects": "steps"}
 """Alias -> command. An alias runs its command, but is not shown in the help or the reference."""
 
 GROUPS: Final = {
-    "Begin": ("quickstart", "new", "demo"),
+    "Get started": ("quickstart", "new", "demo"),
     "See what agents do": ("ui", "status", "doctor", "task", "agent", "files", "timers", "events"),
-    "Decide what waits for you": ("questions", "steps", "dead-letters"),
+    "Resolve blocked work": ("questions", "steps", "dead-letters"),
     "Test your code": ("check", "rules", "simulate", "bench"),
-    "Keep data, and go back": ("epoch", "policy", "backup", "recover", "verify", "store", "move"),
+    "Back up and restore": ("epoch", "policy", "backup", "recover", "verify", "store", "move"),
     "Run a cluster": ("keys", "coordinator", "coordinators", "participants", "topology", "audit", "log", "mqtt"),
 }
-"""The list of commands, by what people want. All others follow."""
+"""The sections of ``--help``. Other commands are listed under "More"."""
 
 INTERRUPTED: Final = 130
 """Ended by Ctrl-C: 128 + SIGINT, as shells have it."""
@@ -158,7 +159,9 @@ class LazyGroup(click.Group):
 @click.group(
     cls=LazyGroup,
     context_settings={"help_option_names": ["-h", "--help"]},
-    epilog="Exit codes: 0 done, 1 failed, 2 wrong usage, 3 not found, 4 inconsistent or corrupt, 5 unreachable, 6 refused.",
+    epilog=(
+        "Exit codes: 0 done, 1 failed, 2 wrong usage, 3 not found, 4 inconsistent or corrupt, 5 unreachable, 6 refused."
+    ),
 )
 @click.version_option(__version__, message="cleancut %(version)s")
 @cluster_options
@@ -196,7 +199,7 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     Args:
         arguments: Without the program's name; None: those of the process.
     """
-    gc.freeze()  # The imports made no garbage. To look for it at the exit would be a tenth of a short command.
+    gc.freeze()  # Skip collecting imported objects at exit, which costs a tenth of a short command.
     for stream in (sys.stdout, sys.stderr):
         # A character that the terminal cannot show is escaped. Otherwise it would raise.
         reconfigure = getattr(stream, "reconfigure", None)
@@ -222,7 +225,7 @@ def run(arguments: list[str]) -> int:
     ARGUMENTS.set(tuple(arguments))
     PLACE.set(())
     try:
-        ended: Any = reading_as_settings(root).main(
+        result: Any = reading_as_settings(root).main(
             args=arguments, prog_name="cleancut", standalone_mode=False, terminal_width=_help_width()
         )
     except Failure as failure:
@@ -242,24 +245,24 @@ def run(arguments: list[str]) -> int:
         _trace()
         return _tell(as_failure(error), as_json=as_json)
     except SystemExit as end:
-        # For a closed pipe click exits with 1, and replaces standard output by a wrapper. By the wrapper we recognise it.
+        # On a broken pipe, click wraps standard output and exits with 1. The wrapper identifies that case.
         if sys.stdout is not output:
             sys.stdout = output
             _forget_output()
             return PIPE_CLOSED
         # Commands of other packages may end themselves.
         return end.code if isinstance(end.code, int) else int(end.code is not None)
-    except Exception as error:  # noqa: BLE001 - the edge: people get a sentence, not a traceback
+    except Exception as error:  # noqa: BLE001 - top level: print a message, not a traceback
         _trace()
         message = f"a bug in cleancut: {type(error).__name__}: {error}"
         return _tell(
             Failure(Exit.FAILED, message, "set CLEANCUT_DEBUG=1 for the traceback, and report it"), as_json=as_json
         )
-    return ended if isinstance(ended, int) and not isinstance(ended, bool) else Exit.DONE
+    return result if isinstance(result, int) and not isinstance(result, bool) else Exit.DONE
 
 
 def _help_width() -> int:
-    """The width that click would choose. It would import shutil for that, and with it three libraries for compression."""
+    """Compute click's default help width without importing shutil, which loads three compression libraries."""
     given = os.environ.get("COLUMNS", "")
     columns = int(given) if given.isdecimal() else 0
     if not columns and os.isatty(1):
@@ -315,7 +318,8 @@ def _tell_usage(error: click.UsageError, *, as_json: bool) -> int:
         message += f" There are: {', '.join(group.list_commands(error.ctx))}."
     if isinstance(error, click.NoSuchOption) and error.option_name == "--database":
         message = (
-            f"`{path}` asks no cluster, so it takes no --database; `cleancut move` brings a folder into a database"
+            f"`{path}` does not use a cluster, so it takes no --database; "
+            "`cleancut move` brings a folder into a database"
         )
     extra = message.removeprefix("Got unexpected extra argument (").removesuffix(")")
     if os.path.isfile(f"{extra}/cleancut.json"):

@@ -27,7 +27,7 @@ class ManualClock:
         return Instant(self._now)
 
     def wall(self) -> int:
-        """The time of day for ``ctx.now()`` and ``ctx.sleep()``. It begins at `began` or the real one, and moves with this clock."""
+        """Wall time for ``ctx.now()`` and ``ctx.sleep()``. It starts at `began`, or else at the real time."""
         return self._began + self._now
 
     def stamp(self) -> int:
@@ -37,7 +37,7 @@ class ManualClock:
 
     stopwatch = staticmethod(monotonic_ns)
     probe_pause_ns_max = 86_400 * NS_PER_SECOND
-    """A call that waits looks for a deadlock ever more rarely. Otherwise each hour of its wait would take real seconds."""
+    """Cap on the backoff between deadlock probes. With a low cap, each simulated hour would take real seconds."""
 
     def call_at(self, at: int, callback: Callable[[], None]) -> _Call:
         """Call when the clock reaches this instant. If it has already, call in the next turn of the event loop."""

@@ -14,8 +14,8 @@ Each agent gets a participant of its own, unless you put several into a list. Pa
 and formats are those of production, and they exchange encoded, signed and acknowledged frames. So is the coordinator,
 which keeps its ledger in memory, and begins epochs and rollbacks only on request.
 
-The cluster's clock moves with `advance`. Otherwise it moves only a little, while messages travel or the cluster waits for
-something real (a thread that writes, a handler that awaits). What your handlers await themselves takes real time.
+The cluster's clock moves with `advance`. Otherwise it moves only a little, while messages travel or the cluster waits
+for something real (a thread that writes, a handler that awaits). What your handlers await themselves takes real time.
 """
 
 from __future__ import annotations
@@ -77,14 +77,14 @@ log = logging.getLogger("cleancut.testing")
 SECRET: Final = b"a secret for clusters in tests.."
 """The secret of every `Cluster`."""
 _STEP_NS: Final = 10_000_000
-"""The clock moves by so much each time that the cluster waits for something real."""
+"""How far the clock advances per poll while the cluster waits for real work."""
 _STEP_SECONDS: Final = 0.002
 """Real time of one such wait."""
 _QUIET_ROUNDS: Final = 3
 _SLOW_NS: Final = 10_000_000_000
-"""Real time after which a wait says what it waits for."""
+"""Real time after which a wait logs a warning."""
 _PATIENCE_NS: Final = 2_000_000_000
-"""Real time for which a call leaves the clock slow, so that another task of the test can answer a question or cancel."""
+"""Real time before a call may fast-forward the clock, so that another test task can answer or cancel first."""
 _TRAVEL_STEPS_MAX: Final = 100_000
 
 
@@ -92,7 +92,7 @@ _T = TypeVar("_T")
 
 
 def _driver(participant: Participant) -> Driver:
-    return participant._running()  # noqa: SLF001 - no part of a participant's interface
+    return participant._running()  # noqa: SLF001 - internal API
 
 
 def _writes_turns(participant: Participant) -> bool:
@@ -110,7 +110,8 @@ class Cluster(GoingBack):
     Args:
         agents: One participant for each agent, or for each list of agents. Participants are called ``p1``, ``p2`` and
             so on.
-        hosts: As for `Participant`. All participants share these kinds; an empty list among `agents` is one more of them.
+        hosts: As for `Participant`. All participants share these kinds; an empty list among `agents` is one more of
+            them.
         idle_after: As for `Participant`, on the cluster's clock.
         messages: As for `Participant`; not needed.
         sinks: Where agents emit to; `cleancut.sinks.MemorySink` is one for tests. Shared by all participants.
@@ -122,7 +123,8 @@ class Cluster(GoingBack):
             undoes the work of an input also loses the input.
         durability: ``epoch``, or ``turn``, which needs `local`. With ``turn``, `resume` brings crashed participants
             back, and the others notice nothing.
-        now: The time of day at which the clock begins, for ``ctx.now``, ``ctx.at`` and ``ctx.every``. Default: the real one.
+        now: The time of day at which the clock begins, for ``ctx.now``, ``ctx.at`` and ``ctx.every``. Default: the real
+            one.
     """
 
     def __init__(
@@ -142,7 +144,7 @@ class Cluster(GoingBack):
     ) -> None:
         self._hosted = hosted_classes(hosts)
         if not agents and not self._hosted:
-            raise ConfigError("agents", "a cluster has at least one agent, or hosts a kind")
+            raise ConfigError("agents", "a cluster needs at least one agent, or a kind in hosts=")
         self._groups = [(group,) if isinstance(group, Agent) else tuple(group) for group in agents or [()]]
         self._messages = tuple(messages)
         self._sinks = tuple(sinks)
@@ -180,7 +182,7 @@ class Cluster(GoingBack):
         sinks: Iterable[Sink | str] = (),
         **settings: Any,  # noqa: ANN401 - those of `Cluster`
     ) -> Self:
-        """A cluster that goes on from a recorded epoch, at its time of day. No step's function is called.
+        """Create a cluster that resumes from a recorded epoch, at its wall time. No step function is called.
 
         Args:
             moment: A `Moment`, or its source.
@@ -194,15 +196,18 @@ class Cluster(GoingBack):
         moment = moment if isinstance(moment, Moment) else Moment(moment)
         groups, hosted = moment.placed(agents, hosts)
         moment.demand_fit(groups, hosted)
-        given = {each if isinstance(each, str) else each.name: each for each in (*moment.sinks, *sinks)}
-        harmless = [each if isinstance(each, MemorySink) else MemorySink(name) for name, each in given.items()]
-        made = cls(*groups, hosts=hosted, sinks=harmless, store=None, **{"now": moment.time, **settings})
-        keys, identity = ClusterKeys.from_secret(SECRET), moment.identity or mint_identity()
-        fork = moment.fork(made.store, made._name, keys, identity)
-        made.coordinator = coordinator_in_memory(made._name, made.store, keys, made.clock.now, identity, fork)
-        made._stand_ins = StandIns(stand_ins or {}, moment)
-        made._hooks = [*made._hooks, cast("Hook", made._stand_ins)]
-        return made
+        given = {sink if isinstance(sink, str) else sink.name: sink for sink in (*moment.sinks, *sinks)}
+        harmless = [sink if isinstance(sink, MemorySink) else MemorySink(name) for name, sink in given.items()]
+        cluster = cls(*groups, hosts=hosted, sinks=harmless, store=None, **{"now": moment.time, **settings})
+        keys = ClusterKeys.from_secret(SECRET)
+        identity = moment.identity or mint_identity()
+        fork = moment.fork(cluster.store, cluster._name, keys, identity)
+        cluster.coordinator = coordinator_in_memory(
+            cluster._name, cluster.store, keys, cluster.clock.now, identity, fork
+        )
+        cluster._stand_ins = StandIns(stand_ins or {}, moment)
+        cluster._hooks = [*cluster._hooks, cast("Hook", cluster._stand_ins)]
+        return cluster
 
     @property
     def sinks(self) -> dict[str, Any]:
@@ -253,7 +258,7 @@ class Cluster(GoingBack):
             clock=self.clock,
         )
         # An epoch's view decodes types that are only sent, too.
-        participant._program.registry.sent = self._registry.sent  # noqa: SLF001 - no part of a participant's interface
+        participant._program.registry.sent = self._registry.sent  # noqa: SLF001 - internal API
         return participant
 
     def _add(self, participant: Participant, group: Sequence[Agent]) -> None:
@@ -263,13 +268,13 @@ class Cluster(GoingBack):
             self._agents[agent.id] = agent
 
     async def _start(self, name: str, group: Sequence[Agent]) -> None:
-        # Other tasks of the test, such as an open call, look at all participants meanwhile. They see only those that run.
+        # Register it only once it has started, because concurrent test tasks iterate over the participants.
         self._add(await self._make(name, group).__aenter__(), group)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """End all participants.
+        """Stop all participants.
 
         Raises:
             SnapshotError: One of them had ended before, with this error.
@@ -297,23 +302,25 @@ class Cluster(GoingBack):
         elif host is not None and host.stored is not None:
             host = driver.waker.copy_of(host.stored)
         if host is None:
-            raise UnknownAgent(f"{agent!a} has not begun: no message has reached it, or it was forgotten")
+            raise UnknownAgent(f"{agent!a} does not exist: no message has reached it, or it was forgotten")
         return host.agent
 
     def participant_of(self, agent: str) -> Participant:
         """The participant that hosts an agent."""
         by_shard = (
-            each for each in self.participants.values() if self._hosted and agent in _driver(each).machine.router.shards
+            member
+            for member in self.participants.values()
+            if self._hosted and agent in _driver(member).machine.router.shards
         )
-        found = self._hosts.get(agent) or next(by_shard, None)
-        if found is None:
+        host = self._hosts.get(agent) or next(by_shard, None)
+        if host is None:
             why = (
                 ": its host has crashed"
                 if self._crashed and any(agent.startswith(f"{cls.kind}/") for cls in self._hosted)
                 else ""
             )
             raise UnknownAgent(f"this cluster has no agent {agent!a}{why}")
-        return found
+        return host
 
     async def send(
         self,
@@ -346,7 +353,7 @@ class Cluster(GoingBack):
         headers: Mapping[str, str] | None = None,
         labels: Mapping[str, str] | None = None,
     ) -> Any:  # noqa: ANN401 - the handler's own type
-        """Call an agent from outside, as `Participant.call`. With durability ``epoch``, an epoch is taken for the reply.
+        """Call an agent, as `Participant.call`. With durability ``epoch``, an epoch is taken for the reply.
 
         The cluster's clock moves on while the call waits, so retries and timeouts happen. `timeout` is on that clock.
         """
@@ -368,13 +375,16 @@ class Cluster(GoingBack):
         return stream.around(partial(self._answered, agent, timeout))
 
     async def _answered(self, agent: str, timeout: float | None, call: Awaitable[_T]) -> _T:
-        outcome, began = asyncio.ensure_future(call), self.clock.now()
-        quiet, patient_until = 0, monotonic_ns() + _PATIENCE_NS
+        """Await a call, advancing the clock. Skips to the next timer when only time can make progress."""
+        outcome = asyncio.ensure_future(call)
+        began = self.clock.now()
+        quiet = 0
+        patient_until = monotonic_ns() + _PATIENCE_NS
         try:
             while not (await asyncio.wait({outcome}, timeout=_STEP_SECONDS))[0]:
                 if timeout is not None and self.clock.now() - began >= timeout * NS_PER_SECOND:
-                    failing = (each for participant in self.participants.values() for each in participant.retrying)
-                    why = "".join(f"; {each.agent} has failed with {each.reason}" for each in failing)
+                    failing = (retry for participant in self.participants.values() for retry in participant.retrying)
+                    why = "".join(f"; {retry.agent} has failed with {retry.reason}" for retry in failing)
                     raise CallTimeout(f"{agent} has not answered within {timeout:g} s{why}")
                 # While handlers await something real, the clock must not run ahead of them.
                 busy = any(participant.busy for participant in self.participants.values())
@@ -382,7 +392,8 @@ class Cluster(GoingBack):
                 quiet = quiet + 1 if not busy and self._only_time_helps(agent) else 0
                 if quiet >= _QUIET_ROUNDS and monotonic_ns() > patient_until:
                     end = None if timeout is None else began + round(timeout * NS_PER_SECOND)
-                    quiet, to = 0, max(to, min((at for at in (self.clock.next_at, end) if at is not None), default=0))
+                    quiet = 0
+                    to = max(to, min((at for at in (self.clock.next_at, end) if at is not None), default=0))
                 self.clock.move_to(to)
             return outcome.result()
         finally:
@@ -391,10 +402,10 @@ class Cluster(GoingBack):
     def _only_time_helps(self, agent: str) -> bool:
         """Whether nothing travels, and an agent waits in a call, a sleep, a question with a limit, or for a retry."""
         everybody = self.participants.values()
-        if self.hub.carrying or any(each.outgoing_bytes or _writes_turns(each) for each in everybody):
+        if self.hub.carrying or any(member.outgoing_bytes or _writes_turns(member) for member in everybody):
             return False
-        host = next(filter(None, (_driver(each).roster.get(agent) for each in everybody)), None)
-        if host is None or (host.questions and all(each.deadline is None for each in host.questions.values())):
+        host = next(filter(None, (_driver(member).roster.get(agent) for member in everybody)), None)
+        if host is None or (host.questions and all(question.deadline is None for question in host.questions.values())):
             return False
         return host.turn is not None or host.next_retry() is not None
 
@@ -405,19 +416,19 @@ class Cluster(GoingBack):
         in the log.
 
         Raises:
-            LimitExceeded: Messages never stop: agents send them in a circle, or the network loses everything.
+            LimitExceeded: Messages never stop: agents send them in a cycle, or the network drops everything.
         """
         await self._idle()
         if self._stand_ins is not None:
             self._stand_ins.demand_all()
-        for each in (each for participant in self.participants.values() for each in participant.retrying):
-            wait = (each.at - self.clock.now()) / NS_PER_SECOND
+        for retry in (retry for participant in self.participants.values() for retry in participant.retrying):
+            wait = (retry.at - self.clock.now()) / NS_PER_SECOND
             log.warning(
                 "idle, but for %s: its turn over %s only waits for its retry, which comes with advance(%.3g): %s",
-                each.agent,
-                each.message.type,
+                retry.agent,
+                retry.message.type,
                 wait,
-                each.reason,
+                retry.reason,
             )
 
     async def _idle(self) -> None:
@@ -425,7 +436,7 @@ class Cluster(GoingBack):
             await self._settle()
             if not any(participant.outgoing_bytes for participant in self.participants.values()):
                 # A crash loses all turns whose log has not begun, and the speed of the disk must not decide that.
-                for turn_log in filter(None, [_driver(each).turn_log for each in self.participants.values()]):
+                for turn_log in filter(None, [_driver(member).turn_log for member in self.participants.values()]):
                     await turn_log.wait_begun()
                 return
             if any(map(_writes_turns, self.participants.values())):
@@ -433,9 +444,10 @@ class Cluster(GoingBack):
                 continue
             # Acknowledgements wait a few milliseconds for a frame that can carry them. A longer step would let frames
             # be sent again.
-            at, most = self.clock.next_at, self.clock.now() + _STEP_NS
+            at = self.clock.next_at
+            most = self.clock.now() + _STEP_NS
             self.clock.move_to(most if at is None else min(at, most))
-        raise LimitExceeded("messages still travel after all this time: do agents send each other in a circle?")
+        raise LimitExceeded("the cluster never became idle: do agents send messages in an endless cycle?")
 
     async def wait_quiet(self, *, timers: bool = False, timeout: float = 60) -> int:
         """As `Client.wait_quiet`. The cluster's clock moves on meanwhile, and `timeout` is on that clock."""
@@ -499,7 +511,7 @@ class Cluster(GoingBack):
         return {name: Verdict(name, epoch, state, says) for name, (state, epoch, says) in found}
 
     async def release_outputs(self, rule: str) -> None:
-        """Let the outputs go that a rule holds back, as ``cleancut rules release`` does."""
+        """Release the outputs that a rule withholds, as ``cleancut rules release`` does."""
         self.coordinator.let_go(rule)
         await self.idle()
 
@@ -515,7 +527,7 @@ class Cluster(GoingBack):
             outcome.cancel()
 
     async def crash(self, participant: str) -> None:
-        """End a participant as ``kill -9`` does. What it had not saved is gone. `restore` brings it back, or `resume`.
+        """Kill a participant as ``kill -9`` does, losing unsaved work. `restore` or `resume` restarts it.
 
         Args:
             participant: ``p1``, ``p2``, ...
@@ -528,7 +540,7 @@ class Cluster(GoingBack):
     async def resume(self) -> None:
         """Start crashed participants again, each from its own log. For clusters with durability ``turn``.
 
-        Their agents are made anew: each class is called with the agent's name alone.
+        Their agents are recreated by calling each class with only the agent's name.
 
         Raises:
             Refused: A log cannot be used; only `restore` helps.
@@ -538,7 +550,7 @@ class Cluster(GoingBack):
             await self._start(name, self._crashed.pop(name))
         await self.coordinator.wait_registered(*self.participants)
         if self.coordinator.lost:
-            raise Refused("not-resumed", f"{', '.join(self.coordinator.lost)} cannot go on from a log")
+            raise Refused("not-resumed", f"{', '.join(self.coordinator.lost)} cannot resume from a log; call restore()")
         for name in back:
             await self.participants[name].wait_member()
         await self.coordinator.wait_members(*self.participants)
@@ -551,9 +563,9 @@ class Cluster(GoingBack):
         elapsed: float = 0.0,
         renames: Mapping[str, str] | None = None,
     ) -> None:
-        """Take the whole cluster back to an epoch, with participants that crashed. Returns when all agents run again.
+        """Roll the cluster back to an epoch, restarting crashed participants. Returns when all agents are running.
 
-        Agents of crashed participants are made anew: each class is called with the agent's name alone.
+        Agents of crashed participants are recreated by calling each class with only the agent's name.
 
         Args:
             epoch: A committed epoch; None: the start of the cluster, with fresh agents.
@@ -587,13 +599,13 @@ class Cluster(GoingBack):
     async def answer(self, token: str, value: object) -> AnswerResult:
         """Answer a question, as `Participant.answer`."""
         everybody = [*self.participants.values()]
-        asking = [each for each in everybody if any(asked.token == token for asked in each.questions())]
+        asking = [member for member in everybody if any(asked.token == token for asked in member.questions())]
         return await (asking or everybody)[0].answer(token, value)
 
     async def settle(self, token: str, settlement: Settlement) -> None:
-        """Say what became of a step, as `Participant.settle`."""
+        """Record the outcome of a step, as `Participant.settle`."""
         everybody = [*self.participants.values()]
-        parked = [each for each in everybody if any(turn.token == token for turn in each.parked)]
+        parked = [member for member in everybody if any(turn.token == token for turn in member.parked)]
         await (parked or everybody)[0].settle(token, settlement)
 
     def events(self, agent: str) -> AsyncIterator[ParticipantEvent]:
@@ -606,27 +618,27 @@ class Cluster(GoingBack):
         return tuple(letter for participant in self.participants.values() for letter in participant.dead_letters)
 
     async def retry_dead_letters(self, ids: Iterable[str] | None = None, *, agent: str = "") -> int:
-        """As `Participant.retry_dead_letters`, at all participants, and without an epoch. Returns how many there were."""
+        """As `Participant.retry_dead_letters`, on all participants and without an epoch. Returns the count."""
         return await self._decide(Participant.retry_dead_letters, ids, agent)
 
     async def drop_dead_letters(self, ids: Iterable[str] | None = None, *, agent: str = "") -> int:
-        """As `Participant.drop_dead_letters`, at all participants, and without an epoch. Returns how many there were."""
+        """As `Participant.drop_dead_letters`, on all participants and without an epoch. Returns the count."""
         return await self._decide(Participant.drop_dead_letters, ids, agent)
 
     @property
     def _decision_seconds(self) -> float:
-        """A decision waits for the log of turns. It waits for no epoch, since the test takes those."""
+        """Timeout for a decision to become durable. It waits for the turn log, but never for an epoch."""
         return 60 if self._durability == "turn" else 0
 
     async def _decide(self, how: Callable[..., Awaitable[Decided]], ids: Iterable[str] | None, agent: str) -> int:
         ids = ids if ids is None or isinstance(ids, str) else tuple(ids)
         asked = [self.participant_of(agent)] if agent else self.participants.values()
-        return sum([(await how(each, ids, agent=agent, timeout=self._decision_seconds)).count for each in asked])
+        return sum([(await how(member, ids, agent=agent, timeout=self._decision_seconds)).count for member in asked])
 
     @property
     def stopped(self) -> dict[str, str]:
         """Agents that have stopped, each with the reason."""
-        return {agent: reason for each in self.participants.values() for agent, reason in each.stopped.items()}
+        return {agent: reason for member in self.participants.values() for agent, reason in member.stopped.items()}
 
     async def resume_agent(self, agent: str) -> None:
         """Start a stopped agent again, as `Participant.resume_agent`, without an epoch."""
@@ -634,26 +646,29 @@ class Cluster(GoingBack):
 
     def statistics(self) -> dict[str, int]:
         """Sums over all participants; for names that end in ``_max``, the largest."""
-        found: dict[str, int] = {}
+        totals: dict[str, int] = {}
         for participant in self.participants.values():
             for name, value in participant.statistics().items():
-                known = found.get(name, 0)
-                found[name] = max(known, value) if name.endswith("_max") else known + value
-        return found
+                known = totals.get(name, 0)
+                totals[name] = max(known, value) if name.endswith("_max") else known + value
+        return totals
 
     async def _settle(self) -> None:
-        """Let the event loop run until nothing was left to do in several of its turns."""
+        """Run the event loop until the cluster has been idle for several consecutive iterations."""
         quiet = rounds = 0
         slow_at = monotonic_ns() + _SLOW_NS
         while quiet < _QUIET_ROUNDS:
             rounds += 1
-            # A handler may await something real. A short sleep now and then keeps this wait from using a whole processor.
+            # A handler may await something real. A short sleep now and then keeps this wait from using a whole
+            # processor.
             await asyncio.sleep(0 if rounds % 64 else _STEP_SECONDS)
             busy = self.hub.carrying or any(participant.busy for participant in self.participants.values())
             quiet = 0 if busy else quiet + 1
             if busy and monotonic_ns() > slow_at:
                 slow_at = monotonic_ns() + _SLOW_NS
-                agents = [agent for each in self.participants.values() for agent in _driver(each).scheduler.at_work()]
+                agents = [
+                    agent for member in self.participants.values() for agent in _driver(member).scheduler.at_work()
+                ]
                 log.warning(
                     "the cluster still waits for %s; its clock stands still meanwhile",
                     ", ".join(sorted(agents)[:10]) or "messages or outputs that do not end",

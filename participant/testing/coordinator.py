@@ -1,4 +1,4 @@
-"""What `Cluster` needs of the coordinator in memory. It is loaded by name, because the packages do not import each other."""
+"""The in-memory coordinator's interface. It is imported by name, since the packages must not import each other."""
 
 from __future__ import annotations
 
@@ -45,13 +45,13 @@ class Coordinator(LocalCoordinator, Protocol):
         """Wait until this epoch is committed."""
 
     def verdicts(self) -> dict[str, tuple[VerdictState, int, str]]:
-        """How each rule stands, in which epoch, and what it says."""
+        """Return each rule's state, epoch and message."""
 
     async def wait_judged(self, number: int) -> None:
         """Wait until the rules have their verdicts on this epoch."""
 
     def let_go(self, rule: str) -> None:
-        """Let the outputs go that a rule holds back."""
+        """Release the outputs that a rule withholds."""
 
     async def roll_back(
         self,
@@ -64,7 +64,7 @@ class Coordinator(LocalCoordinator, Protocol):
         """Take all participants back to an epoch."""
 
     async def close(self) -> None:
-        """End."""
+        """Shut down the coordinator."""
 
 
 def coordinator_in_memory(

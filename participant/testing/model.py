@@ -31,7 +31,7 @@ class ModelCall:
     body: dict[str, Any] = field(repr=False)
     """The request as it came."""
     state: Literal["running", "held", "answered", "failed", "cut"] = "running"
-    """``failed``: it has got an error's status. ``cut``: the connection has ended before the answer was whole."""
+    """``failed``: an error status was sent. ``cut``: the connection closed before the response was complete."""
 
     @property
     def said(self) -> str:
@@ -54,7 +54,7 @@ class ModelCall:
 
 
 class StandInModel:
-    """A scripted model on loopback, for tests and demos. It speaks Chat Completions, Responses and Messages, streamed or not.
+    """A scripted fake model on loopback. Serves Chat Completions, Responses and Messages, with optional streaming.
 
     It serves from threads of its own while its ``with`` block runs, so it fits async code and other processes, too.
     A client finds it by `url` or `environment`. This script calls a tool, and then tells its result::
@@ -63,11 +63,11 @@ class StandInModel:
             return f"It is {call.results[0]}." if call.results else [("weather", {"city": "Oslo"})]
 
     Args:
-        script: Gives the answer to a call. A `str` is text. A list has tool calls, each as a name and its arguments, and
-            may have text, too. An `int` is the status of an error, such as 429. If it raises `ConnectionError`, the
+        script: Gives the answer to a call. A `str` is text. A list has tool calls, each as a name and its arguments,
+            and may have text, too. An `int` is the status of an error, such as 429. If it raises `ConnectionError`, the
             connection breaks. Any other error is answered with 400. Default: it repeats what the user has said.
-        hold: Says which calls stop half way, which in a stream is after the first word. They go on at `release`, and are
-            cut if their client goes away.
+        hold: Selects calls to pause midway (in a stream, after the first word). They continue at `release`, and are cut
+            if their client disconnects.
         pause: Seconds after each word of a stream.
         port: On 127.0.0.1; 0: a free one.
     """
@@ -81,7 +81,9 @@ class StandInModel:
         port: int = 0,
     ) -> None:
         self.script = script or (lambda call: f"You said: {call.said}")
-        self.hold, self.pause, self._port = hold, pause, port
+        self.hold = hold
+        self.pause = pause
+        self._port = port
         self.calls: list[ModelCall] = []
         """All requests so far, oldest first."""
         self._ended = threading.Event()
@@ -89,7 +91,9 @@ class StandInModel:
     def __enter__(self) -> Self:
         self._ended.clear()
         self._server = _Server(("127.0.0.1", self._port), _Handler)
-        self._server.model, self._server.ended, self._port = self, self._ended, self._server.server_address[1]
+        self._server.model = self
+        self._server.ended = self._ended
+        self._port = self._server.server_address[1]
         threading.Thread(target=self._server.serve_forever, args=(_LOOK_SECONDS,), daemon=True).start()
         return self
 
@@ -115,7 +119,7 @@ class StandInModel:
         return [call for call in self.calls if call.state == "held"]
 
     def release(self, *, broken: bool = False) -> None:
-        """Let the held calls go on. With `broken`, their connections break instead."""
+        """Resume the held calls. With `broken`, break their connections instead."""
         for call in self.held:
             call.state = "cut" if broken else "running"
 
@@ -157,17 +161,19 @@ class _Handler(BaseHTTPRequestHandler):
                 call.state = "cut"
 
     def _answer(self, call: ModelCall, api: str) -> None:
-        model, why = self.server.model, "its script says so"
+        model = self.server.model
+        why = "its script says so"
         try:
-            said = model.script(call)
+            reply = model.script(call)
         except ConnectionError:
             raise
         except Exception as error:  # noqa: BLE001 - the user's script
-            said, why = 400, f"its script has raised {error!r}"
-        if isinstance(said, int):
+            reply = 400
+            why = f"its script has raised {error!r}"
+        if isinstance(reply, int):
             call.state = "failed"
-            return self._error(said, why)
-        parts = [said] if isinstance(said, str) else said
+            return self._error(reply, why)
+        parts = [reply] if isinstance(reply, str) else reply
         words = re.findall(r"\s*\S+\s*", "".join(part for part in parts if isinstance(part, str)))
         calls = [(f"call_{secrets.token_hex(8)}", *part) for part in parts if not isinstance(part, str)]
         answer = Answer(secrets.token_hex(8), call.body.get("model", ""), words or ([] if calls else [""]), calls)

@@ -1,4 +1,4 @@
-"""Requests and answers of Chat Completions, Responses and Messages, as far as `StandInModel` needs them. Pure."""
+"""The Chat Completions, Responses and Messages wire formats, as far as `StandInModel` needs them. No I/O."""
 
 # ruff: noqa: ANN401 - JSON
 
@@ -14,7 +14,7 @@ Json = dict[str, Any]
 
 
 class Answer(NamedTuple):
-    """What the model says, in no format yet."""
+    """A model response, independent of the wire format."""
 
     id: str
     model: str
@@ -35,7 +35,8 @@ def messages_of(body: Json) -> Iterator[tuple[str, str]]:
         yield "system", _text(system)
     items: Any = body.get("messages", body.get("input", ()))
     for item in [{"role": "user", "content": items}] if isinstance(items, str) else items:
-        role, content = item.get("role", "assistant"), item.get("content")
+        role = item.get("role", "assistant")
+        content = item.get("content")
         results = [part for part in content if part.get("type") == "tool_result"] if isinstance(content, list) else []
         yield from (("tool", _text(part.get("content"))) for part in results)
         if item.get("type") == "function_call_output":
@@ -46,8 +47,8 @@ def messages_of(body: Json) -> Iterator[tuple[str, str]]:
 
 def tools_of(body: Json) -> dict[str, Json]:
     """The schema of each tool's arguments, by its name."""
-    tools = (each.get("function", each) for each in body.get("tools") or ())
-    return {each["name"]: each.get("parameters") or each.get("input_schema") or {} for each in tools if "name" in each}
+    tools = (tool.get("function", tool) for tool in body.get("tools") or ())
+    return {tool["name"]: tool.get("parameters") or tool.get("input_schema") or {} for tool in tools if "name" in tool}
 
 
 def _chat(answer: Answer) -> tuple[Json, list[Json | str]]:
@@ -73,25 +74,42 @@ def _chat(answer: Answer) -> tuple[Json, list[Json | str]]:
 def _responses(answer: Answer) -> tuple[Json, list[Json | str]]:
     text = "".join(answer.words)
     part = {"type": "output_text", "text": text, "annotations": []}
-    items: list[Json] = [{"type": "message", "id": f"msg_{answer.id}", "role": "assistant", "content": [part]}] * bool(text)  # fmt: skip
+    items: list[Json] = [{"type": "message", "id": f"msg_{answer.id}", "role": "assistant", "content": [part]}] * bool(
+        text
+    )
     items += [
         {"type": "function_call", "id": f"fc_{key}", "call_id": key, "name": name, "arguments": json.dumps(arguments)}
         for key, name, arguments in answer.calls
     ]
     items = [{**item, "status": "completed"} for item in items]
     usage = {
-        "input_tokens": 1, "output_tokens": 1, "total_tokens": 2, "output_tokens_details": {"reasoning_tokens": 0},
+        "input_tokens": 1,
+        "output_tokens": 1,
+        "total_tokens": 2,
+        "output_tokens_details": {"reasoning_tokens": 0},
         "input_tokens_details": {"cached_tokens": 0, "cache_write_tokens": 0},
-    }  # fmt: skip
-    whole = {
-        "id": f"resp_{answer.id}", "object": "response", "created_at": 1, "model": answer.model, "status": "completed",
-        "output": items, "usage": usage, "tools": [], "tool_choice": "auto", "parallel_tool_calls": True,
-    }  # fmt: skip
-    events: list[tuple[str, Json]] = [("created", {"response": {**whole, "status": "in_progress", "output": [], "usage": None}})]  # fmt: skip
+    }
+    response = {
+        "id": f"resp_{answer.id}",
+        "object": "response",
+        "created_at": 1,
+        "model": answer.model,
+        "status": "completed",
+        "output": items,
+        "usage": usage,
+        "tools": [],
+        "tool_choice": "auto",
+        "parallel_tool_calls": True,
+    }
+    events: list[tuple[str, Json]] = [
+        ("created", {"response": {**response, "status": "in_progress", "output": [], "usage": None}})
+    ]
     for index, item in enumerate(items):
         at: Json = {"output_index": index, "item_id": item["id"]}
         empty: Json = {"content": []} if "content" in item else {"arguments": ""}
-        events.append(("output_item.added", {"output_index": index, "item": {**item, **empty, "status": "in_progress"}}))  # fmt: skip
+        events.append(
+            ("output_item.added", {"output_index": index, "item": {**item, **empty, "status": "in_progress"}})
+        )
         if "content" in item:
             at["content_index"] = 0
             events.append(("content_part.added", {**at, "part": {**part, "text": ""}}))
@@ -100,10 +118,14 @@ def _responses(answer: Answer) -> tuple[Json, list[Json | str]]:
             events.append(("content_part.done", {**at, "part": part}))
         else:
             events.append(("function_call_arguments.delta", {**at, "delta": item["arguments"]}))
-            events.append(("function_call_arguments.done", {**at, "name": item["name"], "arguments": item["arguments"]}))  # fmt: skip
+            events.append(
+                ("function_call_arguments.done", {**at, "name": item["name"], "arguments": item["arguments"]})
+            )
         events.append(("output_item.done", {"output_index": index, "item": item}))
-    events.append(("completed", {"response": whole}))
-    return whole, [{"type": f"response.{kind}", "sequence_number": n, **rest} for n, (kind, rest) in enumerate(events)]
+    events.append(("completed", {"response": response}))
+    return response, [
+        {"type": f"response.{kind}", "sequence_number": n, **rest} for n, (kind, rest) in enumerate(events)
+    ]
 
 
 def _messages(answer: Answer) -> tuple[Json, list[Json | str]]:

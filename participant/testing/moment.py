@@ -1,4 +1,7 @@
-"""`Moment`: a recorded epoch from which tests and the simulator go on. It is a fork in memory, so its source is only read."""
+"""`Moment`: an in-memory fork of a recorded epoch, from which tests and the simulator resume.
+
+The source is only read.
+"""
 
 from __future__ import annotations
 
@@ -38,12 +41,12 @@ Hosted = Mapping[type[Agent], Callable[[str], Agent]]
 NAME: Final = cluster_name("moment")
 KEYS: Final = ClusterKeys.from_secret(b"a secret for moments, in memory.")
 _STEPS_KEY: Final = "steps"
-"""In a saved moment: the results of steps that the original did after the epoch."""
+"""Archive key for the results of steps that the original cluster ran after the epoch."""
 _PARTICIPANTS_MAX: Final = 6
 
 
 class Moment:
-    """A committed epoch, copied into memory: the beginning of `simulate` or of `Cluster.at`.
+    """A committed epoch, copied into memory as the starting point of `simulate` or `Cluster.at`.
 
     Args:
         source: The folder of a program or of ``keys init``, a store or its URL, or a file of ``cleancut epoch export``.
@@ -53,7 +56,8 @@ class Moment:
         secret_file: Checks the signature, and opens an encrypted store. A folder names its own.
         trust: Load pickled state although no secret vouches for it. That runs code from the source.
         folder: Where the results of the original's steps are, if `source` is not that folder.
-        effects: Where they are if a server has them: the participants' ``log=postgresql://...`` or ``effects=redis://...``.
+        effects: Where they are if a server has them: the participants' ``log=postgresql://...`` or
+            ``effects=redis://...``.
 
     Attributes:
         epoch: Its number.
@@ -77,7 +81,7 @@ class Moment:
         effects: str | None = None,
     ) -> None:
         self.steps: dict[str, FinishedStep | None] = {}
-        """By token, all that were asked for."""
+        """Cache of step lookups by step id. None means that no outcome is recorded."""
         secret = None if secret_file is None else Path(secret_file)
         with ExitStack() as stack:
             if not isinstance(source, str | os.PathLike):
@@ -88,10 +92,14 @@ class Moment:
                     data = store.get(_STEPS_KEY, size_max=CONTENT_BYTES_MAX)
                     self.steps.update(msgspec.msgpack.decode(data, type=dict[str, FinishedStep]))
             else:
-                said = read_description("source", Path(source)) if Path(source, DESCRIPTION_NAME).exists() else {}
-                folder = folder or (source if said else None)
-                secret = secret or (Path(said["secret_file"]) if said.get("secret_file") else None)
-                store = _opened(said.get("store") or os.fspath(source), cluster or said.get("cluster"), secret)
+                description = (
+                    read_description("source", Path(source)) if Path(source, DESCRIPTION_NAME).exists() else {}
+                )
+                folder = folder or (source if description else None)
+                secret = secret or (Path(description["secret_file"]) if description.get("secret_file") else None)
+                store = _opened(
+                    description.get("store") or os.fspath(source), cluster or description.get("cluster"), secret
+                )
             self.epoch = _chosen(store, epoch, at)
             keys = None if secret is None else ClusterKeys.from_secret(read_secret(secret))
             original = EpochReader.open(store, self.epoch).manifest
@@ -102,7 +110,7 @@ class Moment:
         self.time = datetime.fromtimestamp(original.started_at / 1e9, UTC)
         reader = self.reader()
         self._saved = saved_agents(reader, messages=False)
-        pickled = [each.id for each in self._saved if any(field[2] == "cloudpickle" for field in each.fields or ())]
+        pickled = [saved.id for saved in self._saved if any(field[2] == "cloudpickle" for field in saved.fields or ())]
         if pickled and keys is None and not trust:
             raise ConfigError(
                 "trust", f"{pickled[0]} has pickled state, which may hold code: give secret_file, or trust=True"
@@ -112,35 +120,35 @@ class Moment:
         names += [name for part in parts for name in part.shard_notes or ()]
         names += [name for part in parts for agent in part.agents for name in agent.ledgers]
         self.ledgers = tuple(sorted(filter(None, {*names})))
-        """The original's effect ledgers. No step is in doubt because they are not at hand."""
-        self.sinks = tuple(sorted({each.sink for agent in reader.agents() for each in reader.outputs(agent)}))
-        """For which outputs wait."""
+        """Names of the original's effect ledgers. Their absence does not put steps in doubt."""
+        self.sinks = tuple(sorted({output.sink for agent in reader.agents() for output in reader.outputs(agent)}))
+        """Names of the sinks that have pending outputs."""
         self._kinds = {kind for row in original.members if row.shards for kind in row.shards.kinds}
         self._named = sorted(agent for row in original.members for agent in row.agents)
         root = None if folder is None else local_root(Path(folder, LOCAL_NAME), original.cluster)
         places = [] if root is None else [root / name for name in reader.members]
-        self.lookups = [in_folder(each) for each in places if each.is_dir()]
+        self.lookups = [in_folder(path) for path in places if path.is_dir()]
         """The effect ledgers in which `recorded` looks for a step."""
         if effects is not None:
             self.lookups.append(at_server(effects, original.cluster, self.identity or original.cluster))
-        away = ["Redis"] * any(part.ledger == SHARED for part in parts)
-        away += ["PostgreSQL"] * any((part.ledger or "").startswith(IN_DATABASE) for part in parts)
-        self.unread = " and ".join(away) if effects is None else ""
-        """For people: the kind of server that has the original's effect ledger, and is not read; "": there is none."""
+        servers = ["Redis"] * any(part.ledger == SHARED for part in parts)
+        servers += ["PostgreSQL"] * any((part.ledger or "").startswith(IN_DATABASE) for part in parts)
+        self.unread = " and ".join(servers) if effects is None else ""
+        """For error messages: the kind of server with an effect ledger that is not being read, or ""."""
 
     def reader(self) -> EpochReader:
         """A reader of the copy."""
         return EpochReader.open(self.store, self.epoch)
 
     def recorded(self, token: str) -> FinishedStep | None:
-        """The end of a step that the original has done, if its effect ledger is at hand."""
+        """Return a step's outcome in the original cluster, if its effect ledger is available."""
         if token not in self.steps:
             entries = [ledger.get(token) for ledger in self.lookups]
-            self.steps[token] = next((finished_of(each) for each in entries if each and each.ended), None)
+            self.steps[token] = next((finished_of(entry) for entry in entries if entry and entry.ended), None)
         return self.steps[token]
 
     def fork(self, target: ObjectStore, cluster: ClusterName, keys: ClusterKeys, identity: str) -> Fork:
-        """Make it the beginning of a cluster in memory, which must have `StandIns` and sinks in memory."""
+        """Fork the epoch into an in-memory cluster. It is not a dry run, so it needs `StandIns` and in-memory sinks."""
         return make_fork(self.store, self.epoch, None, target, cluster, keys, identity=identity, dry_run=False).fork
 
     def save(self, path: str | os.PathLike[str]) -> None:
@@ -150,26 +158,29 @@ class Moment:
             write_archive(self.store, self.epoch, None, file, {_STEPS_KEY: steps})
 
     def placed(self, given: object, hosts: Iterable[type[Agent]] | Hosted = ()) -> tuple[list[list[Agent]], Hosted]:
-        """The agents of each participant, and the kinds on demand.
+        """The agents of each participant, and the on-demand kinds.
 
         Args:
             given: Agents, lists of agents and classes. A class stands for all agents of its kind in the epoch.
-            hosts: Further kinds on demand.
+            hosts: Further on-demand kinds.
 
         Raises:
             ConfigError: Something else was given.
         """
         items = _listed(given.values() if isinstance(given, Mapping) else given)
-        for each in (each for item in items for each in _listed(item)):
-            if not (isinstance(each, Agent) or (isinstance(each, type) and issubclass(each, Agent))):
-                raise ConfigError("agents", f"{each!r} is neither an agent nor a class of agents")
-        classes: list[type[Agent]] = [each for item in items for each in _listed(item) if isinstance(each, type)]
-        groups = [group for item in items if (group := [each for each in _listed(item) if isinstance(each, Agent)])]
-        by_kind, there = {cls.kind: cls for cls in classes}, {agent.id for group in groups for agent in group}
+        for member in (member for item in items for member in _listed(item)):
+            if not (isinstance(member, Agent) or (isinstance(member, type) and issubclass(member, Agent))):
+                raise ConfigError("agents", f"{member!r} is neither an agent nor a class of agents")
+        classes: list[type[Agent]] = [member for item in items for member in _listed(item) if isinstance(member, type)]
+        groups = [
+            group for item in items if (group := [member for member in _listed(item) if isinstance(member, Agent)])
+        ]
+        by_kind = {cls.kind: cls for cls in classes}
+        declared = {agent.id for group in groups for agent in group}
         made = [
             anew(by_kind[kind], agent)
             for agent in self._named
-            if agent not in there and (kind := agent.partition("/")[0]) in by_kind
+            if agent not in declared and (kind := agent.partition("/")[0]) in by_kind
         ]
         groups += [made[first::_PARTICIPANTS_MAX] for first in range(min(len(made), _PARTICIPANTS_MAX))]
         return groups, hosted_classes([cls for cls in classes if cls.kind in self._kinds]) | hosted_classes(hosts)
@@ -177,14 +188,12 @@ class Moment:
     def demand_fit(self, groups: Iterable[Iterable[Agent]], hosted: Hosted) -> None:
         """Raise `RecoveryError` if this code cannot take the epoch's agents, as ``epoch restore --check`` says."""
         agents = [agent for group in groups for agent in group]
-        codes = [cls.__cleancut_code__() for cls in dict.fromkeys([*(type(each) for each in agents), *hosted])]
+        codes = [cls.__cleancut_code__() for cls in dict.fromkeys([*(type(agent) for agent in agents), *hosted])]
         kinds = {cls.kind for cls in hosted}
         here = {str(agent.id): "" for agent in agents}
         restore_plan(self.reader().manifest, self._saved, codes, here=here, hosts=kinds).demand()
         if lacking := sorted(self._kinds - kinds):
-            raise ConfigError(
-                "hosts", f"epoch {self.epoch} has agents on demand of the kind {lacking[0]}: give its class"
-            )
+            raise ConfigError("hosts", f"epoch {self.epoch} has on-demand agents of kind {lacking[0]}: give its class")
 
 
 def anew(cls: type[Agent], agent: str) -> Agent:
@@ -204,10 +213,10 @@ def _listed(given: Any) -> list[Any]:  # noqa: ANN401 - the user's own
 def _opened(url: str, cluster: str | None, secret_file: Path | None) -> ObjectStore:
     if ":" not in url and not Path(url).exists():
         raise ConfigError("source", f"there is no file or folder {url!a}")
-    found = [cluster] if cluster else clusters_in(url)
-    if len(found) != 1:
-        raise ConfigError("cluster", f"the store holds these clusters: {', '.join(found[:20]) or 'none'}; name one")
-    return open_store(url, cluster_name(found[0]), writable=False, secret_file=secret_file)
+    clusters = [cluster] if cluster else clusters_in(url)
+    if len(clusters) != 1:
+        raise ConfigError("cluster", f"the store holds these clusters: {', '.join(clusters[:20]) or 'none'}; name one")
+    return open_store(url, cluster_name(clusters[0]), writable=False, secret_file=secret_file)
 
 
 def _chosen(store: ObjectStore, epoch: int | None, at: str | datetime | None) -> int:

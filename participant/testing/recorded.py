@@ -1,4 +1,4 @@
-"""Looks up the steps of a recorded cluster in its effect ledger: a folder, PostgreSQL or Redis. Nothing is written there.
+"""Read-only lookup of a recorded cluster's steps in its effect ledger: a folder, PostgreSQL or Redis.
 
 A ledger may hold millions of steps, and a simulation meets few of them. So each is read when it is asked for.
 """
@@ -30,7 +30,7 @@ class Ledger(NamedTuple):
     get: Callable[[str], Entry | None]
     """A step's token -> its entry."""
     after: Callable[[int], Iterable[Entry]]
-    """An epoch -> the entries that turns may come to which go on from there."""
+    """An epoch -> the entries that turns resuming from it may reach."""
 
 
 def in_folder(participant: Path) -> Ledger:
@@ -44,7 +44,7 @@ def in_folder(participant: Path) -> Ledger:
     def after(epoch: int) -> Iterable[Entry]:
         with whole_effects(participant, ledger) as view:
             older = chain(view.archive.loose(), view.archive.closed(epoch, _LAST)) if view.archive else ()
-            return [*older, *(each for each in view.recent.values() if each.loose or each.closed_after >= epoch)]
+            return [*older, *(entry for entry in view.recent.values() if entry.loose or entry.closed_after >= epoch)]
 
     return Ledger(look_up, after)
 
@@ -71,7 +71,7 @@ def _in_postgres(url: str, cluster: str, identity: str) -> Ledger:
     try:
         database = Database(url, cluster, reads_only=True)
     except ImportError as error:
-        raise ConfigError("effects", f"needs psycopg: pip install 'cleancut[postgres]' ({error})") from None
+        raise ConfigError("effects", f"needs psycopg: pip install 'psycopg[binary]' ({error})") from None
     rows = StepRows(database, identity)
     close = weakref.finalize(rows, database.close)
     try:

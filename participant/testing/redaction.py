@@ -1,6 +1,7 @@
-"""Takes the secrets out of a moment that is to lie beside a test.
+"""Redacts secrets from a `Moment` (a recorded epoch), so that it can be saved as a test fixture.
 
-Each secret is overwritten wherever it stands, by a text of the same length. So every encoding stays whole, and equal secrets stay equal.
+Every occurrence of a secret is overwritten with a mask of the same length. Encodings therefore stay valid, and equal
+secrets stay equal.
 """
 
 from __future__ import annotations
@@ -56,59 +57,62 @@ _OURS: Final = frozenset(
         "message_id",
     )
 )
-"""What a row has beside the user's values. With other names, the moment could not go on."""
+"""Cleancut's own keys in a row. Redacting their values would make the epoch impossible to resume."""
 _SHORT: Final = 8
-"""Bytes below which a secret is overwritten only where it is a whole text. Otherwise it would be found in numbers and names."""
+"""Secrets with fewer bytes are masked only as complete strings, or they would match inside numbers and names."""
 
 
 def redacted(moment: Moment, classes: Iterable[type[Agent]]) -> tuple[Moment, int]:
     """A copy without secrets, and their number.
 
-    A secret is a text under a name such as ``password`` or ``api_key``, one that looks like a key, and whatever a class's
-    ``history=`` or the ``redact=`` of a text field takes out of any text.
+    A secret is a text under a name such as ``password`` or ``api_key``, one that looks like a key, and whatever a
+    class's ``history=`` or the ``redact=`` of a text field takes out of any text.
     """
     functions: list[Any] = []
     for cls in classes:
-        functions += [each.redact for each in cls.__cleancut_fields__.values() if each.redact and each.declared is str]
+        functions += [
+            field.redact for field in cls.__cleancut_fields__.values() if field.redact and field.declared is str
+        ]
         functions += filter(callable, [cls.__cleancut_history__])
     reader = moment.reader()
     values: list[tuple[object, object]] = [(step.name, step.result) for step in moment.steps.values() if step]
     values += [("", [step.reason, step.shown, ""]) for step in moment.steps.values() if step]
     values += [("", reader.read([ref])) for agent in reader.agents() for ref in reader.agent_snapshot(agent).replies]
-    messages = [each for row in reader.manifest.channels for each in reader.channel(row.source, row.target)]
-    messages += [each for name in reader.members for each in reader.unrouted(name)]
+    messages = [message for row in reader.manifest.channels for message in reader.channel(row.source, row.target)]
+    messages += [message for name in reader.members for message in reader.unrouted(name)]
     for agent in reader.agents():
-        messages += [*reader.mailbox(agent), *(each for _, each in reader.timers(agent))]
-        messages += [each.message for each in reader.dead_letters(agent)]
+        messages += [*reader.mailbox(agent), *(message for _, message in reader.timers(agent))]
+        messages += [letter.message for letter in reader.dead_letters(agent)]
     values += [header for message in messages for header in message.headers]
     for row in rows_of(reader):
         key = row.key if isinstance(row.key, str) else None  # a tuple comes as a list
         value = {key: row.value} if row.field else {name: row.value[name] for name in row.value.keys() - _OURS}
         values += [(row.field, value), ("", row.key)]
-    found = {each.encode() for name, value in values for each in _secrets(name, value, functions) if each}
-    instead: dict[bytes, bytes] = {}
-    for number, secret in enumerate(sorted(found, key=lambda each: (-len(each), each))):
+    secrets = {text.encode() for name, value in values for text in _secrets(name, value, functions) if text}
+    masks: dict[bytes, bytes] = {}
+    for number, secret in enumerate(sorted(secrets, key=lambda text: (-len(text), text))):
         mask = (b"%d" % number).rjust(len(secret), b"*")[-len(secret) :]
+        # A short secret must follow its MessagePack string header (0xA0 + length), or be quoted.
         frames = (
             [(b"", b"")]
             if len(secret) >= _SHORT
             else [(bytes([0xA0 + len(secret)]), b""), *((q, q) for q in (b'"', b"'"))]
         )
-        instead |= {before + secret + after: before + mask + after for before, after in frames}
-    pattern = re.compile(b"|".join(map(re.escape, instead)) or b"(?!)")
-    return _rewritten(moment, lambda data: pattern.sub(lambda match: instead[match[0]], data)), len(found)
+        masks |= {before + secret + after: before + mask + after for before, after in frames}
+    pattern = re.compile(b"|".join(map(re.escape, masks)) or b"(?!)")
+    return _rewritten(moment, lambda data: pattern.sub(lambda match: masks[match[0]], data)), len(secrets)
 
 
 def _secrets(name: object, value: object, functions: list[Callable[[str], str]]) -> Iterator[str]:
     name = name.decode(errors="ignore") if isinstance(name, bytes) else name  # undo keeps encoded keys
     named = isinstance(name, str) and _NAMES.search(name)
     if isinstance(value, dict):
-        for key, each in value.items():
-            yield from _secrets(name if named else key, each, functions)
+        for key, item in value.items():
+            yield from _secrets(name if named else key, item, functions)
     elif isinstance(value, list | tuple):
         pair = len(value) == 2 and not named  # such as a header
-        for at, each in enumerate(value):
-            yield from _secrets(value[0] if pair and at else name, each, functions)
+        for at, item in enumerate(value):
+            yield from _secrets(value[0] if pair and at else name, item, functions)
     elif isinstance(value, bytes):
         try:
             inner = msgspec.msgpack.decode(value)
@@ -121,7 +125,9 @@ def _secrets(name: object, value: object, functions: list[Callable[[str], str]])
             try:
                 kept = str(function(value))
             except Exception as error:  # noqa: BLE001 - the user's code; its message may quote the secret
-                raise ConfigError("redact", f"{function.__name__} raised {type(error).__name__} for a text") from None
+                raise ConfigError(
+                    "redact", f"{function.__name__} raised {type(error).__name__} while redacting"
+                ) from None
             changes = [] if kept == value else SequenceMatcher(None, value, kept, autojunk=False).get_opcodes()
             if spans := [(first, end) for what, first, end, _, _ in changes if what != "equal"]:
                 taken = value[spans[0][0] : spans[-1][1]]
@@ -131,11 +137,13 @@ def _secrets(name: object, value: object, functions: list[Callable[[str], str]])
 def _rewritten(moment: Moment, change: Callable[[bytes], bytes]) -> Moment:
     """A copy in which all content has gone through `change`, which keeps its length."""
     reader = moment.reader()
-    manifest, builders = reader.manifest, [PackBuilder()]
+    manifest = reader.manifest
+    builders = [PackBuilder()]
     moved: dict[tuple[ChunkRef, ...], list[tuple[str, int, int]]] = {}
 
     def pack(refs: tuple[ChunkRef, ...]) -> tuple[ChunkRef, ...]:
-        data, moved[refs] = change(reader.read(refs)), []
+        data = change(reader.read(refs))
+        moved[refs] = []
         for first, end in pairwise(accumulate((ref.bytes for ref in refs), initial=0)):
             if builders[-1].full:
                 builders.append(PackBuilder())
@@ -145,7 +153,7 @@ def _rewritten(moment: Moment, change: Callable[[bytes], bytes]) -> Moment:
     def mapped(part: Any, chunks: Callable[[tuple[ChunkRef, ...]], object]) -> Any:  # noqa: ANN401 - any part of a record
         if isinstance(part, tuple):
             return (
-                chunks(part) if part and isinstance(part[0], ChunkRef) else tuple(mapped(each, chunks) for each in part)
+                chunks(part) if part and isinstance(part[0], ChunkRef) else tuple(mapped(item, chunks) for item in part)
             )
         if isinstance(part, msgspec.Struct):
             new = {name: mapped(getattr(part, name), chunks) for name in part.__struct_fields__}
@@ -156,6 +164,7 @@ def _rewritten(moment: Moment, change: Callable[[bytes], bytes]) -> Moment:
             return replace(part, **new)
         return part
 
+    # Two passes: pack the redacted chunks, then rewrite the references once the packs' digests are known.
     parts = [
         mapped(replace(read_snapshot(moment.store, row.snapshot), sleepers=msgspec.UNSET), pack)
         for row in manifest.members

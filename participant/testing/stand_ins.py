@@ -1,4 +1,7 @@
-"""What happens in place of steps when a recorded moment goes on. A step's own function is called only if `RUN` says so."""
+"""Replaces steps with recorded results or fakes ("stand-ins") when a test resumes from a `Moment`.
+
+A step's real function is called only if its stand-in is `RUN`.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ class StandIns:
 
     Args:
         given: A step's name or function -> a function that takes its arguments, or its result.
-        moment: Has the ends that steps had in the original cluster.
+        moment: Provides the steps' outcomes in the original cluster.
     """
 
     def __init__(self, given: Mapping[Any, object], moment: Moment) -> None:
@@ -40,17 +43,18 @@ class StandIns:
     def __cleancut_instead__(
         self, function: Callable[..., Any], call: StepCall, agent: str, token: str
     ) -> Callable[..., Any]:
-        """What is called in place of a step's function or of its resolver."""
-        name, found = plain_name(call.name), self._recorded(token)
-        found = found if found is not None and found.intent == call.intent else None
+        """Return the replacement for a step's function or resolver."""
+        name = plain_name(call.name)
+        recorded = self._recorded(token)
+        recorded = recorded if recorded is not None and recorded.intent == call.intent else None
         key = self._key(function, name if function is call.function else getattr(function, "__name__", ""))
         # The recorded result of a step that may run again, such as a node, would hide the code of today.
-        if key is not None and self._given[key] is RUN and (found is None or call.again):
+        if key is not None and self._given[key] is RUN and (recorded is None or call.again):
             return function
 
         async def step(*arguments: object, **keywords: object) -> object:
-            if found is not None:
-                result = outcome_of(found, call.result, agent)
+            if recorded is not None:
+                result = outcome_of(recorded, call.result, agent)
                 result = result if call.codec is None else call.codec.decode(result)
             elif key is not None:
                 result = await _called(self._given[key], arguments, keywords, without_token=call.wants_token)
@@ -68,7 +72,7 @@ class StandIns:
         return step if function is call.function else resolve
 
     def _recorded(self, token: str) -> FinishedStep | None:
-        """A ledger that cannot be read fails the test. The handler would take that error for one of its step."""
+        """Look up a step. Read errors are saved for `demand_all`, or they would look like step failures."""
         try:
             return None if self._unreadable else self._moment.recorded(token)
         except SnapshotError as error:
@@ -81,13 +85,16 @@ class StandIns:
         return next(iter(exact or (key for key in self._given if type(key) is str and fnmatchcase(name, key))), None)
 
     def demand_all(self) -> None:
-        """Raise `ConfigError` if a step was reached that has neither a result nor a stand-in, or what a ledger has raised."""
+        """Raise a saved ledger error, or `ConfigError` if a step had neither a recorded result nor a stand-in."""
         if self._unreadable is not None:
             raise self._unreadable
         if self._missing:
             steps = ", ".join(f"{name} (of {agent})" for name, agent in sorted(self._missing.items()))
             example = ", ".join(f"{name!r}: ..." for name in sorted(self._missing))
-            read = f". The original's steps are in {self._moment.unread}: give its URL as --effects, or Moment(effects=...)"
+            read = (
+                f". The original's steps are in {self._moment.unread}: "
+                "give its URL as --effects, or Moment(effects=...)"
+            )
             raise ConfigError(
                 "stand_ins",
                 f"these steps have no recorded result and no stand-in: {steps}. "

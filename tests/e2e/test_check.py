@@ -29,7 +29,7 @@ for code in json.loads(sys.argv[1]):
 """The imports would cost more than all the checks."""
 
 ALL = "tried 5 agents, 3 waiting messages, 1 timer, 2 open turns"
-FITS = 0, ALL, "this code fits"
+FITS = 0, ALL, "this code is compatible with"
 OF_STATE = {
     "": FITS,
     "v2": (*FITS, "one-way: account goes from version 1 to 2"),
@@ -47,11 +47,11 @@ OF_STATE = {
 OF_WORK = {
     "no-handler": (1, "desk/a: a waiting message would become a dead letter", "desk/a: a timer would", "'Remind'"),
     "message-type": (1, "desk/a: a timer would become a dead letter", "$.text"),
-    "message-field": (0, "warning: a Remind", "dropped: text", "stands in the way"),
+    "message-field": (0, "warning: a Remind", "dropped: text", "no problems in the checked parts"),
     "step": (1, "desk/a: its open turn would wait for a decision: step charge(Order(name='book'), 1)", "wants bill("),
     "arguments": (1, "desk/b: its open turn would wait", "now wants (Order(name='lamp'), 5)\n"),
     "last-step": (1, "desk/b: its open turn would wait", "step ship", "by air"),
-    "no-step": (6, "not tried: desk/a", "has not come to the recorded step charge"),
+    "no-step": (6, "not tried: desk/a", "has not reached the recorded step charge"),
     "returns,no-step": (0, "warning: agent desk/a: an earlier run of this turn has done 1 steps"),
     "turn-fails": (1, "desk/a and 1 more: its open turn over Order fails: AssertionError"),
 }
@@ -89,7 +89,9 @@ class Shop:
             text, _, said = said.partition("ended with ")
             exit_code, _, said = said.partition("\n")
             assert (int(exit_code), [each for each in words if each not in text]) == (wanted, []), f"{code}: {text}"
-            assert ("this code fits" in text) == ("this code fits" in words), f"{code}: {text}"
+            assert ("this code is compatible with" in text) == ("this code is compatible with" in words), (
+                f"{code}: {text}"
+            )
         assert self.world.read_text() == world
         return text
 
@@ -137,7 +139,7 @@ def test_turns_that_a_crash_has_undone_are_tried_or_named(shop):
 @pytest.mark.thorough
 def test_a_folder_is_tried_while_its_program_runs(shop):
     shop.start("runs")
-    shop.check({"": (0, "2 open turns", "this code fits"), **some("step")}, "--dir", shop.folder)
+    shop.check({"": (0, "2 open turns", "this code is compatible with"), **some("step")}, "--dir", shop.folder)
     assert shop.process.poll() is None
 
 
@@ -149,7 +151,7 @@ def test_an_exported_epoch_lacks_the_ledger_and_says_so(shop):
     unread = 6, ALL, "not tried: desk/b: what is recorded of the step ship"
     shop.check({"": unread, "last-step": unread, **some("step", "v2,raises", "no-handler")}, file)
     shop.check(some("", "last-step"), file, "--dir", shop.folder)
-    shop.check({"": (0, "not tried", "stands in the way"), **some("field")}, file, "--allow-untried")
+    shop.check({"": (0, "not tried", "no problems in the checked parts"), **some("field")}, file, "--allow-untried")
     shop.check({"no-accounts": (0, "warning: account/a")}, "latest", "--dir", shop.folder, "--allow-unclaimed")
 
 
@@ -158,7 +160,7 @@ def test_code_that_wants_the_network_does_not_get_it_and_is_not_said_to_fit(shop
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.setblocking(False)
         shop.env["PORT"] = str(server.getsockname()[1])
-        text = shop.check({"v2,connects": (6, "tried to reach the world")}, "--dir", shop.folder, "--json")
+        text = shop.check({"v2,connects": (6, "attempted external access")}, "--dir", shop.folder, "--json")
         with pytest.raises(BlockingIOError):
             server.accept()
     assert json.JSONDecoder().raw_decode(text, text.index("{"))[0]["ok"] is False
@@ -176,14 +178,16 @@ def test_a_cluster_is_tried_with_its_newest_epoch_and_a_log_that_waits_is_said(s
         shop.start("runs")
         shop.cleancut("epoch", "trigger")
         shop.check(
-            {"": (0, "2 open turns", "note: what has", "this code fits"), **some("last-step")}, "--dir", shop.folder
+            {"": (0, "2 open turns", "note: what has", "this code is compatible with"), **some("last-step")},
+            "--dir",
+            shop.folder,
         )
         shop.close()
         while cluster.document("participants")["participants"][0]["state"] != "lost":
             pass
         shop.check({"": (6, "what was logged after epoch", "main is lost")}, "--dir", shop.folder)
     shop.check({"": (6, "the coordinators cannot be asked")}, "--dir", shop.folder)
-    shop.check({"": (0, "this code fits")}, "latest", "--dir", shop.folder)
+    shop.check({"": (0, "this code is compatible with")}, "latest", "--dir", shop.folder)
 
 
 def test_a_stopped_cluster_whose_participants_have_left_is_tried_completely(shop):
@@ -196,7 +200,7 @@ def test_a_stopped_cluster_whose_participants_have_left_is_tried_completely(shop
 def check_with_ledger(shop: Shop, setting: str, url: str) -> None:
     with closing(cluster_of(shop)):
         shop.start("ends", f"{setting}={url}")
-        shop.check({"last-step": (6, "its effect ledger is not at hand")}, "--dir", shop.folder)
+        shop.check({"last-step": (6, "its effect ledger is not available")}, "--dir", shop.folder)
         shop.check(some("", "last-step"), "--dir", shop.folder, "--effects", url)
 
 
@@ -215,7 +219,7 @@ def test_records_are_read_from_redis(shop):
         shop.close()
         shop.folder = shop.root / "alone"
         shop.start("killed", f"effects={server.url}")
-        shop.check({"step": (6, "desk/a and 1 more", "its effect ledger is not at hand")}, "--dir", shop.folder)
+        shop.check({"step": (6, "desk/a and 1 more", "its effect ledger is not available")}, "--dir", shop.folder)
         shop.check(some("", "step"), "--dir", shop.folder, "--effects", server.url)
     finally:
         server.kill()

@@ -90,7 +90,7 @@ async def test_an_operator_finds_what_has_failed_and_gets_it_going(tmp_path):
         till.broken = strict.broken = False
         for command, code, said in [
             ("dead-letters list", 0, "ValueError: no \\x1b[31mbank"),
-            ("dead-letters drop", 2, "say which"),
+            ("dead-letters drop", 2, "select dead letters"),
             ("dead-letters drop --agent till/b", 0, "dropped 1 dead letter\n"),
             ("agent list", 0, "resume: it has stopped"),
             ("epoch state latest till/a", 0, "dead letters: 1"),

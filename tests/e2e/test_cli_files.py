@@ -75,7 +75,7 @@ def test_files_are_listed_and_shown_by_the_names_in_the_list(cleancut, monkeypat
 def test_a_copy_is_exact_and_overwrites_nothing(cleancut, tmp_path):
     cleancut("files get coder/ann --epoch first --out .")
     for words in ("--out .", "src/main.py --out src", "src --out up", "notes --out src/run"):
-        assert "is there already" in cleancut(f"files get coder/ann {words}", 6)
+        assert "already exists" in cleancut(f"files get coder/ann {words}", 6)
     assert read(tmp_path) == FIRST
     cleancut("files get coder/ann notes --out new/name")
     assert read(tmp_path / "new") == {"name": b"a person's\n"}
@@ -118,7 +118,7 @@ def test_both_commands_show_the_lines(cleancut):
         ("list coder/bob", 3, "holds no agent"),
         ("list coder/ann --field x", 2, "one of these: files"),
         ("list coder/ann --before m9", 3, "--trees"),
-        ("list coder/ann --tree b3:", 2, "several trees"),
+        ("list coder/ann --tree b3:", 2, "is ambiguous"),
         ("list coder/ann --before m1 --input m2", 2, "only one"),
         ("show coder/ann src", 2, "is a folder"),
         ("show coder/ann ../x", 3, "has no ../x"),

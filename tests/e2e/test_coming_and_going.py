@@ -157,6 +157,6 @@ async def test_a_participant_that_was_replaced_at_an_operators_word_is_taken_off
             assert "incarnation 2" in await cleancut("epoch", "restore", "latest", "--yes")
             await new.wait_member()
             assert (await running.fields())["worker/a"]["seen"] == {"1": 1}
-            assert await cleancut("participants", "forget", "a") == "a is off the lists\n"
+            assert await cleancut("participants", "forget", "a") == "a is no longer listed\n"
             assert await running.states() == {"new": "member"}
             assert (await made.call("DELETE", "/v1/participants/a"))[0] == 404

@@ -234,8 +234,8 @@ def test_a_backup_and_a_recovery_refuse_the_wrong_folder(start, cleancut):
     assert "must be a folder" in cleancut("backup s3://bucket/copy", code=2)["error"]["message"]
     assert "neither empty nor a backup" in cleancut("backup other", code=6)["error"]["message"]
     assert "a backup of cluster shop" in cleancut("backup copy", "other", code=6)["error"]["message"]
-    assert "another secret" in cleancut("recover --from copy", "other", code=6)["error"]["message"]
+    assert "different secret" in cleancut("recover --from copy", "other", code=6)["error"]["message"]
     assert "no finished backup" in cleancut("recover --from other", code=3)["error"]["message"]
     shutil.rmtree("shop/store/shop/epochs")
-    assert "nothing to go on from" in cleancut("recover", code=3)["error"]["message"]
+    assert "nothing to recover from" in cleancut("recover", code=3)["error"]["message"]
     assert "stays as it was" in cleancut("backup copy", code=4)["error"]["message"]

@@ -501,7 +501,7 @@ def test_going_back_and_forking_show_first_what_would_happen(shop, tab):
         assert [row["agent"] for row in forked.api("agents?search=order/4700")["agents"]] == ["order/4700"]
         assert [row["agent"] for row in forked.api("agents?kind=stock")["agents"]] == ["stock/main"]
         assert forked.api("agents?search=4720")["agents"] == []
-    assert "is there already" in shop.ask("/ui/fork", {"epoch": number, "name": "shop-try"})[1]["error"]["message"]
+    assert "already exists" in shop.ask("/ui/fork", {"epoch": number, "name": "shop-try"})[1]["error"]["message"]
     assert "9999" in shop.ask("/ui/fork", {"epoch": 9999, "name": "none"})[1]["error"]["message"]
     assert not fork.with_name("none").exists()
 

@@ -1,4 +1,4 @@
-"""What the user has typed, so that the commands which are printed run as they stand."""
+"""Remembers the command line, so that commands suggested in hints can be pasted and run."""
 
 from __future__ import annotations
 
@@ -9,28 +9,30 @@ from protocol.advice import shell_words, with_place
 
 ARGUMENTS: Final[ContextVar[tuple[str, ...]]] = ContextVar("arguments", default=())
 PLACE: Final[ContextVar[tuple[str, ...]]] = ContextVar("place", default=())
-"""The options that say where the program or cluster is. What the environment says holds for the next command, too."""
+"""The flags that locate the cluster. Environment variables are omitted, because the next command inherits them."""
 
 
 def runnable(text: object) -> str:
-    """A message whose commands lead to the same place as this one."""
+    """Add this invocation's connection flags to each command quoted in `text`."""
     return with_place(str(text), PLACE.get())
 
 
 def without_passwords(text: str) -> str:
-    """A message may quote a database's URL that was typed in the wrong place."""
+    """Remove passwords from database URLs that were given as arguments and are quoted in `text`."""
     from protocol.postgres_url import names_table, without_secrets
 
-    values = (each.partition("=")[2] if each.startswith("--") else each for each in ARGUMENTS.get())
+    values = (argument.partition("=")[2] if argument.startswith("--") else argument for argument in ARGUMENTS.get())
     for url in filter(names_table, values):
         text = text.replace(url, without_secrets(url))
     return text
 
 
 def again(**options: object) -> str:
-    """This command, with other values for some options."""
-    words, flags = iter(ARGUMENTS.get()), {f"--{name}": str(value) for name, value in options.items()}
-    kept, rest = [], []
+    """Return the current command line with the given options added or replaced."""
+    words = iter(ARGUMENTS.get())
+    flags = {f"--{name}": str(value) for name, value in options.items()}
+    kept = []
+    rest = []
     for word in words:
         if word == "--":
             rest = [word, *words]
@@ -38,4 +40,4 @@ def again(**options: object) -> str:
             next(words, None)
         elif word.partition("=")[0] not in flags:
             kept += word.split("=", 1) if word.startswith("--database=") else [word]
-    return shell_words(["cleancut", *kept, *(each for pair in flags.items() for each in pair), *rest])
+    return shell_words(["cleancut", *kept, *(part for pair in flags.items() for part in pair), *rest])

@@ -1,6 +1,6 @@
-"""Lets all flags read numbers, durations, choices and paths as files and variables do (`protocol.settings`).
+"""Makes flags parse values the same way as settings files and environment variables (`protocol.settings`).
 
-Commands declare click's own types, also those of other packages. They are exchanged when a command is loaded.
+Commands, including plugins, declare click's standard types. These are replaced when the command is loaded.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _IN_SECONDS: Final = frozenset({"timeout", "seconds"})
 
 
 class _ReadsFirst(click.ParamType[Any]):
-    """Reads what was typed, and leaves ranges and the like to click."""
+    """Mixin that parses the text as a setting, and then lets click validate the result."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:  # noqa: ANN401 - click's signature
         if isinstance(value, str) and value:
@@ -30,7 +30,7 @@ def _read(kind: object, name: str, text: str) -> object:
     from protocol import settings
 
     if isinstance(kind, click.Choice):
-        choices = [str(each) for each in kind.choices]
+        choices = [str(choice) for choice in kind.choices]
         return text if text in choices else settings.read_choice(name, text, choices)
     if isinstance(kind, click.Path):
         return str(settings.read_path(name, text))
@@ -48,11 +48,12 @@ _READING: Final[dict[type, type]] = {
 
 
 def reading_as_settings(command: click.Command) -> click.Command:
-    """Exchange the types of a command and of those below it. Idempotent."""
+    """Replace the parameter types of a command and its subcommands. Idempotent."""
     for param in command.params:
         if (kind := _READING.get(type(param.type))) is not None:
-            declared, param.type = param.type, object.__new__(kind)
+            declared = param.type
+            param.type = object.__new__(kind)
             vars(param.type).update(vars(declared))
-    for below in getattr(command, "commands", {}).values():
-        reading_as_settings(below)
+    for subcommand in getattr(command, "commands", {}).values():
+        reading_as_settings(subcommand)
     return command

@@ -1,4 +1,4 @@
-"""Completes the beginning of a token, or of a dead letter's id."""
+"""Expands a unique prefix into the full id of a step, question or dead letter."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 _WHOLE: Final = 32
 _BEGINNING_MIN: Final = 4
-"""With fewer digits, a command that is repeated would soon hit another one."""
+"""With a shorter prefix, repeating a command could easily match a different item."""
 _LISTS: Final = {
     "effects": ("step in doubt", "token", "no-effect"),
     "questions": ("open question", "token", "no-question"),
@@ -26,32 +26,35 @@ _LISTS: Final = {
 
 
 def whole_tokens(session: Session, route: str, typed: Sequence[str], **query: object) -> list[str]:
-    """The tokens that begin as `typed` do, in the list of `route`. For whole ones nobody is asked.
+    """Expand the prefixes in `typed` against the API listing `route`. Full ids need no request.
 
     Raises:
-        Failure: One is no token, fits none or several, or a part of the list is missing.
+        Failure: A prefix is malformed, unknown or ambiguous, or the listing is incomplete.
     """
-    what, key, code = _LISTS[route]
-    tokens = [bare(each).lower() for each in typed]
-    for each in tokens:
-        if not (each.isascii() and each.isalnum() and _BEGINNING_MIN <= len(each) <= 2 * _WHOLE):
-            hint = f"`cleancut {route} list` shows them; give at least the first {_BEGINNING_MIN} digits"
-            raise Failure(Exit.USAGE, f"{each[:80]!a} is no {key}", hint)
-    fitting: dict[str, set[str]] = {each: set() for each in tokens if len(each) < _WHOLE}
-    for page in pages_of(session, route, query) if fitting else ():
+    noun, key, code = _LISTS[route]
+    command = "steps" if route == "effects" else route
+    tokens = [bare(text).lower() for text in typed]
+    for token in tokens:
+        if not (token.isascii() and token.isalnum() and _BEGINNING_MIN <= len(token) <= 2 * _WHOLE):
+            hint = f"`cleancut {command} list` shows them; give at least the first {_BEGINNING_MIN} digits"
+            raise Failure(Exit.USAGE, f"{token[:80]!a} is not a valid {key}", hint)
+    candidates: dict[str, set[str]] = {token: set() for token in tokens if len(token) < _WHOLE}
+    for page in pages_of(session, route, query) if candidates else ():
         if silent := awaited_participants(page):
-            problem = f"{listed(silent)} did not answer, so it is not known whether the beginning fits only one {what}"
+            problem = f"{listed(silent)} did not answer, so it is not known whether the prefix matches only one {noun}"
             raise Failure(Exit.FAILED, problem, f"give the whole {key}", code="unanswered")
-        for beginning, found in fitting.items():
-            found.update(row[key] for row in items(page, route.replace("-", "_")) if row[key].startswith(beginning))
-    for beginning, found in fitting.items():
-        if not found:
+        for prefix, matches in candidates.items():
+            matches.update(row[key] for row in items(page, route.replace("-", "_")) if row[key].startswith(prefix))
+    for prefix, matches in candidates.items():
+        if not matches:
             raise Failure(
-                Exit.NOT_FOUND, f"no {what} begins with {beginning}", f"see `cleancut {route} list`", code=code
+                Exit.NOT_FOUND, f"no {noun} begins with {prefix}", f"see `cleancut {command} list`", code=code
             )
-        if len(found) > 1:
-            raise Failure(Exit.USAGE, f"{beginning} fits {listed(sorted(found))}", "give more digits", code="ambiguous")
-    return [min(fitting[each]) if each in fitting else each for each in tokens]
+        if len(matches) > 1:
+            raise Failure(
+                Exit.USAGE, f"{prefix} matches {listed(sorted(matches))}", "give more digits", code="ambiguous"
+            )
+    return [min(candidates[token]) if token in candidates else token for token in tokens]
 
 
 def awaited_participants(page: Any) -> list[str]:  # noqa: ANN401 - JSON
@@ -60,7 +63,7 @@ def awaited_participants(page: Any) -> list[str]:  # noqa: ANN401 - JSON
 
 
 def row_of(session: Session, route: str, token: str, **query: object) -> Any:  # noqa: ANN401 - JSON
-    """The row with this whole token in the list of `route`; None: it has none."""
+    """Return the row with this full id from the API listing `route`, or None."""
     rows = (row for page in pages_of(session, route, query) for row in items(page, route.replace("-", "_")))
     return next((row for row in rows if row[_LISTS[route][1]] == token), None)
 

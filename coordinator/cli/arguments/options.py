@@ -1,4 +1,7 @@
-"""The options that say where the cluster is. `coordinator.cli.arguments.settings` reads them; ``cleancut --help`` needs only this."""
+"""Connection options shared by all commands.
+
+`coordinator.cli.arguments.settings` interprets them. They are separate so that ``cleancut --help`` imports little.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ TIMEOUT_DEFAULT: Final = 10.0
 
 
 def _to_path(_context: click.Context, _option: click.Parameter, text: str | None) -> Path | None:
-    """In place of ``path_type=Path``: to import pathlib would be a tenth of ``--help``."""
+    """Convert lazily. ``path_type=Path`` would import pathlib, which adds a tenth to the time of ``--help``."""
     from pathlib import Path
 
     if text is not None and text.startswith(("postgres:/", "postgresql:/")):
@@ -27,7 +30,7 @@ def _to_path(_context: click.Context, _option: click.Parameter, text: str | None
 
 
 def cluster_options(function: Callable[P, R]) -> Callable[P, R]:
-    """The options, for a function that takes them by name."""
+    """Add the connection options to a command, which receives them as keyword arguments."""
     decorators = (
         click.option(
             "--coordinators",
@@ -54,20 +57,20 @@ def cluster_options(function: Callable[P, R]) -> Callable[P, R]:
             "token_file",
             type=click.Path(),
             callback=_to_path,
-            help="File that holds a bearer token [CLEANCUT_TOKEN_FILE].",
+            help="File that contains an access token [CLEANCUT_TOKEN_FILE].",
         ),
         click.option(
             "--ca",
             type=click.Path(),
             callback=_to_path,
-            help="Authority that https:// coordinators' certificates are checked against [CLEANCUT_CA].",
+            help="CA certificate for verifying https:// coordinators [CLEANCUT_CA].",
         ),
         click.option(
             "--timeout",
             type=click.FloatRange(min=0, min_open=True, max=86_400),
             help=f"Seconds to wait for an answer [{TIMEOUT_DEFAULT:.0f}].",
         ),
-        click.option("--json", "as_json", is_flag=True, help="One JSON document on standard output, nothing else."),
+        click.option("--json", "as_json", is_flag=True, help="Print a single JSON document."),
     )
     for decorate in reversed(decorators):
         function = decorate(function)

@@ -26,7 +26,7 @@ def named(number: int | str) -> bool:
 
 
 def not_in_a_store(name: str) -> Failure:
-    """The failure of a command that was given a savepoint's name and asks no coordinator."""
+    """Build the error for an offline command that was given a savepoint name."""
     return Failure(
         Exit.NOT_FOUND,
         f"{name} can only be the name of a savepoint, and a store does not know names: the coordinators do",
@@ -37,11 +37,11 @@ def not_in_a_store(name: str) -> Failure:
 
 EPOCH_MAX: Final = (1 << 63) - 1
 AT: Final = "at "
-"""Begins a time in the place of an epoch (`coordinator.cli.arguments.by_time`). No savepoint has such a name."""
+"""Prefix that marks an epoch argument as a time (see `by_time`). No savepoint name can start with it."""
 
 
 def read_at(text: str, ctx: click.Context | None = None) -> datetime:
-    """The time that ``--at`` names."""
+    """Parse the value of ``--at``."""
     from protocol.offline.times import read_time
 
     try:
@@ -51,7 +51,7 @@ def read_at(text: str, ctx: click.Context | None = None) -> datetime:
 
 
 class EpochKind(click.ParamType[int | str]):
-    """An epoch: a number from 1 on, ``latest`` for the newest committed one, or a savepoint's name."""
+    """An epoch: a positive number, ``latest`` for the newest committed one, or a savepoint name."""
 
     name = "epoch"
 
@@ -61,7 +61,7 @@ class EpochKind(click.ParamType[int | str]):
             return "latest"
         text = str(value)
         if text.startswith(AT):
-            return read_at(text.removeprefix(AT), ctx)  # type: ignore[return-value]  # no command gets it
+            return read_at(text.removeprefix(AT), ctx)  # type: ignore[return-value]  # resolved by `look_up`
         if text.isascii() and text.isdigit() and len(text) <= 19 and 0 < int(text) <= EPOCH_MAX:
             return int(text)
         try:
@@ -130,24 +130,24 @@ class RenameKind(click.ParamType[tuple[str, str]]):
         if isinstance(value, tuple):
             return value
         # A name may hold "=", and a kind may not.
-        found = re.fullmatch(r"(.*)=([^=/]*/[^/]*)", str(value)) or re.fullmatch(r"(.*)=(.*)", str(value))
-        if found is None:
+        match = re.fullmatch(r"(.*)=([^=/]*/[^/]*)", str(value)) or re.fullmatch(r"(.*)=(.*)", str(value))
+        if match is None:
             self.fail(f"{str(value)[:120]!a} is not OLD=NEW, each kind/name", param, ctx)
         try:
-            return agent_id(found[1]), agent_id(found[2])
+            return agent_id(match[1]), agent_id(match[2])
         except IllegalName as error:
             return self.fail(error.problem, param, ctx)
 
 
 class SettingKind(click.ParamType[T]):
-    """What a reader of `protocol.settings` reads."""
+    """A parameter type that delegates to a parser from `protocol.settings`."""
 
     def __init__(self, name: str, read: Callable[[str, Any], T]) -> None:
         self.name = name
         self._read = read
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> T:  # noqa: ANN401
-        """The value."""
+        """Parse the value, and report a `ConfigError` as a usage error."""
         try:
             return self._read(param.opts[0] if param else self.name, value)
         except ConfigError as error:

@@ -1,4 +1,4 @@
-"""The rules of retention as options and in words, for ``policy`` and ``store gc``."""
+"""The ``--keep-*`` retention options of ``policy`` and ``store gc``, and their display."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ def keep_options(command: F) -> F:
     """Add the options. They reach the command under the API's names."""
     count = click.IntRange(0, KEPT_EPOCHS_MAX)
     options = (
-        click.option("--keep-last", type=count, help="Keep so many newest epochs (100); two are always kept."),
+        click.option("--keep-last", type=count, help="Number of newest epochs to keep (100); at least two are kept."),
         *(
-            click.option(f"--keep-{rule}", type=count, help=f"Keep the last epoch of each of so many {unit}; 0: off.")
+            click.option(f"--keep-{rule}", type=count, help=f"Keep the last epoch of each of this many {unit}; 0: off.")
             for rule, unit in _PERIODS.items()
         ),
         click.option(
@@ -44,7 +44,7 @@ def keep_options(command: F) -> F:
 
 
 def given_rules(options: Mapping[str, int | None]) -> dict[str, int]:
-    """Those of the options that were given."""
+    """Return the retention options that were set, rejecting ``--keep-all`` combined with others."""
     given = {name: value for name, value in options.items() if value is not None}
     if "keep_all" in given and len(given) > 1:
         raise click.UsageError("--keep-all switches the other --keep rules off: give one or the other")
@@ -52,12 +52,12 @@ def given_rules(options: Mapping[str, int | None]) -> dict[str, int]:
 
 
 def rules_in_words(policy: Mapping[str, Any]) -> str:
-    """What a policy keeps."""
+    """Describe a policy's retention rules in one line."""
     if policy.get("keep_all", True):
         return "all epochs, so the store grows; `cleancut policy set --keep-last 100` bounds it"
-    words = [f"last {max(policy['keep_last'], KEPT_EPOCHS_MIN)}"]
-    words += [f"{policy[f'keep_{rule}']} {rule}" for rule in _PERIODS if policy[f"keep_{rule}"]]
+    parts = [f"last {max(policy['keep_last'], KEPT_EPOCHS_MIN)}"]
+    parts += [f"{policy[f'keep_{rule}']} {rule}" for rule in _PERIODS if policy[f"keep_{rule}"]]
     if within := policy["keep_within_ms"]:
-        many = within > KEPT_EPOCHS_MAX * policy["interval_ms"]
-        words.append(f"all within {span(within)}" + (f" (but at most {KEPT_EPOCHS_MAX:,} epochs)" if many else ""))
-    return ", ".join([*words, "savepoints"])
+        capped = within > KEPT_EPOCHS_MAX * policy["interval_ms"]
+        parts.append(f"all within {span(within)}" + (f" (but at most {KEPT_EPOCHS_MAX:,} epochs)" if capped else ""))
+    return ", ".join([*parts, "savepoints"])

@@ -1,7 +1,10 @@
-"""Where the cluster is, and with which token to ask it: from options, the environment, and a folder, in that order.
+"""Resolves a command's target and credentials from flags, the environment and ``cleancut.json``, in that order.
 
-A flag beats the environment, and within each, ``--coordinators`` beats ``--dir`` and ``--database``. Every command that looks at a cluster
-takes the same options (`looks_at_cluster`); they may also stand before the command (``cleancut --dir D status``).
+Flags override the environment, and within each, ``--coordinators`` overrides ``--dir`` and ``--database``.
+`looks_at_cluster` gives commands these options, which may also precede the command (``cleancut --dir D status``).
+
+The target is a program with an embedded coordinator (folder mode), workers that share PostgreSQL (database mode), or a
+group of standalone coordinators. The first two can also be read while they are stopped.
 """
 
 from __future__ import annotations
@@ -41,14 +44,14 @@ R = TypeVar("R")
 
 TOKEN_BYTES_MAX: Final = 4096
 NOT_FOR_A_DATABASE: Final = {
-    "backup": "pg_dump makes its backup; if its store is a bucket, copy that, too",
+    "backup": "back it up with pg_dump; if its store is a bucket, copy that, too",
     "coordinators add": "each worker is a coordinator: start one more",
     "coordinators remove": "each worker is a coordinator: end one",
     "keys participant": "whoever can read the database has the secret; keys of their own need coordinators with Raft",
     "keys separate": "whoever can read the database has the secret; keys of their own need coordinators with Raft",
     "log move": "its logs are there already; name the folder of another cluster with --dir",
 }
-"""Command -> why not. All others need no word of their own for ``--database``."""
+"""Commands that are unavailable in database mode, each with its hint."""
 _OF_CLUSTERS: Final = frozenset(
     (
         "term",
@@ -70,7 +73,7 @@ _PAGE: Final = 1000
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Given:
-    """Flags that the user has given; None: not given."""
+    """The connection flags from the command line. None means that a flag was omitted."""
 
     coordinators: str | None = None
     folder: Path | None = None
@@ -82,13 +85,13 @@ class Given:
     as_json: bool = False
 
     def place(self) -> tuple[str, ...]:
-        """The options that lead another command to the same cluster."""
+        """Return the arguments that point another command at the same cluster."""
         named = {"--coordinators": self.coordinators, "--dir": self.folder, "--secret-file": self.secret_file}
         named |= {"--database": self.database, "--token-file": self.token_file, "--ca": self.ca}
-        return tuple(str(each) for pair in named.items() if pair[1] for each in pair)
+        return tuple(str(part) for pair in named.items() if pair[1] for part in pair)
 
     def under(self, other: Given) -> Given:
-        """These flags, and those that stood before the command where one is missing here."""
+        """Merge with `other`, the flags that preceded the command. This object's flags take precedence."""
         return Given(
             coordinators=self.coordinators or other.coordinators,
             folder=self.folder or other.folder,
@@ -113,7 +116,7 @@ class Session:
 
     @property
     def as_json(self) -> bool:
-        """One JSON document instead of words and tables."""
+        """Whether to print one JSON document instead of text."""
         return self.given.as_json
 
     @property
@@ -123,26 +126,26 @@ class Session:
 
     @property
     def _flagged(self) -> bool:
-        """Whether a flag says where the data is. What the environment says may then be of another cluster."""
+        """Whether ``--dir`` or ``--database`` was given. The environment may then describe a different cluster."""
         return self.given.folder is not None or self.given.database is not None
 
     @functools.cached_property
     def database_url(self) -> str:
-        """The workers' database; "": something else is named."""
+        """The workers' database URL, or "" outside database mode."""
         url = self.given.database
         if url is None:
             url = "" if self._flagged else self.env.get("CLEANCUT_DATABASE", "")
             if not url or (self.env.get("CLEANCUT_DIR") and has_data(self._path("CLEANCUT_DIR"))):
                 return ""
         elif self.given.folder is not None:
-            raise ConfigError("--database", "takes the place of --dir: give one of them")
+            raise ConfigError("--database", "cannot be combined with --dir")
         from protocol.postgres_url import read_database
 
         return read_database("--database" if self._flagged else "CLEANCUT_DATABASE", bare(url))
 
     @functools.cached_property
     def database(self) -> OneDatabase | None:
-        """The way to `database_url`."""
+        """Access to the workers' database, or None outside database mode."""
         if not self.database_url:
             return None
         from coordinator.cli.sources.database_mode import OneDatabase
@@ -151,7 +154,7 @@ class Session:
 
     @functools.cached_property
     def description(self) -> dict[str, Any]:
-        """The folder's ``cleancut.json`` with absolute paths, or the same of a database. Empty: neither was named."""
+        """The folder's ``cleancut.json`` with absolute paths, its equivalent for a database, or an empty dict."""
         if self.database is not None:
             return {"cluster": self.database.cluster.name, "store": self.database.cluster.store or self.database.url}
         if self.given.folder is not None:
@@ -161,7 +164,7 @@ class Session:
 
     @property
     def folder(self) -> Path | None:
-        """The folder that has `description`."""
+        """The folder from ``--dir`` or the environment. None in database mode."""
         if self.database_url:
             return None
         return self.given.folder or (self._path("CLEANCUT_DIR") if self.env.get("CLEANCUT_DIR") else None)
@@ -172,12 +175,12 @@ class Session:
 
     @property
     def home(self) -> OneFolder | OneDatabase | None:
-        """What has all the data, and so can be read while nothing runs; None: coordinators are asked."""
+        """The folder or database that has all data and can be read offline. None if coordinators must be queried."""
         return None if self._names_coordinators else self.database or self.one_folder
 
     @functools.cached_property
     def one_folder(self) -> OneFolder | None:
-        """The folder of a program that has its coordinator in its own process; None: something else is named."""
+        """Access to the folder of a program with an embedded coordinator, or None outside folder mode."""
         if self._names_coordinators or self.database_url or not self.description.get("embedded"):
             return None
         from coordinator.cli.sources.folder_mode import OneFolder
@@ -186,17 +189,17 @@ class Session:
 
     @property
     def needless(self) -> frozenset[str]:
-        """The lines, columns and checks that say nothing to this reader, in lower case."""
+        """Lower-case names of the rows, columns and checks to hide, because they are irrelevant in folder mode."""
         return frozenset() if self.one_folder is None else _OF_CLUSTERS
 
     @property
     def stopped_local(self) -> Any:  # noqa: ANN401 - a folder, or rows
-        """The logs of the `home`, if nothing runs there, or else None. Commands read them in place of asking."""
+        """The participants' logs if `home` is stopped, else None. Commands then read them instead of the API."""
         return None if self.home is None or self.home.runs else self.home.logs
 
     @functools.cached_property
     def places(self) -> tuple[ApiAddress, ...]:
-        """The coordinators, in the order in which they are asked."""
+        """The coordinators' API addresses, in the order in which they are tried."""
         if self.home is not None:
             return self.home.places
         if self.given.coordinators:
@@ -210,7 +213,7 @@ class Session:
 
     @functools.cached_property
     def client(self) -> Client:
-        """Asks the coordinators."""
+        """The HTTP client for the coordinators' API."""
         from coordinator.cli.sources.client import Client
 
         database = self.database
@@ -219,7 +222,7 @@ class Session:
 
     @functools.cached_property
     def tls(self) -> ssl.SSLContext | None:
-        """What certificates are checked with; None: what this machine trusts."""
+        """The TLS context that verifies coordinators, or None for the system trust store."""
         from protocol.keys import trust
 
         if self.given.ca is not None:
@@ -233,7 +236,7 @@ class Session:
 
     @functools.cached_property
     def secret_file(self) -> Path | None:
-        """File with the cluster's secret; None: nobody named one."""
+        """The file with the cluster's secret, or None if none is configured."""
         if self.given.secret_file is not None:
             return self.given.secret_file
         if self.database_url:
@@ -255,11 +258,11 @@ class Session:
     def keys_of_store(self, store: str | None) -> ClusterKeys | None:
         """Keys to check a store's signatures; None if the secret may belong to another store.
 
-        The environment may name a folder with the secret of its own store. With that secret every signature in another store would look
-        forged.
+        The environment may select a folder whose secret belongs to its own store. With that secret, every signature in
+        a different store would look forged.
         """
-        said = self.given.secret_file or self._flagged or self.env.get("CLEANCUT_SECRET_FILE")
-        if store is None or said or Path(str(self.description.get("store"))).resolve() == Path(store).resolve():
+        explicit = self.given.secret_file or self._flagged or self.env.get("CLEANCUT_SECRET_FILE")
+        if store is None or explicit or Path(str(self.description.get("store"))).resolve() == Path(store).resolve():
             return self.keys
         return None
 
@@ -271,7 +274,7 @@ class Session:
         return None if named is None else read_token(named)
 
     def token(self, writes: bool) -> str | None:  # noqa: FBT001 - the one thing that the client knows of a request
-        """The bearer token for a request; None: there is none."""
+        """Return the access token for a read or write request, or None without credentials."""
         if self._token_from_file is not None:
             return self._token_from_file
         if self.keys is None:
@@ -292,13 +295,13 @@ class Session:
         from protocol import storage
         from protocol.ids import cluster_name
 
-        where = store or self.description.get("store") or self.env.get("CLEANCUT_STORE")
-        if not where:
+        location = store or self.description.get("store") or self.env.get("CLEANCUT_STORE")
+        if not location:
             raise ConfigError("--store", "no store is named: give its folder or URL, or a program's folder with --dir")
-        where = read_location("--store", where)
+        location = read_location("--store", location)
         name = cluster or (None if store else self.description.get("cluster")) or self.env.get("CLEANCUT_CLUSTER")
         return storage.open_store(
-            where, cluster_name(name or only_cluster(where)), writable=False, secret_file=self.secret_file
+            location, cluster_name(name or only_cluster(location)), writable=False, secret_file=self.secret_file
         )
 
 
@@ -306,23 +309,23 @@ def only_cluster(store: str) -> str:
     """The name of the one cluster in a store.
 
     Raises:
-        ConfigError: None or several are there, or the store cannot tell.
+        ConfigError: The store has no cluster or several, or cannot list them.
     """
     from protocol.storage import clusters_in
 
-    found = clusters_in(store)
-    if len(found) == 1:
-        return found[0]
-    if not found:
+    clusters = clusters_in(store)
+    if len(clusters) == 1:
+        return clusters[0]
+    if not clusters:
         raise ConfigError("--store", f"{store!a} holds no cluster")
-    raise ConfigError("--cluster", f"{store!a} holds several clusters, name one: {', '.join(found[:20])}")
+    raise ConfigError("--cluster", f"{store!a} holds several clusters, name one: {', '.join(clusters[:20])}")
 
 
 def parse_places(setting: str, text: str) -> tuple[ApiAddress, ...]:
-    """``host:port,https://host:port,...`` as places.
+    """Parse ``host:port,https://host:port,...``, dropping duplicates.
 
     Raises:
-        ConfigError: One of them is none.
+        ConfigError: An address is invalid.
     """
     from coordinator.cli.sources.client import ApiAddress
 
@@ -331,7 +334,7 @@ def parse_places(setting: str, text: str) -> tuple[ApiAddress, ...]:
 
 
 def read_token(path: Path) -> str:
-    """A bearer token from its file.
+    """Read an access token from a file.
 
     Raises:
         ConfigError: Cannot be read, open to others, or not a token. Never shows its content.
@@ -381,13 +384,13 @@ def looks_at_cluster(function: Callable[..., R]) -> Callable[..., R]:
             timeout=timeout,
             as_json=as_json,
         )
-        before = context.find_object(Given)
-        session = Session(given=given if before is None else given.under(before))
+        root_flags = context.find_object(Given)
+        session = Session(given=given if root_flags is None else given.under(root_flags))
         PLACE.set(session.given.place())
         command = context.command_path.partition(" ")[2]
         if command in NOT_FOR_A_DATABASE and not kwargs.get("cluster") and session.database_url:
-            raise Failure(Exit.USAGE, f"`{command}` is not for a cluster in a database", NOT_FOR_A_DATABASE[command])
-        for name in (each.name or "" for each in context.command.params if isinstance(each.type, EpochKind)):
+            raise Failure(Exit.USAGE, f"`{command}` is not available in database mode", NOT_FOR_A_DATABASE[command])
+        for name in (param.name or "" for param in context.command.params if isinstance(param.type, EpochKind)):
             if isinstance(kwargs[name], datetime):
                 kwargs[name] = look_up(session, kwargs[name], kwargs)
         return function(session, *args, **kwargs)
@@ -396,10 +399,10 @@ def looks_at_cluster(function: Callable[..., R]) -> Callable[..., R]:
 
 
 def look_up(session: Session, when: datetime, options: dict[str, Any]) -> int:
-    """The newest epoch before a time, which is said. The coordinators are asked only if the command knows of no store.
+    """Find and report the newest epoch before `when`. Reads the store if one is known, else queries the API.
 
     Raises:
-        Failure: There is none.
+        Failure: No epoch is that old.
     """
     from protocol.offline.times import beginnings, epoch_at, in_words
 
@@ -416,6 +419,7 @@ def look_up(session: Session, when: datetime, options: dict[str, Any]) -> int:
 
 
 def _listed(session: Session) -> Iterator[tuple[int, int]]:
+    """Yield the number and start time (ns) of each retained epoch from the API, newest first."""
     before = None
     while True:
         document = session.client.read("epochs", query={"limit": _PAGE, "before": before})
@@ -428,7 +432,7 @@ def _listed(session: Session) -> Iterator[tuple[int, int]]:
 
 
 def folder_of_session(session: Session) -> Path:
-    """The folder that was named."""
+    """Return the folder from ``--dir`` or the environment, or raise a usage error."""
     if session.given.folder is not None:
         return session.given.folder
     if not session.env.get("CLEANCUT_DIR"):

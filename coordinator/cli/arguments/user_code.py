@@ -16,13 +16,13 @@ if TYPE_CHECKING:
 
 
 def load(option: str, place: str, default: str = "", make: Callable[[Any], Any] = lambda found: found) -> Any:  # noqa: ANN401 - the user's own
-    """Import a user's object. As with ``python -m``, its module may lie in the current folder.
+    """Import a user's object. As with ``python -m``, its module may be in the current directory.
 
     Args:
-        option: For the message, such as ``--app``.
+        option: The option to name in errors, such as ``--app``.
         place: ``module:attribute``. The attribute may have dots.
         default: The attribute, if `place` is only a module. Without a default, ``module.attribute`` is understood, too.
-        make: Turns the object into what is returned. Its errors are told like those of the import.
+        make: Converts the imported object. Its exceptions are reported like import errors.
 
     Raises:
         Failure: It cannot be loaded.
@@ -36,15 +36,16 @@ def load(option: str, place: str, default: str = "", make: Callable[[Any], Any] 
             return make(pkgutil.resolve_name(place))
         return make(attrgetter(attribute)(importlib.import_module(module)))
     except (Exception, SystemExit) as error:  # a script that exits must not end the command as if all were well
-        what = f"{option} {safe(place)} cannot be loaded: {type(error).__name__}: {error}"
+        problem = f"{option} {safe(place)} cannot be loaded: {type(error).__name__}: {error}"
         hint = f"name it module:attribute, such as shop:{default or 'function'} for shop.py in this folder"
-        raise Failure(Exit.USAGE, what, hint) from error
+        raise Failure(Exit.USAGE, problem, hint) from error
     finally:
-        # The user's functions may import more when they run. At the end of the path, the folder hides no module of ours.
+        # User code may import more later. At the end of the path, the directory cannot shadow our modules.
         sys.path.remove(here)
-        sys.path += [here] * (here not in sys.path)
+        if here not in sys.path:
+            sys.path.append(here)
 
 
-def agents_of(found: Any) -> Any:  # noqa: ANN401 - the user's own
-    """What ``--app`` stands for: a function that is no class of agents makes them."""
-    return found() if callable(found) and not hasattr(found, "__cleancut_code__") else found
+def agents_of(target: Any) -> Any:  # noqa: ANN401 - the user's own
+    """Resolve the value of ``--app``: call it if it is a factory function, else return it unchanged."""
+    return target() if callable(target) and not hasattr(target, "__cleancut_code__") else target

@@ -1,4 +1,4 @@
-"""Prints the agents of an epoch, and the state of one, for people."""
+"""Prints an epoch's agents, or one agent's state, as text."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, Final
 from coordinator.cli.display.output import field, items, note, plural, print_table, say
 
 VALUE_CHARACTERS_MAX: Final = 160
-"""Characters of a value that people are shown. Programs get all of it."""
+"""Longer values are truncated, except with ``--json``."""
 ENTRIES_SHOWN: Final = 200
 _OF_A_MESSAGE: Final = ("in_ms", "type", "source", "body", "reason")
 
@@ -23,14 +23,14 @@ def tell_agents(document: Any) -> None:  # noqa: ANN401 - JSON
         ("AGENT", "PARTICIPANT", "STATE VERSION", "MAILBOX", "TIMERS", "AT THE CUT"),
         [
             (
-                field(each, "agent"),
-                field(each, "participant"),
-                field(each, "state_version"),
-                field(each, "mailbox_count"),
-                field(each, "timers_count"),
-                _at_the_cut(each),
+                field(agent, "agent"),
+                field(agent, "participant"),
+                field(agent, "state_version"),
+                field(agent, "mailbox_count"),
+                field(agent, "timers_count"),
+                _at_the_cut(agent),
             )
-            for each in agents
+            for agent in agents
         ],
         numbers=("STATE VERSION", "MAILBOX", "TIMERS"),
         spare=("STATE VERSION", "TIMERS"),
@@ -38,30 +38,39 @@ def tell_agents(document: Any) -> None:  # noqa: ANN401 - JSON
 
 
 def _at_the_cut(agent: object) -> str:
-    doing = "stopped" if field(agent, "dead") else "in a turn" if field(agent, "running") else ""
+    if field(agent, "dead"):
+        doing = "stopped"
+    elif field(agent, "running"):
+        doing = "in a turn"
+    else:
+        doing = ""
     letters = field(agent, "dead_letters_count")
     return ", ".join(filter(None, (doing, plural(letters, "dead letter") if letters else "")))
 
 
 def tell_state(document: Any, *, offset: int, limit: int) -> None:  # noqa: ANN401 - JSON
-    """One page of an agent. An older coordinator sends all of it."""
+    """Print one page of an agent's state. Applies `limit` again, because older coordinators do not page."""
     say(f"{field(document, 'agent')}, state version {field(document, 'state_version')}")
     if field(document, "dead"):
         say(f"  stopped: {field(document, 'stop_reason') or 'its handler failed'}")
     fields = field(document, "fields")
-    cut = False
+    truncated = False
 
     def tell(head: str, value: object) -> None:
-        nonlocal cut
+        nonlocal truncated
         text = _text(value)
         if len(text) > VALUE_CHARACTERS_MAX:
-            text, cut = f"{text[:VALUE_CHARACTERS_MAX]}... ({len(text)} characters)", True
+            text = f"{text[:VALUE_CHARACTERS_MAX]}... ({len(text)} characters)"
+            truncated = True
         say(head + text)
 
     for name, value in fields.items() if isinstance(fields, dict) else ():
-        entries, count, word = _entries(value), field(document, "counts", name), "key"
+        entries = _entries(value)
+        count = field(document, "counts", name)
+        word = "key"
         if isinstance(value, list) and ((count or 0) > len(value) or len(_text(value)) > VALUE_CHARACTERS_MAX):
-            entries, word = [(str(index), each) for index, each in enumerate(value, offset)], "item"
+            entries = [(str(index), item) for index, item in enumerate(value, offset)]
+            word = "item"
         if entries is None:
             tell(f"  {name}: ", value)
             continue
@@ -78,7 +87,7 @@ def tell_state(document: Any, *, offset: int, limit: int) -> None:  # noqa: ANN4
             tell(
                 "    ", {key: entry[key] for key in _OF_A_MESSAGE if key in entry} if isinstance(entry, dict) else entry
             )
-    if cut:
+    if truncated:
         note("cleancut: long values are cut; --json has all of it")
     if field(document, "more"):
         note(f"cleancut: the next page: --offset {offset + limit}; one entry: --field NAME --key KEY")

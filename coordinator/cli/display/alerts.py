@@ -20,15 +20,17 @@ def alerts_line(alerts: Any) -> str:  # noqa: ANN401 - JSON
 def print_alerts(alerts: Any, without: frozenset[str]) -> None:  # noqa: ANN401 - JSON
     """A table of the first alerts of each kind."""
     by_kind: dict[str, list[Any]] = {}
-    for each in items(alerts, "listed"):
-        by_kind.setdefault(str(field(each, "kind")), []).append(each)
+    for alert in items(alerts, "listed"):
+        by_kind.setdefault(str(field(alert, "kind")), []).append(alert)
     if not by_kind:
         return
     rows: list[list[object]] = []
-    for kind, found in by_kind.items():
-        shown = found[:SHOWN_MAX]
-        rows += [[kind, *(field(each, name) for name in ("agent", "participant", "count", "detail"))] for each in shown]
-        more = int(field(alerts, "totals", kind) or 0) - sum(int(field(each, "count") or 0) for each in shown)
+    for kind, group in by_kind.items():
+        shown = group[:SHOWN_MAX]
+        rows += [
+            [kind, *(field(alert, name) for name in ("agent", "participant", "count", "detail"))] for alert in shown
+        ]
+        more = int(field(alerts, "totals", kind) or 0) - sum(int(field(alert, "count") or 0) for alert in shown)
         if more > 0:
             rows.append([kind, "(others)", "", more, ""])
     say()

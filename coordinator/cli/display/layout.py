@@ -1,4 +1,4 @@
-"""Fits tables and sentences to the width of a terminal. Columns are left out or cut; no word goes on in the next line."""
+"""Fits tables and text to a terminal's width by dropping or truncating columns. Words are never split."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ def width_of(text: str) -> int:
     """Cells of a terminal that a text takes."""
     if text.isascii():
         return len(text)
-    shown = (each for each in text if unicodedata.category(each) not in {"Mn", "Me", "Cf"})
-    return sum(2 if unicodedata.east_asian_width(each) in {"W", "F"} else 1 for each in shown)
+    shown = (char for char in text if unicodedata.category(char) not in {"Mn", "Me", "Cf"})
+    return sum(2 if unicodedata.east_asian_width(char) in {"W", "F"} else 1 for char in shown)
 
 
 def cut(text: str, width: int) -> str:
-    """The text, or its beginning and dots."""
+    """Truncate the text to `width` cells, with an ellipsis."""
     if width_of(text) <= width:
         return text
     text = text[: 2 * width]
@@ -58,11 +58,12 @@ def table(
 
     Args:
         rows: The headings, then the cells.
-        width: Of the terminal; None: any.
+        width: The terminal's width, or None for no limit.
         right: Headings of columns that are aligned right.
         spare: Headings of the columns that are left out first, in this order.
     """
-    heads, last = rows[0], len(rows[0]) - 1
+    heads = rows[0]
+    last = len(rows[0]) - 1
     widths = {index: max(width_of(row[index]) for row in rows) for index in range(len(heads))}
 
     def line(row: Sequence[str]) -> str:
@@ -75,6 +76,7 @@ def table(
 
     if width is None or _taken(widths) <= width:
         return [line(row).rstrip() for row in rows], []
+    # Too wide: drop empty columns, then wrap the last column beside the others if it fits, or else below them.
     filled = [index for index in widths if index == 0 or any(row[index] != EMPTY for row in rows[1:])]
     widths = {index: widths[index] for index in filled}
     narrowest = max(_TEXT_WIDTH_MIN, *(width_of(word) for row in rows for word in wrap(row[last], 1)))
@@ -87,9 +89,9 @@ def table(
     room = width - len(indent)
     lines = []
     for row in rows:
-        text = [cut(each, room) for each in wrap(row[last], room)] if needed else []
+        text = [cut(part, room) for part in wrap(row[last], room)] if needed else []
         lines.append((line(row) if below else line(row) + _GAP + text.pop(0)).rstrip())
-        lines += [indent + each for each in text if row[last] != EMPTY]
+        lines += [indent + part for part in text if row[last] != EMPTY]
     return lines, [heads[index] for index in filled if index not in widths and not (needed and index == last)]
 
 

@@ -1,7 +1,7 @@
-"""Output of commands: tables and lines for people, or one JSON document for programs. Progress and warnings go to standard error.
+"""Command output: text and tables, or one JSON document. Progress and warnings go to standard error.
 
-Names, reasons and values come from the network, from stores and from agents. So every text for people passes `safe`, which escapes control
-characters, and marks that would change the order of the text. JSON is ASCII and does not need it.
+Names, reasons and values from the network, stores and agents are untrusted. All text therefore passes through `safe`,
+which escapes control characters and bidirectional marks. JSON output is ASCII and needs no escaping.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ CELL_CHARACTERS_MAX: Final = 2_000
 def safe(text: object, *, scripts: bool = False) -> str:
     """The text with all characters escaped that `str.isprintable` refuses.
 
-    These are control and format characters (also bidirectional marks and zero-width ones), surrogates, private and unassigned ones, and
-    all separators but the space. With `scripts`, those stay that a language needs.
+    These are control and format characters (also bidirectional marks and zero-width ones), surrogates, private and
+    unassigned ones, and all separators but the space. With `scripts`, those stay that a language needs.
     """
     raw = str(text)
     shown = raw[:CELL_CHARACTERS_MAX]
     if not shown.isprintable():
         shown = "".join(
-            each
-            if each.isprintable() or (scripts and _of_a_script(shown, index))
-            else each.encode("unicode_escape", "backslashreplace").decode("ascii")
-            for index, each in enumerate(shown)
+            char
+            if char.isprintable() or (scripts and _of_a_script(shown, index))
+            else char.encode("unicode_escape", "backslashreplace").decode("ascii")
+            for index, char in enumerate(shown)
         )
     return shown if len(raw) <= CELL_CHARACTERS_MAX else f"{shown}... ({len(raw)} characters)"
 
@@ -52,7 +52,7 @@ def _of_a_script(text: str, index: int) -> bool:
 
 
 def _width(*, err: bool = False) -> int | None:
-    """Of the terminal. None in a pipe, where nothing is wrapped or cut, so that line tools work."""
+    """Return the terminal's width, or None for a pipe, where lines must stay intact for tools such as grep."""
     if not (sys.stderr if err else sys.stdout).isatty():
         return None
     import shutil
@@ -210,5 +210,5 @@ def field(document: Any, *path: str) -> Any:  # noqa: ANN401 - JSON of another b
 
 def items(document: Any, *path: str) -> list[Any]:  # noqa: ANN401 - JSON of another build
     """A list deep in a document; empty if it is missing."""
-    found = field(document, *path)
-    return list(found) if isinstance(found, list | tuple) else []
+    value = field(document, *path)
+    return list(value) if isinstance(value, list | tuple) else []

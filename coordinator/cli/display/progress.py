@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def epoch_progress(doing: str, *, unit: str = "epochs") -> Iterator[Callable[[int, int], None]]:
-    """Gives a function of "done" and "all". A terminal gets one line that changes, a log a line every five seconds."""
+    """Yield a ``(done, total)`` callback. It updates one line on a terminal, and otherwise logs every five seconds."""
     terminal = sys.stderr.isatty()
     pause = 0.1 if terminal else 5.0
     due = time.monotonic() + (0 if terminal else pause)

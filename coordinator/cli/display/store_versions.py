@@ -1,4 +1,4 @@
-"""The warning of commands that are run to get rid of bytes: a bucket may keep them."""
+"""Warns that a versioned bucket may retain data that a command deleted or overwrote."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from coordinator.cli.display.output import note
 
 
 def note_earlier_versions(url: str | None, what: str) -> None:
-    """Say it for a bucket, and for a store that is not known here. A client cannot see soft delete, so every bucket counts."""
+    """Warn for any bucket or unknown store, since a client cannot detect soft delete."""
     from protocol.storage.urls import BUCKET_EXTRAS
 
     if url is None or url.partition("://")[0] in BUCKET_EXTRAS:

@@ -1,4 +1,4 @@
-"""Turns in words, for ``agent history`` and ``task show``; and the history of a cluster that does not run."""
+"""Formats turns for ``agent history`` and ``task show``, and reads the history of a stopped cluster."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ VALUE_CHARACTERS_MAX: Final = 120
 
 
 def stopped_lookup(session: Session, name: str, *, task: bool = False) -> Lookup | None:
-    """What finds an agent or a token in the store, if that is known and no coordinator of its cluster is there."""
+    """Return a history reader for a stopped Raft cluster with a known store, or None if the API should be used."""
     if session.home is not None or session.given.coordinators:
         return None
     if not (session.description.get("store") or session.env.get("CLEANCUT_STORE")):
         return None
     from coordinator.cli.sources.coordinator_data import first_listening, stopped_ledger
 
-    if first_listening((each.host, each.port) for each in session.places):
+    if first_listening((address.host, address.port) for address in session.places):
         return None
     from protocol.offline.history import Lookup
     from protocol.storage.listing import list_sizes
@@ -47,60 +47,71 @@ def stopped_lookup(session: Session, name: str, *, task: bool = False) -> Lookup
 
 def headline(turn: Any, *, sender: bool = True) -> str:  # noqa: ANN401 - JSON
     """``Order {"id": 7} from shop/main  committed in 3.1 ms``."""
-    message, tries, took = field(turn, "message"), field(turn, "attempt"), field(turn, "took_ms")
+    message = field(turn, "message")
+    tries = field(turn, "attempt")
+    took = field(turn, "took_ms")
     body = "" if field(message, "body") is None else f" {value(message['body'])}"
-    words = f"{field(message, 'type')}{body}" + f" from {field(message, 'source')}" * sender
+    line = f"{field(message, 'type')}{body}" + f" from {field(message, 'source')}" * sender
     if (part := field(turn, "part") or 1) > 1:
-        words = f"{field(message, 'type')}, part {part}"  # the message has come only once
+        line = f"{field(message, 'type')}, part {part}"  # the message has come only once
     outcome = field(turn, "outcome")
-    words += f"  {outcome}" + (f" by {turn['decided_by']}" if field(turn, "decided_by") else "")
-    words += f" {'for' if outcome == 'open' else 'in'} {span(max(took, 0.1))}" if took else ""
-    words += f", attempt {tries}" if isinstance(tries, int) and tries > 1 else ""
-    words += f": {runnable(field(turn, 'reason'))}" if field(turn, "reason") else ""
+    line += f"  {outcome}" + (f" by {turn['decided_by']}" if field(turn, "decided_by") else "")
+    line += f" {'for' if outcome == 'open' else 'in'} {span(max(took, 0.1))}" if took else ""
+    line += f", attempt {tries}" if isinstance(tries, int) and tries > 1 else ""
+    line += f": {runnable(field(turn, 'reason'))}" if field(turn, "reason") else ""
     by = "an undo" if field(turn, "taken_back") else "a rollback"
-    return words + (f"  UNDONE by {by}" if field(turn, "undone") else "")
+    return line + (f"  UNDONE by {by}" if field(turn, "undone") else "")
 
 
 def details(turn: Any) -> list[tuple[str, str]]:  # noqa: ANN401 - JSON
     """A line for each thing that a turn did, with the id of the message that it made, or ""."""
-    found = [(f"changed {', '.join(map(str, items(turn, 'fields')))}", "")] if items(turn, "fields") else []
-    found += [(_step(each), field(each, "request") or "") for each in items(turn, "steps")]
-    for each in items(turn, "sends"):
-        line = f"sent {field(each, 'type')} to {field(each, 'target')} {value(field(each, 'body'))}"
-        found.append((line, field(each, "id")))
-    for each in items(turn, "timers"):
-        delay = field(each, "in_ns")
+    entries = [(f"changed {', '.join(map(str, items(turn, 'fields')))}", "")] if items(turn, "fields") else []
+    entries += [(_step(step), field(step, "request") or "") for step in items(turn, "steps")]
+    for message in items(turn, "sends"):
+        line = f"sent {field(message, 'type')} to {field(message, 'target')} {value(field(message, 'body'))}"
+        entries.append((line, field(message, "id")))
+    for message in items(turn, "timers"):
+        delay = field(message, "in_ns")
         after = span(delay / 1_000_000) if isinstance(delay, int) else "?"
-        more = "".join(f", {name} {value(each[name])}" for name in ("key", "every") if field(each, name))
-        found.append((f"timer in {after}{more}: {field(each, 'type')} {value(field(each, 'body'))}", field(each, "id")))
+        more = "".join(f", {name} {value(message[name])}" for name in ("key", "every") if field(message, name))
+        entries.append(
+            (f"timer in {after}{more}: {field(message, 'type')} {value(field(message, 'body'))}", field(message, "id"))
+        )
     lines = [f"cancelled timer {value(key)}" for key in items(turn, "cancelled_timers")]
-    lines += [f"output to {field(each, 'sink')} {value(field(each, 'payload'))}" for each in items(turn, "outputs")]
+    lines += [
+        f"output to {field(output, 'sink')} {value(field(output, 'payload'))}" for output in items(turn, "outputs")
+    ]
     lines += [f"replied {value(turn['reply'])}"] if field(turn, "reply") is not None else []
     lines += [f"and {turn['left_out']} more that were not recorded"] if field(turn, "left_out") else []
-    return [*found, *((line, "") for line in lines)]
+    return [*entries, *((line, "") for line in lines)]
 
 
 def _step(step: Any) -> str:  # noqa: ANN401 - JSON
     kind, name, began, ended = (field(step, key) for key in ("kind", "name", "began_ms", "ended_ms"))
     name, inside, _ = str(name or "").partition("(in step ")
-    name, kind = name.rstrip(), f"inner {kind}" if inside else kind
+    name = name.rstrip()
+    kind = f"inner {kind}" if inside else kind
     asked = _cut(field(step, "arguments") or "") or (value(step["question"]) if field(step, "question") else "")
     if field(step, "target"):
-        what = f"{name} to {step['target']}"
+        label = f"{name} to {step['target']}"
     elif asked:
         asked = f"{asked[:-2]})" if asked.endswith(",)") else asked  # Python's way to write a tuple of one
-        what = f"{name}{asked}" if name and asked.startswith("(") else f"{name} {asked}".lstrip()
+        label = f"{name}{asked}" if name and asked.startswith("(") else f"{name} {asked}".lstrip()
     else:
-        what = f"{name or 'question'}#{field(step, 'ordinal')}"
-    end, comma, rest = str(field(step, "summary") or field(step, "state")).partition(",")
+        label = f"{name or 'question'}#{field(step, 'ordinal')}"
+    outcome, comma, rest = str(field(step, "summary") or field(step, "state")).partition(",")
     if began and ended and field(step, "how") != "recorded":
-        late = end == "cancelled" or field(step, "how") in {"in-doubt", "settled", "resolved"}
-        end += f" {'after' if late else 'in'} {span(max(0.1, ended - began))}"
-    end += comma + rest
+        late = outcome == "cancelled" or field(step, "how") in {"in-doubt", "settled", "resolved"}
+        outcome += f" {'after' if late else 'in'} {span(max(0.1, ended - began))}"
+    outcome += comma + rest
     result = field(step, "reason") or (value(step["result"]) if isinstance(step, dict) and "result" in step else "")
     used = usage(field(step, "usage"))
     before = f"  (before: {_cut(step['failed_with'])})" if field(step, "failed_with") else ""
-    return f"{kind} {what} {end}{':' if began and result else ''} {result}".rstrip() + before + (used and f"  [{used}]")
+    return (
+        f"{kind} {label} {outcome}{':' if began and result else ''} {result}".rstrip()
+        + before
+        + (used and f"  [{used}]")
+    )
 
 
 def usage(used: Any) -> str:  # noqa: ANN401 - JSON
@@ -113,7 +124,7 @@ def usage(used: Any) -> str:  # noqa: ANN401 - JSON
 
 
 def value(given: object) -> str:
-    """As JSON, cut if it is long."""
+    """Format a value as JSON, truncating it if it is long."""
     return _cut(json.dumps(given, ensure_ascii=False))
 
 

@@ -1,13 +1,13 @@
-"""The command's side of the HTTP API: asks each coordinator in turn until one answers.
+"""The CLI's HTTP client, which tries each coordinator in turn until one responds.
 
 It uses ``http.client``, because to import aiohttp takes more CPU than most commands.
 
-When a request is repeated:
-    * There was no connection, so nothing happened: the next coordinator is asked.
-    * The answer says "not now" (502, 503, 504; an election, no quorum): the next one is asked, and all of them again until the time is
-      up. A request that must not happen twice is repeated only if the answer says that nothing was done.
-    * No answer came: a request that may happen twice goes to the next coordinator. Another one, such as starting an epoch, fails with the
-      message that its outcome is not known.
+Retry rules:
+    * The connection failed, so nothing happened: try the next coordinator.
+    * 502, 503 or 504 (an election, or no quorum): cycle through the coordinators until the timeout. A request that
+      is not idempotent is retried only if the response says that nothing was done.
+    * No response: an idempotent request goes to the next coordinator. Any other, such as starting an epoch, fails
+      with an unknown outcome.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
 CONNECT_SECONDS: Final = 3.0
-"""For one connection. A host that does not answer must not use up the time of the others."""
+"""Timeout per connection attempt, so that one unresponsive host does not use up the whole call's time."""
 ROUND_PAUSE_SECONDS: Final = 0.2
 """Between two rounds over all coordinators while they hold an election."""
 FRESH_SECONDS: Final = 3.0
-"""For a fresh answer. An election takes less, so a group without an answer by then has no quorum."""
+"""Timeout for a consistent read. Elections are faster, so no response by then means no quorum."""
 SILENCE_SECONDS_MAX: Final = 30.0
-"""A stream has a sign of life every ten seconds. After three missing ones its coordinator is gone."""
+"""Streams send a keepalive every ten seconds. After three are missed, the coordinator is presumed down."""
 LINE_BYTES_MAX: Final = 1 << 20
 ERROR_BYTES_MAX: Final = 64 << 10
 _OUT_OF_REACH: Final = (
@@ -55,14 +55,14 @@ _NOTHING_HAPPENED: Final = frozenset({"no-leader", "not-leader", "not-ready"})
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ApiAddress:
-    """Where one coordinator's API is."""
+    """The address of one coordinator's API."""
 
     host: str
     port: int
     tls: bool = False
     """``https``."""
     connect: Callable[[], socket.socket] | None = None
-    """Connects in another way than over TCP. Then `host` is only a name for people."""
+    """A custom connector that replaces TCP. `host` is then only a display name."""
 
     def __str__(self) -> str:
         if self.connect is not None:
@@ -91,11 +91,11 @@ class Client:
     """Asks a group of coordinators.
 
     Args:
-        places: In the order in which they are asked; the one that answered last comes first from then on.
+        places: Addresses in the order to try. The last one to respond moves to the front.
         token: Bearer token for a request, given whether it writes; None: send none.
         timeout: Seconds that a whole call may take, over all coordinators.
         tls: What HTTPS certificates are checked with; None: what this machine trusts.
-        find: Says where the workers of a database are now, after a round without an answer.
+        find: In database mode, rediscovers the workers after a round without a response.
     """
 
     def __init__(
@@ -142,7 +142,7 @@ class Client:
     def read(
         self, *segments: object, query: dict[str, object] | None = None, strict: bool = False, work: float | None = None
     ) -> Any:  # noqa: ANN401 - JSON
-        """A JSON document with what is true now, if the group has a quorum.
+        """GET an up-to-date JSON document, if the group has a quorum.
 
         Without a quorum it is what a coordinator saw last, and a line on standard error says so.
 
@@ -163,7 +163,7 @@ class Client:
                 raise
         document = self.call("GET", *segments, query=query, timeout=work)
         place = self._places[0]
-        nobody = "no quorum of coordinators answers" if self._find is None else "no worker can say what is true now"
+        nobody = "no quorum of coordinators answers" if self._find is None else "no worker has a current view"
         why = nobody if place.connect is None else "the program is slow to answer"
         note(f"cleancut: {why}: this is what {place} saw last, and may be old")
         return document
@@ -177,14 +177,14 @@ class Client:
         repeatable: bool = True,
         timeout: float | None = None,
     ) -> Any:  # noqa: ANN401 - JSON
-        """Ask, and take the answer as JSON.
+        """Send a request, and parse the JSON response.
 
         Args:
             method: HTTP method.
             segments: Of the path after ``/v1``.
             query: Parameters.
             body: JSON document to send.
-            repeatable: Asking twice is the same as asking once.
+            repeatable: Whether the request is idempotent.
             timeout: Seconds for the whole call instead of the client's.
 
         Raises:
@@ -194,17 +194,17 @@ class Client:
         data = None if body is None else _written(body)
         headers = self._headers(method, data)
         begun = time.monotonic()
-        end = begun + (self._timeout if timeout is None else timeout)
+        deadline = begun + (self._timeout if timeout is None else timeout)
         # Work may take minutes; an election does not.
-        patience = min(end, begun + self._timeout)
+        retry_deadline = min(deadline, begun + self._timeout)
         while True:
             problems: list[NoAnswer] = []
-            not_now: Failure | None = None
+            unavailable: Failure | None = None
             places = tuple(self._places)
             for index, place in enumerate(places):
                 # A coordinator that hangs must not use up the time of the next ones.
                 now = time.monotonic()
-                until = now + (end - now) / (len(places) - index) if repeatable else end
+                until = now + (deadline - now) / (len(places) - index) if repeatable else deadline
                 try:
                     status, answer = self._ask(place, method, path, data, until, headers)
                 except NoAnswer as error:
@@ -220,15 +220,15 @@ class Client:
                 failure = _error_of(place, status, answer)
                 if not _may_ask_again(status, failure, repeatable=repeatable):
                     raise failure
-                not_now = failure
+                unavailable = failure
             if self._find is not None:
                 self._places = [*self._find()]
-                if not {*self._places} <= {*places} and time.monotonic() < patience:
+                if not {*self._places} <= {*places} and time.monotonic() < retry_deadline:
                     continue
-            if not_now is None:
+            if unavailable is None:
                 raise self._nobody(problems)
-            if time.monotonic() + ROUND_PAUSE_SECONDS >= patience:
-                raise not_now
+            if time.monotonic() + ROUND_PAUSE_SECONDS >= retry_deadline:
+                raise unavailable
             # A pause, because nobody tells a client that an election is over.
             time.sleep(ROUND_PAUSE_SECONDS)
 
@@ -243,7 +243,7 @@ class Client:
         """
         path = _path(segments, query)
         problems: list[NoAnswer] = []
-        not_now: Failure | None = None
+        unavailable: Failure | None = None
         for place in tuple(self._places):
             connection = self._connection(place, min(self._timeout, CONNECT_SECONDS))
             try:
@@ -260,11 +260,11 @@ class Client:
                     failure = _error_of(place, response.status, response.read(ERROR_BYTES_MAX))
                     if response.status not in _NOT_NOW:
                         raise failure
-                    not_now = failure
+                    unavailable = failure
                     continue
                 yield place, _lines(response)
             return
-        raise not_now or self._nobody(problems)
+        raise unavailable or self._nobody(problems)
 
     def _nobody(self, problems: list[NoAnswer]) -> Failure:
         if self._find is None:
@@ -278,7 +278,7 @@ class Client:
         """GET a path of one coordinator that needs no token, whatever it answers.
 
         Raises:
-            NoAnswer: It did not.
+            NoAnswer: The coordinator did not respond.
         """
         return self._ask(place, "GET", path, None, time.monotonic() + self._timeout, {})
 
@@ -286,10 +286,10 @@ class Client:
         self, place: ApiAddress, method: str, path: str, data: bytes | None, end: float, headers: dict[str, str]
     ) -> tuple[int, bytes]:
         """One request to one coordinator. It ends in time, however slowly the other side sends."""
-        left = end - time.monotonic()
-        if left <= 0:
+        remaining = end - time.monotonic()
+        if remaining <= 0:
             raise NoAnswer(place, "no time was left to ask it", asked=False)
-        connection = self._connection(place, min(left, CONNECT_SECONDS))
+        connection = self._connection(place, min(remaining, CONNECT_SECONDS))
         late = threading.Event()
         try:
             try:
@@ -297,7 +297,7 @@ class Client:
             except (OSError, UnicodeError) as error:
                 raise NoAnswer(place, _reason(error), asked=False) from None
             sock = connection.sock
-            sock.settimeout(left)
+            sock.settimeout(remaining)
 
             def cut_off() -> None:
                 late.set()
@@ -306,7 +306,7 @@ class Client:
                 except OSError:
                     late.set()  # it is closed already
 
-            watchdog = threading.Timer(left, cut_off)
+            watchdog = threading.Timer(remaining, cut_off)
             watchdog.daemon = True
             watchdog.start()
             try:
@@ -316,15 +316,17 @@ class Client:
                     answer = response.read(MANIFEST_BYTES_MAX + 1)
             except (OSError, http.client.HTTPException) as error:
                 reason = (
-                    "no whole answer in time" if late.is_set() or isinstance(error, TimeoutError) else _reason(error)
+                    "timed out before a complete response"
+                    if late.is_set() or isinstance(error, TimeoutError)
+                    else _reason(error)
                 )
                 raise NoAnswer(place, reason, asked=True) from None
             finally:
                 watchdog.cancel()
             if late.is_set():
-                raise NoAnswer(place, "no whole answer in time", asked=True)
+                raise NoAnswer(place, "timed out before a complete response", asked=True)
             if len(answer) > MANIFEST_BYTES_MAX:
-                raise NoAnswer(place, "its answer is larger than any answer may be", asked=True)
+                raise NoAnswer(place, "its answer exceeds the size limit", asked=True)
             return status, answer
         finally:
             connection.close()
@@ -396,7 +398,7 @@ def _reason(error: Exception) -> str:
     if isinstance(error, http.client.RemoteDisconnected):
         return "it closed the connection without an answer; is it an https:// address?"
     if isinstance(error, http.client.HTTPException):
-        return f"what answers there does not speak HTTP ({type(error).__name__})"
+        return f"the server does not speak HTTP ({type(error).__name__})"
     if type(error).__name__ == "SSLCertVerificationError":
         return (
             f"its certificate is not trusted ({getattr(error, 'verify_message', error)}); name the cluster's with --ca"
@@ -421,7 +423,9 @@ def _error_of(place: ApiAddress, status: int, answer: bytes) -> Failure:
     """The API's error; or a message that something else answers at this address."""
     try:
         error = json.loads(answer)["error"]
-        code, message, hint = str(error["code"]), str(error["message"]), str(error.get("hint") or "")
+        code = str(error["code"])
+        message = str(error["message"])
+        hint = str(error.get("hint") or "")
     except (ValueError, RecursionError, KeyError, TypeError, AttributeError):
         hint = (
             "a proxy on the way limits the size of a request"
@@ -446,23 +450,26 @@ def _nobody(problems: list[NoAnswer]) -> Failure:
         Exit.UNREACHABLE,
         f"no coordinator answers ({tried})",
         folder_nearby()
-        or "name a program's folder with --dir, a database with --database, or running coordinators with --coordinators host:port,...",
+        or (
+            "name a program's folder with --dir, a database with --database, "
+            "or running coordinators with --coordinators host:port,..."
+        ),
     )
 
 
 def folder_nearby() -> str:
-    """The command with the folder that the user has most likely left out. To act on it unasked would be a guess."""
+    """Suggest rerunning with a nearby program folder. It is never used automatically, since it may be wrong."""
     if PLACE.get() or os.environ.get("CLEANCUT_DIR"):
         return ""
     beside = sorted(os.listdir()) if os.access(".", os.R_OK) else []
-    found = [each for each in (".", *beside) if os.path.isfile(f"{each}/{DESCRIPTION_NAME}")]
-    return f"say which program: {' or '.join(f'`{again(dir=each)}`' for each in found[:3])}" if found else ""
+    folders = [name for name in (".", *beside) if os.path.isfile(f"{name}/{DESCRIPTION_NAME}")]
+    return f"say which program: {' or '.join(f'`{again(dir=name)}`' for name in folders[:3])}" if folders else ""
 
 
 def _unknown_outcome(error: NoAnswer) -> Failure:
     return Failure(
         Exit.UNREACHABLE,
         f"{error.place} was asked but gave no answer ({error.reason}); whether it acted is not known",
-        "look with `cleancut epoch list` before you ask again",
+        "check `cleancut epoch list` before you retry",
         code="unknown-outcome",
     )

@@ -1,4 +1,4 @@
-"""What the folder of a program or cluster has of its coordinators, for ``backup`` and ``recover``."""
+"""Reads coordinators' settings and ledgers (their replicated metadata) from disk, for offline commands."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ _CONNECT_SECONDS: Final = 2.0
 
 
 def coordinators_in(folder: Path, cluster: str) -> list[CoordinatorConfig]:
-    """The settings of the cluster's coordinators. Other files are passed over."""
+    """Load the settings of the cluster's coordinators, skipping other files."""
     from coordinator.config import load_config
 
-    found = []
+    configs = []
     for path in sorted(folder.glob("*.toml")):
         with suppress(SnapshotError):
-            found.append(load_config(path, env={}))
-    return [config for config in found if config.cluster == cluster]
+            configs.append(load_config(path, env={}))
+    return [config for config in configs if config.cluster == cluster]
 
 
 def own_ledgers(cluster: str, alone: Path | None, configs: Iterable[CoordinatorConfig]) -> list[Ledger]:
-    """The ledgers on this machine that can still be read: that of a program that runs alone, or those of coordinators."""
+    """Return the readable local ledgers: the one in the program folder `alone`, or else those of `configs`."""
     from coordinator.runtime.disasters.raft_folder import read_ledger
     from coordinator.runtime.embedded.journal import LedgerJournal
 
@@ -43,19 +43,19 @@ def own_ledgers(cluster: str, alone: Path | None, configs: Iterable[CoordinatorC
         with closing(LedgerJournal(alone, cluster, writable=False)) as journal:
             return journal.ledger
 
-    found = []
+    ledgers = []
     for config in configs if alone is None else (None,):
         try:
-            found.append(read(config))
+            ledgers.append(read(config))
         except UnsupportedVersion:
             raise
         except (SnapshotError, OSError):
-            continue  # then the store's copy counts
-    return found
+            continue  # callers fall back to the store's copy
+    return ledgers
 
 
 def stopped_ledger(name: str, folder: Path | None, store: ObjectStore, keys: ClusterKeys | None) -> Ledger:
-    """That of a coordinator in a cluster's folder, or else the store's copy, with the epochs that the store has got since."""
+    """Return the newest ledger from the folder or the store, extended with the epochs committed since."""
     from coordinator.ledger import Ledger
     from coordinator.runtime.disasters.recovery import newest_ledger, read_record
     from protocol.epochs.ledger_copy import read_copy
@@ -66,10 +66,11 @@ def stopped_ledger(name: str, folder: Path | None, store: ObjectStore, keys: Clu
     state = ledger.state
     for number in committed_epochs(store):
         if number > state.committed:
-            with suppress(ObjectCorrupt):  # nobody could go on from it
+            with suppress(ObjectCorrupt):  # a corrupt epoch cannot be restored
                 state.epochs[number] = read_record(store, keys, number)
                 state.committed_count += 1
-                state.committed, state.epoch = number, max(number, state.epoch)
+                state.committed = number
+                state.epoch = max(number, state.epoch)
     return ledger
 
 

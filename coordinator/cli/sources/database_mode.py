@@ -1,4 +1,4 @@
-"""``--database``: the database tells the cluster's secret, its store, and where its workers answer.
+"""``--database``: reads the cluster's secret, store and worker addresses from PostgreSQL.
 
 While no worker runs, this process reads the rows and serves the same API to itself, as it does for a program's folder.
 """
@@ -34,7 +34,7 @@ _LEASE_SECONDS: Final = (LEAD_NS + LEAD_BEAT_NS) / 1e9
 
 
 class OneDatabase:
-    """The way to the cluster in one database. It makes no table, and connects when it is used."""
+    """Access to a cluster in database mode. Connects lazily, and creates no tables."""
 
     def __init__(self, url: str, setting: str, timeout: float) -> None:
         self.url = url
@@ -47,11 +47,11 @@ class OneDatabase:
 
     @functools.cached_property
     def cluster(self) -> Cluster:
-        """What the database has said first. Raises `Failure`."""
+        """The cluster's row, cached at the first read. Raises `Failure`."""
         try:
             return self._read()
         except Failure as failure:
-            # The commands that are printed have no password. As psql does, this one then asks for it.
+            # Suggested commands omit the password, so prompt for it as psql does.
             if "no password supplied" not in failure.message or not (sys.stdin.isatty() and sys.stderr.isatty()):
                 raise
         os.environ["PGPASSWORD"] = click.prompt(f"Password for {self}", hide_input=True, err=True)
@@ -61,14 +61,14 @@ class OneDatabase:
         try:
             cluster = read_cluster(self.pool)
         except StoreError as error:
-            away = error.errno_name == SERVER_AWAY
+            unavailable = error.errno_name == SERVER_AWAY
             hint = (
-                "see that the server runs"
-                if away
+                "check that the server runs"
+                if unavailable
                 else f"correct the URL; {VARIABLE} or PGPASSWORD may have its password"
             )
             raise Failure(
-                Exit.UNREACHABLE if away else Exit.REFUSED, f"{self}: {error.reason}", hint, code="database"
+                Exit.UNREACHABLE if unavailable else Exit.REFUSED, f"{self}: {error.reason}", hint, code="database"
             ) from None
         if cluster is None:
             hint = "the first worker makes one; do the workers have this database, and this schema?"
@@ -76,17 +76,18 @@ class OneDatabase:
         return cluster
 
     def workers(self) -> tuple[ApiAddress, ...]:
-        """Where workers answer now, the leader first. Empty: none runs."""
-        first, end = self.cluster, time.monotonic() + _LEASE_SECONDS
+        """Return the running workers' addresses, leader first."""
+        first = self.cluster
+        end = time.monotonic() + _LEASE_SECONDS
         while True:
-            now = self._read()
-            if now.secret != first.secret:
+            current = self._read()
+            if current.secret != first.secret:
                 raise Failure(Exit.FAILED, f"the cluster in {self} has a new secret", "run the command again")
-            found = [read_api_address("database", each) for each in now.urls]
+            addresses = [read_api_address("database", url) for url in current.urls]
             # Workers that were killed stay listed for some seconds. Those that run may be out of reach from here.
-            if (now.leader and time.monotonic() > end) or first_listening(each[:2] for each in found):
-                return tuple(ApiAddress(host=host, port=port, tls=tls) for host, port, tls in found)
-            if not now.leader:
+            if (current.leader and time.monotonic() > end) or first_listening(address[:2] for address in addresses):
+                return tuple(ApiAddress(host=host, port=port, tls=tls) for host, port, tls in addresses)
+            if not current.leader:
                 return ()
             time.sleep(LEAD_BEAT_NS / 1e9)
 
@@ -101,7 +102,7 @@ class OneDatabase:
 
     @functools.cached_property
     def places(self) -> tuple[ApiAddress, ...]:
-        """Where the API answers."""
+        """The API addresses: the workers', or an in-process server's if none is running."""
         if self.runs:
             return self._workers
         from coordinator.cli.sources.folder_mode import serve
@@ -120,13 +121,13 @@ class OneDatabase:
         return last
 
     def ledger(self) -> Ledger:
-        """As it is committed now."""
+        """Read the coordinators' committed ledger."""
         from coordinator.runtime.database.rows import read_ledger
 
         return read_ledger(self.pool, self.cluster.name)
 
     @functools.cached_property
-    def logs(self) -> Any:  # noqa: ANN401 - of another package
+    def logs(self) -> Any:  # noqa: ANN401 - imported by name
         """The logs of all workers, for the readers of `coordinator.cli.sources.local`."""
         logs = reader("stored_rows").StoredRows.open(self.url, self.cluster.name)
         click.get_current_context().call_on_close(logs.close)

@@ -1,4 +1,4 @@
-"""Keeps an epoch from the collector while a command copies it."""
+"""Protects an epoch from garbage collection while a command copies it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @contextmanager
 def holding(session: Session, store: ObjectStore, epoch: int, purpose: str) -> Iterator[str]:
-    """Make the epoch a savepoint meanwhile, if its coordinators are named and answer. Gives the savepoint's name, or ""."""
+    """Pin the epoch as a temporary savepoint if its coordinators are reachable. Yields the name, or ""."""
     name = f"{purpose}-{secrets.token_hex(4)}"
     pinned = _pin(session, store, epoch, name)
     try:

@@ -1,4 +1,4 @@
-"""``--dir`` with the folder of a program that runs alone.
+"""``--dir`` in folder mode, where a single program embeds its own coordinator.
 
 A running program answers through the socket in its folder. Otherwise this process reads the folder, and serves the same
 API to itself. It takes no lock to read, so it is never in the way of a program that starts.
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 class OneFolder:
-    """The way to one such folder."""
+    """Access to a program's folder, whether the program is running or not."""
 
     def __init__(self, path: Path, description: Mapping[str, Any]) -> None:
         self.path = path
@@ -53,7 +53,7 @@ class OneFolder:
 
     @functools.cached_property
     def places(self) -> tuple[ApiAddress, ...]:
-        """Where the API answers."""
+        """The API address: the program's socket, or an in-process server if the program is stopped."""
         connect = (
             functools.partial(api_socket.connect, self.path)
             if self.runs
@@ -63,22 +63,22 @@ class OneFolder:
 
     @property
     def logs(self) -> Path:
-        """What has the folders of its participants."""
+        """The directory that contains the participants' folders."""
         return local_root(self.path / LOCAL_NAME, self._cluster)
 
     def ledger(self) -> Ledger:
-        """As its journal has it now."""
+        """Read the coordinator's ledger from its journal."""
         from coordinator.runtime.embedded.journal import LedgerJournal
 
         with closing(LedgerJournal(self.path, self._cluster, writable=False)) as journal:
             return journal.ledger
 
     def lead(self) -> None:
-        """If the program does not run, take its lock and its place, for retention. Call this before the first request."""
+        """If the program is stopped, take its lock and act as its coordinator. Call this before the first request."""
         if self.runs or self._grown:
             return
         lock = FolderLock(self.path)
-        # A program whose start waits for room takes the lock again and again, for a moment.
+        # A program that is waiting for disk space at startup takes the lock briefly on each attempt.
         end = time.monotonic() + 2
         while not lock.acquire():
             if time.monotonic() > end:
@@ -122,7 +122,7 @@ def serve(
     from coordinator.runtime.embedded.loop_thread import LoopThread
     from coordinator.runtime.http import order_log
 
-    # The command tells of a refusal itself. Without any handler, Python would print the log of it, too.
+    # The command reports refusals itself. Without a handler, logging would print them a second time.
     order_log.log.addHandler(logging.NullHandler())
     thread = LoopThread()
     context = click.get_current_context()

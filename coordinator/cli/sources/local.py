@@ -1,7 +1,7 @@
 """Reading a participant's local folder without any coordinator: ``--local DIR``.
 
-The reader belongs to the participant's package. It is imported by name when it is needed, so that the coordinator's package does not depend
-on it.
+The reader belongs to the participant's package. It is imported by name when it is needed, so that the coordinator's
+package does not depend on it.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def local_option(function: Callable[..., Any]) -> Callable[..., Any]:
         "local",
         metavar="DIR",
         type=click.Path(path_type=Path, file_okay=False),
-        help="Read a participant's folder for local files, or one that holds several, and ask nobody. It may be in use.",
+        help="Read a participant's local folder, or their parent folder, directly. It may be in use.",
     )
     @functools.wraps(function)
     def with_local(*args: Any, **kwargs: Any) -> Any:  # noqa: ANN401 - the command's own

@@ -48,17 +48,19 @@ def agents(store: ObjectStore, number: int | str, keys: ClusterKeys | None) -> d
     opened = reader(store, number, keys)
     rows = []
     for agent in opened.agents():
-        found = opened.agent_snapshot(agent)
-        rows.append({
-            "agent": agent,
-            "participant": opened.host_of(agent),
-            "state_version": found.state_version,
-            "running": found.running,
-            "dead": found.dead,
-            "mailbox_count": found.mailbox_count,
-            "timers_count": found.timers_count,
-            "dead_letters_count": found.letters_count,
-        })  # fmt: skip
+        snapshot = opened.agent_snapshot(agent)
+        rows.append(
+            {
+                "agent": agent,
+                "participant": opened.host_of(agent),
+                "state_version": snapshot.state_version,
+                "running": snapshot.running,
+                "dead": snapshot.dead,
+                "mailbox_count": snapshot.mailbox_count,
+                "timers_count": snapshot.timers_count,
+                "dead_letters_count": snapshot.letters_count,
+            }
+        )
     return {"epoch": opened.manifest.epoch, "agents": rows}
 
 
@@ -74,7 +76,7 @@ def state(store: ObjectStore, number: int | str, agent: str, keys: ClusterKeys |
 
 
 def note_old_listings(store: ObjectStore) -> None:
-    """Say so if the store is a folder whose listings this machine may have cached."""
+    """Warn if the store is on a network mount, whose directory listings may be stale."""
     mount = mount_of(store.url.removeprefix("file:")) if store.url.startswith("file:") else None
     if mount is not None and mount.is_network:
         note(f"a newer epoch may be there: listings on {mount.kind} can be a minute old; `cleancut epoch list` knows")
@@ -84,12 +86,13 @@ def present(store: ObjectStore, number: int | str) -> int:
     """The epoch's number, if its manifest is in the store.
 
     Raises:
-        Failure: It is not, or what was given is a name.
+        Failure: The epoch is missing, or `number` is a savepoint name.
     """
     if named(number):
         raise not_in_a_store(str(number))
     if number == "latest":
-        # The newest manifest in this store. It is good enough to look at; only the ledger knows from which epoch to restore.
+        # The newest manifest in this store. It is good enough to look at; only the ledger knows from which epoch to
+        # restore.
         note_old_listings(store)
         newest = newest_epoch(store)
         if newest is None:
@@ -98,10 +101,10 @@ def present(store: ObjectStore, number: int | str) -> int:
     epoch = int(number)
     try:
         store.size(manifest_key(epoch))
-        there = not is_forsaken(store, epoch)
+        exists = not is_forsaken(store, epoch)
     except ObjectMissing:
-        there = False
-    if not there:
+        exists = False
+    if not exists:
         note_old_listings(store)
         known = committed_epochs(store)
         which = f"it holds {len(known)}, from {known[0]} to {known[-1]}" if known else "it holds none"

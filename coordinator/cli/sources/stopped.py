@@ -1,4 +1,4 @@
-"""What only running participants can tell, read from the files of a program or cluster that does not run. The documents are those of the API."""
+"""Builds the API's listings from the files of a stopped program or cluster, in place of its participants."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Stopped:
-    """One such folder. `local` has the folders of its participants."""
+    """Offline listings. `local` contains the participants' folders."""
 
     def __init__(self, session: Session, local: Path) -> None:
         self._session = session
@@ -45,7 +45,7 @@ class Stopped:
         return {**page, "unanswered": self._unseen(steps=False)}
 
     def agents(self, declared: dict[str, Any], what: ListAgents) -> dict[str, Any]:
-        """A page of the declared agents, with those on demand among them."""
+        """Merge a page of declared agents with the stored on-demand agents."""
         # The ledger of a fork that has never run knows no agent.
         unknown = not self._session.client.get("participants")["participants"]
         stored = self._read(reader("stored_agents").stored_agents, what, declared=unknown)
@@ -55,23 +55,21 @@ class Stopped:
         }
 
     def _unseen(self, *, steps: bool) -> list[dict[str, str]]:
-        """Whose part this folder lacks. One that has left in order has all but its steps in the epoch."""
+        """List participants whose data is missing here. After a graceful shutdown, the epoch has all but the steps."""
         session = self._session
-        known = (
-            each for each in session.client.get("participants")["participants"] if steps or each["state"] != "left"
-        )
-        found = {
-            each["id"]: "its files are not in this folder" for each in known if not (self._local / each["id"]).is_dir()
+        known = (row for row in session.client.get("participants")["participants"] if steps or row["state"] != "left")
+        missing = {
+            row["id"]: "its files are not in this folder" for row in known if not (self._local / row["id"]).is_dir()
         }
         epoch = session.client.get("status")["recovery"]["epoch"]
         with suppress(StoreError):  # steps are listed from the local files, also if the store is damaged
-            for each in reader("stored_turns").unseen(
+            for entry in reader("stored_turns").unseen(
                 self._local, session.open_store(None, None), epoch=epoch, steps=steps
             ):
-                found.setdefault(each.participant, each.why)
-        return [{"participant": name, "why": why} for name, why in found.items()]
+                missing.setdefault(entry.participant, entry.why)
+        return [{"participant": name, "why": why} for name, why in missing.items()]
 
-    def _read(self, read: Any, *more: object, **wanted: object) -> Any:  # noqa: ANN401 - of another package
+    def _read(self, read: Any, *more: object, **wanted: object) -> Any:  # noqa: ANN401 - imported by name
         session = self._session
         status = session.client.get("status")
         where = {"epoch": status["recovery"]["epoch"], "incarnation": status["incarnation"]}

@@ -1,4 +1,4 @@
-"""For commands that always read an epoch from its store. They ask the coordinators only for the number of a savepoint."""
+"""Helpers for commands that read an epoch from the store. Coordinators only resolve savepoint names."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ if TYPE_CHECKING:
     from protocol.offline.reader import EpochReader
     from protocol.ports import ObjectStore
 
-UNDONE: Final = "epoch {} was undone by a rollback: the present does not come from it"
+UNDONE: Final = "epoch {} was undone by a rollback: the current state does not descend from it"
 
 
 def reads_a_store(function: Callable[..., None]) -> Callable[..., None]:
     """The options ``--store`` and ``--cluster``."""
-    function = click.option("--cluster", help="Cluster in the store; not needed where it holds only one.")(function)
+    function = click.option("--cluster", help="Cluster name, if the store has several.")(function)
     return click.option("--store", help="Store folder or URL, if --dir does not name it [CLEANCUT_STORE].")(function)
 
 
@@ -40,13 +40,14 @@ def number_in(session: Session, source: ObjectStore, number: int | str) -> int:
 
 
 def tell_if_undone(session: Session, source: ObjectStore, epoch: int) -> None:
-    """Say if a rollback has undone an epoch, as far as a program's folder or the store's copy of the ledger knows."""
+    """Warn if the ledger in the program's folder or the store shows that a rollback undid this epoch."""
     from coordinator.cli.sources.coordinator_data import own_ledgers
     from coordinator.runtime.disasters.recovery import newest_ledger
     from protocol.epochs.ledger_copy import read_copy
     from protocol.epochs.stored import read_outline
 
-    cluster, alone = str(getattr(source, "cluster", "")), session.one_folder
+    cluster = str(getattr(source, "cluster", ""))
+    alone = session.one_folder
     with suppress(SnapshotError, ValueError):  # the epoch can be read without a ledger
         own = [] if alone is None else own_ledgers(cluster, alone.path, ())
         ledger = newest_ledger(cluster, own, read_copy(source, None))

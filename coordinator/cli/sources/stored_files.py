@@ -1,4 +1,4 @@
-"""The tree and the path that the options of ``cleancut files`` choose."""
+"""Resolves the options of ``cleancut files`` to a tree (one saved version of a workspace) and a path in it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Chosen:
-    """One tree of a workspace. With `or_empty`, an epoch from before the workspace gives the empty one. Raises `Failure`."""
+    """The selected tree. With `or_empty`, an epoch without the workspace gives an empty tree. Raises `Failure`."""
 
     def __init__(
         self,
@@ -45,7 +45,8 @@ class Chosen:
             raise click.UsageError("give only one of --before, --input and --tree")
         self.source = session.open_store(store, cluster)
         self.reader = open_epoch(session, self.source, epoch, store)
-        self.agent, self.epoch = agent, self.reader.manifest.epoch
+        self.agent = agent
+        self.epoch = self.reader.manifest.epoch
         self.path = b"" if (path := posixpath.normpath(path)) == "." else os.fsencode(path.lstrip("/"))
         self.get = blobs_of(agent, self.reader)
         self._files = files_of(agent, self.reader)
@@ -55,18 +56,18 @@ class Chosen:
         if tree is not None:
             start = DIGEST_PREFIX + tree.strip().lower().removeprefix(DIGEST_PREFIX)
             self._take(
-                f"the tree {start[:15]}", {each for each in (EMPTY, *self._files.kept) if each.startswith(start)}
+                f"the tree {start[:15]}", {digest for digest in (EMPTY, *self._files.kept) if digest.startswith(start)}
             )
         elif before is not None or after is not None:
             what = f"before input {before}" if after is None else f"after input {after}"
-            self._take(what, {row["tree"] for row in [each for each in self.kept_trees() if each["what"] == what][-1:]})
+            self._take(what, {row["tree"] for row in [kept for kept in self.kept_trees() if kept["what"] == what][-1:]})
         self.facts = {"agent": agent, "field": self.field, "epoch": self.epoch, "tree": self.tree}
 
     def __str__(self) -> str:
         return f"{self.agent} ({self.when})"
 
     def _field(self, given: str | None) -> str:
-        names = sorted({*self._files.trees, *(each.field for each in self._files.replaced)})
+        names = sorted({*self._files.trees, *(old.field for old in self._files.replaced)})
         if not names:
             self.reader.host_of(self.agent)
             hint = "its kind needs a workspace, which is in the epochs after the agent's first turn"
@@ -78,36 +79,38 @@ class Chosen:
 
     def _take(self, what: str, trees: set[str]) -> None:
         if len(trees) > 1:
-            raise Failure(Exit.USAGE, f"several trees begin like {what}", "give more of its digest")
+            raise Failure(Exit.USAGE, f"the digest prefix of {what} is ambiguous", "give more of its digest")
         if not trees:
             raise Failure(
                 Exit.NOT_FOUND,
                 f"epoch {self.epoch} keeps no files of {self.agent} from {what}",
-                f"`cleancut files list {shlex.quote(self.agent)} --trees` shows what it keeps; the kind's undo= says how "
+                f"`cleancut files list {shlex.quote(self.agent)} --trees` shows what it keeps; "
+                "the kind's undo= says how "
                 "many inputs. For older ones give --epoch, and for newer ones run `cleancut epoch trigger`",
             )
-        self.tree, self.when = Digest(trees.pop()), what
+        self.tree = Digest(trees.pop())
+        self.when = what
 
     def kept_trees(self) -> list[dict[str, Any]]:
         """The other trees that the epoch has of this workspace, the oldest first."""
-        found = [
-            (each.at, each.tree, f"replaced because of {each.why}")
-            for each in self._files.replaced
-            if each.field == self.field
+        trees = [
+            (old.at, old.tree, f"replaced because of {old.why}")
+            for old in self._files.replaced
+            if old.field == self.field
         ]
         for task in kept_for_undo(self.agent, self.reader):
             sides = {"before": task.before.get(self.field), "after": task.after.get(self.field)}
-            found += [(task.at, tree, f"{side} input {task.origin}") for side, tree in sides.items() if tree]
+            trees += [(task.at, tree, f"{side} input {task.origin}") for side, tree in sides.items() if tree]
         return [
             {"tree": tree, "at_ms": at // 10**6, "what": what}
-            for at, tree, what in sorted(found, key=lambda each: each[0])
+            for at, tree, what in sorted(trees, key=lambda row: row[0])
         ]
 
     def entry(self) -> TreeEntry:
-        """What is at the path. It may also be written with the escapes that `files list` shows."""
+        """Return the entry at the path, which may use the escapes that `files list` prints."""
         entry = find(self.get, self.tree, self.path) if self.path else TreeEntry(b"", "folder", 0, self.tree)
         if entry is None and b"\\" in self.path:
-            alike = [each for each in walk(self.get, self.tree) if as_text(each[0]) == as_text(self.path)]
+            alike = [item for item in walk(self.get, self.tree) if as_text(item[0]) == as_text(self.path)]
             self.path, entry = alike[0] if len(alike) == 1 else (self.path, None)
         if entry is None:
             hint = "a path begins within the workspace, as in `files list`; ignored files are not kept"
@@ -115,7 +118,7 @@ class Chosen:
         return entry
 
     def entries(self) -> Iterable[tuple[bytes, TreeEntry]]:
-        """All that is in the folder at the path, or the one file there."""
+        """Return everything under the path, or the single file at it."""
         entry = self.entry()
         return (
             walk(self.get, entry.digest, self.path and self.path + b"/")

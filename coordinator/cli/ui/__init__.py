@@ -1,1 +1,1 @@
-"""What `cleancut ui` runs: a server for the page, and its way to a folder or cluster."""
+"""The local web server behind `cleancut ui`, and its access to a folder or cluster."""

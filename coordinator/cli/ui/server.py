@@ -1,8 +1,9 @@
-"""Serves the page on loopback, and hands its requests to a `Source`.
+"""Serves the web UI on loopback, and forwards its API requests to a `Source`.
 
-The cluster's token stays in this process. A browser gets a key of this process for a code, which is good once: the link with the code
-is seen by whoever lists processes or reads the browser's history. The key travels in a header, never in a cookie, since cookies are
-sent to all ports of a host and also for other sites' requests. ``Host`` and ``Origin`` must be this server's own (T18).
+The cluster's access token never leaves this process. A browser exchanges a login code for a session key. The code is
+single-use, because the link is visible in process lists and browser history. The key is sent in a header, since cookies
+go to every port of a host and accompany cross-site requests. ``Host`` and ``Origin`` must match this server (threat
+T18).
 """
 
 from __future__ import annotations
@@ -45,11 +46,11 @@ if TYPE_CHECKING:
 
 _STATUS_OF: Final = {Exit.USAGE: 400, Exit.NOT_FOUND: 404, Exit.INCONSISTENT: 422, Exit.UNREACHABLE: 503}
 _AT_ONCE: Final = 32
-"""Requests that are handed on. Each has a thread."""
+"""Maximum concurrent forwarded requests. Each uses a thread."""
 
 
 class Server:
-    """The routes."""
+    """The web UI's routes and authentication."""
 
     def __init__(self, session: Session, source: Source, port: int, *, read_only: bool) -> None:
         self._session = session
@@ -69,7 +70,7 @@ class Server:
         return link
 
     def app(self) -> web.Application:
-        """With the checks around the routes."""
+        """Build the application, with origin and login checks as middleware."""
 
         @web.middleware
         async def guard(
@@ -92,9 +93,9 @@ class Server:
         host = request.headers.get("Host", "").lower()
         # Any port, since a tunnel may have another one.
         if host.partition(":")[0] not in {"127.0.0.1", "localhost"}:
-            raise ApiError(403, "foreign-host", f"this is not {host[:80]!a}", "use 127.0.0.1")
+            raise ApiError(403, "foreign-host", f"unexpected Host header {host[:80]!a}", "use 127.0.0.1")
         if request.headers.get("Origin", f"http://{host}").lower() != f"http://{host}":
-            raise ApiError(403, "foreign-origin", "requests from other sites' pages are not taken")
+            raise ApiError(403, "foreign-origin", "cross-origin requests are not allowed")
         roles = allowed_roles(request)
         if not roles or request.path == "/ui/login":
             return
@@ -115,7 +116,7 @@ class Server:
         path = tuple(request.rel_url.parts[2:])
         # A token would outlive this process, and the streams have no end.
         if path[0] in {"keys", "participant", "events"}:
-            raise ApiError(403, "wrong-role", "the page has no use for this route", "ask a coordinator")
+            raise ApiError(403, "wrong-role", "this route is not available in the web UI", "ask a coordinator")
         try:
             body = exact_json.loads(data) if (data := await read_body(request)) else None
         except (ValueError, RecursionError):
@@ -130,24 +131,26 @@ class Server:
         return with_place(text, self._place())
 
     def _place(self) -> tuple[str, ...]:
-        """The reader's terminal may be in any directory."""
-        given, folder = self._session.given, self._session.folder
+        """Return the connection flags with an absolute folder, since the user's shell may be in any directory."""
+        given = self._session.given
+        folder = self._session.folder
         return replace(given, folder=folder and folder.resolve(), database=self._session.database_url).place()
 
     def _with_place(self, status: dict[str, Any]) -> dict[str, Any]:
         problems = [
-            {**each, **{key: self._runnable(each[key]) for key in ("detail", "hint") if each.get(key)}}
-            for each in status["problems"]
+            {**problem, **{key: self._runnable(problem[key]) for key in ("detail", "hint") if problem.get(key)}}
+            for problem in status["problems"]
         ]
         return {**status, "problems": problems}
 
     def _whoami(self) -> dict[str, Any]:
-        found = self._source.ask("GET", ("whoami",), {}, None)
-        keys, folder = self._session.keys, self._session.folder
+        identity = self._source.ask("GET", ("whoami",), {}, None)
+        keys = self._session.keys
+        folder = self._session.folder
         # A folder's files are read with a viewer's token, whatever the page may do when the program runs.
-        role = (keys and keys.role_of(self._source.token or "")) or found["role"]
+        role = (keys and keys.role_of(self._source.token or "")) or identity["role"]
         return {
-            **found,
+            **identity,
             "role": "viewer" if self._read_only else role,
             "ui": {
                 "folder": folder and str(folder.resolve()),
@@ -162,13 +165,13 @@ class Server:
 
         def fork() -> dict[str, Any]:
             if self._whoami()["role"] != "operator":
-                raise Failure(Exit.REFUSED, "a viewer makes no fork", code="wrong-role")
+                raise Failure(Exit.REFUSED, "forking requires the operator role", code="wrong-role")
             return self._source.fork(body["epoch"], body["name"], do_repeatable=body.get("do_repeatable", False))
 
         return await self._answer(fork)
 
     async def _answer(self, work: Callable[[], object]) -> web.Response:
-        """On a thread that does not hold up the end of the process, as one of a pool would."""
+        """Run `work` on a daemon thread, because a thread pool would delay the process's exit."""
         future: Future[object] = Future()
 
         def run() -> None:
@@ -184,7 +187,8 @@ class Server:
                 return json_answer(await asyncio.wrap_future(future))
         except (Failure, SnapshotError, OSError) as error:
             failure = error if isinstance(error, Failure) else as_failure(error)
-            message, hint = self._runnable(failure.message), self._runnable(failure.hint)
+            message = self._runnable(failure.message)
+            hint = self._runnable(failure.hint)
             raise ApiError(_STATUS_OF.get(failure.exit, 409), failure.code, message, hint) from None
 
 
@@ -211,17 +215,20 @@ async def serve(session: Session, ports: tuple[int, ...], *, opens: bool, read_o
     """
     with contextlib.closing(Source(session, read_only=read_only)) as source:
         if source.token is None:
-            hint = "name a folder with --dir, a database with --database, or coordinators with --coordinators and --token or --secret-file"
-            raise Failure(Exit.USAGE, "there is nothing to log in with", hint)
+            hint = (
+                "name a folder with --dir, a database with --database, "
+                "or coordinators with --coordinators and --token or --secret-file"
+            )
+            raise Failure(Exit.USAGE, "no secret or access token is configured", hint)
         listening = _listen(ports)
         server = Server(session, source, listening.getsockname()[1], read_only=read_only)
         runner = web.AppRunner(server.app(), access_log=None, shutdown_timeout=0.1)
         await runner.setup()
         await web.SockSite(runner, listening).start()
         ended = asyncio.Event()
-        for each in (signal.SIGINT, signal.SIGTERM):
-            asyncio.get_running_loop().add_signal_handler(each, ended.set)
-        note("Each link logs one browser in. Ctrl-C ends the page.")
+        for signum in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(signum, ended.set)
+        note("Each link logs one browser in. Ctrl-C stops the server.")
         link = server.next_link()
         # Without a desktop, Python would start a text browser in this terminal.
         if opens and (sys.platform == "darwin" or any(map(os.environ.get, ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")))):

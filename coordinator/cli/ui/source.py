@@ -1,4 +1,4 @@
-"""Asks a folder or a cluster on behalf of the page, as the other commands would. Everything here blocks."""
+"""Answers the web UI's requests from the live API, or from files if the cluster is stopped. All calls block."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ ANSWER_SECONDS_MAX: Final = 120.0
 """A check or a verification reads a whole epoch."""
 _KEPT_ANSWERS: Final = 64
 _CLUSTER_READ_SECONDS: Final = 30
-"""A cluster's files are read anew so often: its participants may go on without coordinators, and on other machines."""
+"""Cache lifetime for a cluster's files. Participants may keep running elsewhere without coordinators."""
 
 
 class Source:
-    """What a session names. It may start and end while the page is open, so each request finds out whether it runs."""
+    """The UI's data source. The cluster may start or stop at any time, so each request tries the live API first."""
 
     def __init__(self, session: Session, *, read_only: bool) -> None:
         self._session = session
@@ -54,10 +54,11 @@ class Source:
         self._new_client = partial(
             Client, token=lambda _: self.token, timeout=session.timeout, tls=lambda: session.tls, find=find
         )
-        self._client, self._watch = self._new_client(places), self._new_client(places)
-        """The second asks only for the status, which is quick. So it is the first to leave a coordinator that hangs."""
+        self._client = self._new_client(places)
+        self._watch = self._new_client(places)
+        """`_watch` only polls the status, with a short timeout, so it fails over first when a coordinator hangs."""
         self._answers = 0
-        """Answers of what runs. Files that were read before one of them are out of date."""
+        """Count of live responses. Each one invalidates the cached files."""
         self._lock = threading.Lock()
         self._files: _Files | None = None
 
@@ -77,7 +78,8 @@ class Source:
         with self._lock:
             stamp = _stamp(self._alone) if self._alone else (self._answers, time.monotonic() // _CLUSTER_READ_SECONDS)
             if self._files is None or self._files.stamp != stamp:
-                replaced, self._files = self._files, _Files(Session(given=self._session.given), stamp)
+                replaced = self._files
+                self._files = _Files(Session(given=self._session.given), stamp)
                 if replaced is not None:
                     replaced.let_go()
             files = self._files.held()
@@ -88,7 +90,7 @@ class Source:
                 files.let_go()
 
     def _with_group(self, status: dict[str, Any]) -> dict[str, Any]:
-        """Ask the whole group from now on: the page may outlast the coordinators that were named.
+        """Add all coordinators in `status` to the client, since the UI may outlive the configured ones.
 
         Behind a proxy or a tunnel the group's own addresses may lead anywhere, so they get no token.
         """
@@ -96,14 +98,14 @@ class Source:
             self._client = self._new_client(self._watch.places)
             return status
         through = str(self._watch.places[0])
-        addresses = [each["address"] for each in status["coordinators"] if each["address"]]
+        addresses = [row["address"] for row in status["coordinators"] if row["address"]]
         if through.removeprefix("https://") in addresses:
             self._watch.also_ask(addresses)
         self._client = self._new_client(self._watch.places)
         return {**status, "through": through}
 
     def _is_stopped(self) -> bool:
-        """False: something listens, and is only slow; or there is nothing to read in its place."""
+        """Whether nothing is listening and there is offline data to read instead."""
         if self._database is not None:
             return not self._database.workers()
         if self._alone is not None:
@@ -112,12 +114,13 @@ class Source:
         return not listens and self._session.keys is not None and self._session.folder is not None
 
     def fork(self, epoch: int, name: str, *, do_repeatable: bool) -> dict[str, Any]:
-        """Make a cluster with one coordinator that begins from an epoch, in a folder beside the original's."""
+        """Fork an epoch into a cluster with one coordinator, in a folder next to the original's."""
         if self._session.folder is None:
             raise Failure(Exit.USAGE, "a fork is made beside the original's folder", "start `cleancut ui` with --dir")
-        folder, given = self._session.folder.resolve().parent / cluster_name(name), self._session.given
+        folder = self._session.folder.resolve().parent / cluster_name(name)
+        given = self._session.given
         if folder.exists():
-            raise Failure(Exit.REFUSED, f"{folder} is there already", "choose another name")
+            raise Failure(Exit.REFUSED, f"{folder} already exists", "choose another name")
         with ExitStack() as held:
             raft, http = (held.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in "12")
         durability = self._session.description.get("durability")
@@ -127,7 +130,7 @@ class Source:
             *([f"--durability={durability}"] if durability else []),
         )
         try:
-            made = _run(
+            report = _run(
                 *("epoch", "fork", epoch, f"--dir={self._session.folder}", f"--into={folder}"),
                 *(f"{flag}={value}" for flag, value in flags.items() if value is not None),
                 *(["--do-repeatable"] if do_repeatable else []),
@@ -135,10 +138,10 @@ class Source:
         except Failure:
             shutil.rmtree(folder, ignore_errors=True)  # half a fork would keep the name taken
             raise
-        return {**made, "folder": str(folder)}
+        return {**report, "folder": str(folder)}
 
     def close(self) -> None:
-        """Let go of a folder's files."""
+        """Release the cached offline view."""
         if self._files is not None:
             self._files.let_go()
             self._files = None
@@ -155,39 +158,49 @@ class _Files:
         self._get = lru_cache(_KEPT_ANSWERS)(lambda path, query: self._answer("GET", path, dict(query), None))
         with self._context.scope(cleanup=False):  # what serves the files ends with the context
             if session.home is not None:
-                session.home.runs, logs = False, session.home.logs
+                session.home.runs = False
+                logs = session.home.logs
             else:
-                folder, cluster = session.folder, session.description["cluster"]
+                folder = session.folder
+                cluster = session.description["cluster"]
                 assert folder is not None, "else there is nothing to read"
                 ledger = stopped_ledger(cluster, folder, session.open_store(None, None), session.keys)
                 session.places = (ApiAddress(host=str(folder), port=0, connect=serve_here(folder, ledger=ledger)),)
                 logs = local_root(folder / LOCAL_NAME, cluster)
-            self._client, self._stopped = session.client, Stopped(session, logs)
+            self._client = session.client
+            self._stopped = Stopped(session, logs)
 
     def held(self) -> _Files:
-        """It stays open until `let_go`, also if a newer one replaces it meanwhile."""
+        """Take a reference. The files stay open until `let_go`, even if a newer view replaces this one."""
         self._holders += 1
         return self
 
     def let_go(self) -> None:
-        """The last holder closes it."""
+        """Release a reference, and close the files after the last one."""
         self._holders -= 1
         if not self._holders:
             self._context.close()
 
     def ask(self, method: str, path: tuple[str, ...], query: dict[str, Any], body: dict[str, Any] | None) -> Any:  # noqa: ANN401 - JSON
-        """The page asks the same again and again, and nothing changes."""
+        """Answer a request. GETs are cached, because the UI polls and this view never changes."""
         if method == "GET":
             return self._get(path, tuple(query.items()))
         return self._answer(method, path, query, body)
 
     def _answer(self, method: str, path: tuple[str, ...], query: dict[str, Any], body: dict[str, Any] | None) -> Any:  # noqa: ANN401 - JSON
-        client, stopped, asked = self._client, self._stopped, str(query.get("limit"))
+        client = self._client
+        stopped = self._stopped
+        asked = str(query.get("limit"))
         limit = max(1, min(int(asked), 1_000)) if asked.isdecimal() else 100
         page: dict[str, Any] = {"agent": query.get("agent", ""), "before": query.get("before", ""), "limit": limit}
         match method, *path:
             case "GET", "status":
-                what_stops = "program" if self._session.one_folder else "database" if self._session.home else "cluster"
+                if self._session.one_folder:
+                    what_stops = "program"
+                elif self._session.home:
+                    what_stops = "database"
+                else:
+                    what_stops = "cluster"
                 return {**client.get("status"), "stopped": what_stops}
             case "GET", "questions":
                 return stopped.steps("questions", **page)
@@ -201,10 +214,13 @@ class _Files:
                 kind, after, search = (query.get(name, "") for name in ("kind", "after", "search"))
                 asleep = query["asleep"] == "1" if "asleep" in query else None
                 only = query.get("agent", "")
-                what = ListAgents(only=only, kind=kind, after=after, search=search.lower(), asleep=asleep, limit=limit)
-                return stopped.agents(client.get("agents", query=query), what)
+                request = ListAgents(
+                    only=only, kind=kind, after=after, search=search.lower(), asleep=asleep, limit=limit
+                )
+                return stopped.agents(client.get("agents", query=query), request)
             case "POST", "epochs", epoch, "check" if self._session.home is not None:
-                number, samples = client.get("epochs", epoch)["epoch"], bool((body or {}).get("samples"))
+                number = client.get("epochs", epoch)["epoch"]
+                samples = bool((body or {}).get("samples"))
                 plan = folder_plan(self._session, number, Choice.of(body or {}), samples=samples)
                 return plan.document(allow_unclaimed=bool((body or {}).get("allow_unclaimed")), brief=True)
             case _:
@@ -212,20 +228,20 @@ class _Files:
 
 
 def _stamp(folder: Path) -> list[tuple[str, int, int]]:
-    """It differs after each run of the program, since that writes into its ledger."""
+    """Fingerprint the coordinator's files, which change on every run of the program."""
     stamp = []
     for file in sorted((folder / COORDINATOR_NAME).glob("*")):
         try:
-            found = file.stat()
+            stat = file.stat()
         except FileNotFoundError:
             continue
-        stamp.append((file.name, found.st_size, found.st_mtime_ns))
+        stamp.append((file.name, stat.st_size, stat.st_mtime_ns))
     return stamp
 
 
 def _run(*arguments: object) -> Any:  # noqa: ANN401 - JSON
     command = [sys.executable, "-P", "-m", "coordinator.cli", *map(str, arguments), "--json"]
-    ended = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - our own command
-    if ended.returncode:
-        raise Failure(Exit.FAILED, " ".join(ended.stderr.split()).removeprefix("cleancut: "))
-    return json.loads(ended.stdout)
+    process = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - our own command
+    if process.returncode:
+        raise Failure(Exit.FAILED, " ".join(process.stderr.split()).removeprefix("cleancut: "))
+    return json.loads(process.stdout)

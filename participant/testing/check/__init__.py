@@ -1,1 +1,1 @@
-"""What ``cleancut check`` does with a program's code. The command loads these modules by name."""
+"""The compatibility checks behind ``cleancut check``, which imports these modules by name."""

@@ -1,4 +1,7 @@
-"""Tries a program on each agent of an epoch: its state, its messages and timers, and its open turns."""
+"""Checks new code against each agent of an epoch: its state, queued messages, timers and open turns.
+
+An open turn had started but not committed. `Rehearsal` replays it against its recorded steps.
+"""
 
 from __future__ import annotations
 
@@ -48,17 +51,17 @@ if TYPE_CHECKING:
     from protocol.ports import ObjectStore
 
 _TOGETHER: Final = 256
-"""So many agents run their turns side by side."""
+"""Number of agents whose turns are replayed concurrently."""
 
 
 class EpochTrial:
-    """See the module.
+    """The compatibility check of one epoch.
 
     Args:
         program: The code that is tried.
         store: Is only read.
-        manifest: Of the epoch, or its outline.
-        ledgers: The effect ledgers at hand, by participant; "": the one that all share.
+        manifest: The epoch's manifest or outline.
+        ledgers: The available effect ledgers by participant. The key "" is the shared ledger.
         allowed: The right to unpickle.
         report: Gets the findings.
     """
@@ -72,16 +75,19 @@ class EpochTrial:
         allowed: PickleAllowed | None,
         report: Report,
     ) -> None:
-        self._program, self._allowed, self._report = program, allowed, report
+        self._program = program
+        self._allowed = allowed
+        self._report = report
         self._site = Site(store)
         self._stored = StoredEpoch(store, manifest, sleepers=False)
         self._reader = EpochReader(store, manifest, samples=True)
         self._manifest = manifest
         self._classes = {kind: cls for cls in program.classes for kind in cls.__cleancut_kinds__}
         self._entries: defaultdict[str, list[Entry]] = defaultdict(list)
-        self._at_hand, newest = {NONE, *ledgers}, manifest.incarnation
+        self._at_hand = {NONE, *ledgers}
+        newest = manifest.incarnation
         self._unread: set[str] = set()
-        """Agents with waiting messages whose effect ledger is not at hand."""
+        """Agents with waiting messages whose effect ledger is not available."""
         for entry in chain.from_iterable(ledger.after(manifest.epoch) for ledger in ledgers.values()):
             self._entries[entry.had_by[-1].agent].append(entry)
             newest = max(newest, entry.closed_in, entry.had_by[-1].incarnation)
@@ -96,36 +102,37 @@ class EpochTrial:
         """Ids of the turns that were tried."""
         self._readers: dict[type[Agent], AgentHost] = {}
         self._begun: set[object] = set()
-        """Forms of which one agent has run its `on_restored`."""
+        """State layouts (`form_of`) for which one agent has already run `on_restored`."""
 
     async def run(self, *, allow_unclaimed: bool, seconds: float) -> None:
         """Try everything. `seconds` is the time for each turn. Raises `StoreError`."""
         hosts: list[AgentHost] = []
         for name, row in self._stored.rows.items():
-            filed = (each.record() for each in self._stored.filed(name, "", records=True))
+            filed = (row.record() for row in self._stored.filed(name, "", records=True))
             for record in chain(self._stored.unfiled(name), filed):
-                on_demand, kind = record.id in (row.shards or ()), record.id.partition("/")[0]
+                on_demand = record.id in (row.shards or ())
+                kind = record.id.partition("/")[0]
                 if is_forgotten(record):
                     continue
                 if not (kind in self._program.hosted if on_demand else record.id in self._program.declared_classes):
-                    way = "add it, give a renamed class renamed_from=, or see --allow-unclaimed"
-                    self._report.add("warning" if allow_unclaimed else "problem", record.id, f"--app lacks it: {way}")
+                    hint = "add it, give a renamed class renamed_from=, or see --allow-unclaimed"
+                    self._report.add("warning" if allow_unclaimed else "problem", record.id, f"--app lacks it: {hint}")
                 elif (host := self._try(record, name, on_demand=on_demand)) is not None:
                     hosts.append(host)
                 if len(hosts) == _TOGETHER:
                     await self._rehearse(hosts, seconds)
             for message in self._on_their_way(name):
-                self._try_message(message, "a message on its way")
+                self._try_message(message, "an in-flight message")
         await self._rehearse(hosts, seconds)
 
     def name_undone(self, epoch: int) -> None:
-        """A crash has undone all turns since this epoch. `run` could not try those whose message another of them had sent."""
+        """Report turns that a crash undid and that `run` could not check, because their message was undone too."""
         for agent, entries in self._entries.items():
             for entry in entries:
-                place = entry.had_by[-1]
-                if entry.kind is Kind.STEP and place.after >= epoch and place.message_id not in self._turns:
+                position = entry.had_by[-1]
+                if entry.kind is Kind.STEP and position.after >= epoch and position.message_id not in self._turns:
                     what = f"a turn that the crash has undone, with the step {plain_name(entry.name)}"
-                    self._report.add("untried", agent, f"{what}: start the old code once more, and end it in order")
+                    self._report.add("untried", agent, f"{what}: run the old code, then shut it down gracefully")
 
     def _on_their_way(self, participant: str) -> Iterator[Envelope]:
         yield from self._reader.unrouted(participant)
@@ -134,14 +141,16 @@ class EpochTrial:
 
     def _try(self, record: AgentSnapshot, participant: str, *, on_demand: bool) -> AgentHost | None:
         """Try all that needs no turn. Returns the agent's host if it has turns to run."""
-        report, kind = self._report, record.id.partition("/")[0]
+        report = self._report
+        kind = record.id.partition("/")[0]
         if self._allowed is None and any(field.serializer == "cloudpickle" for field in record.fields):
             report.add("untried", record.id, "its state is pickled, and loading it runs code: see --allow-cloudpickle")
             return None
-        saved, refused = read_agent(record, self._reader.read), report.refused
+        saved = read_agent(record, self._reader.read)
+        refused = report.refused
         report.tried["agents"] += 1
         mailbox = [decode_envelope(data) for data in saved.mailbox]
-        readable = [self._try_message(each, "a waiting message") for each in mailbox]
+        readable = [self._try_message(message, "a waiting message") for message in mailbox]
         for _, data in saved.timers:
             self._try_message(decode_envelope(data), "a timer", "timers")
         migrates = False
@@ -153,7 +162,7 @@ class EpochTrial:
                 return None
             migrates = tried.outcome == "untried"
         names = self._stored.without_sleepers(participant).ledger or participant, *record.ledgers
-        if mailbox and {"" if is_shared(each) else re.split("[/@]", each)[0] for each in names} - self._at_hand:
+        if mailbox and {"" if is_shared(name) else re.split("[/@]", name)[0] for name in names} - self._at_hand:
             self._unread.add(record.id)
         open_turns = self._open_turns(record, saved, mailbox) if all(readable) else set()
         first = not on_demand or form_of(record) not in self._begun
@@ -167,7 +176,7 @@ class EpochTrial:
             report.failed(record.id, describe(error), refused)
             return None
         report.tried["turns"] += len(open_turns)
-        self._turns.update(each.turn_id for each in mailbox if each.id in open_turns)
+        self._turns.update(message.turn_id for message in mailbox if message.id in open_turns)
         return host
 
     def _try_message(self, message: Envelope, what: str, counter: str = "messages") -> bool:
@@ -187,7 +196,8 @@ class EpochTrial:
             self._readers[cls] = AgentHost(agent, self._program.registry, CutClock())
             self._readers[cls].files = None  # it only decodes messages
         host = self._readers[cls]
-        host.id, host.mailbox = message.target, deque([(msgspec.structs.replace(message, timer=None), b"")])
+        host.id = message.target
+        host.mailbox = deque([(msgspec.structs.replace(message, timer=None), b"")])
         self._report.tried[counter] += 1
         turn = host.begin_turn(0)
         if isinstance(turn, DeadLettered):
@@ -197,18 +207,25 @@ class EpochTrial:
         return True
 
     def _open_turns(self, record: AgentSnapshot, saved: SavedAgent, mailbox: list[Envelope]) -> set[bytes]:
-        """Ids of the messages up to the last one whose turn has records. Of turns after the cut, only the next had this state."""
-        entries = [each.had_by[-1] for each in self._entries.get(record.id, ())]
-        begun = {each.message_id for each in saved.journal} | {each.message_id for each in saved.questions}
-        begun.update(each.message_id for each in entries if each.after < self._manifest.epoch)
+        """Return message ids up to the last one with recorded work.
+
+        Of the turns after the cut, only the first started from this state, so only it can be replayed.
+        """
+        entries = [entry.had_by[-1] for entry in self._entries.get(record.id, ())]
+        begun = {item.message_id for item in saved.journal} | {item.message_id for item in saved.questions}
+        begun.update(position.message_id for position in entries if position.after < self._manifest.epoch)
         messages = [
-            each for each in mailbox if each.version and not each.type.startswith((RESERVED_PREFIX, UNDO_PREFIX))
+            message
+            for message in mailbox
+            if message.version and not message.type.startswith((RESERVED_PREFIX, UNDO_PREFIX))
         ]
-        count = max((n for n, each in enumerate(messages, 1) if each.turn_id in begun or each.commits), default=0)
+        count = max(
+            (n for n, message in enumerate(messages, 1) if message.turn_id in begun or message.commits), default=0
+        )
         may_run = record.running or record.id in self._unread
-        if messages and (may_run or any(each.message_id == messages[0].turn_id for each in entries)):
+        if messages and (may_run or any(position.message_id == messages[0].turn_id for position in entries)):
             count = count or 1
-        return {each.id for each in messages[:count]}
+        return {message.id for message in messages[:count]}
 
     def _declared(self, agent: str) -> AgentHost:
         return next(host for host in self._program.roster.declared if host.id == agent)
@@ -234,14 +251,17 @@ class EpochTrial:
         )
         if host.files is not None:
             WorkspaceManager(self._site, host.files)
-        told = partial(Restoration, epoch=self._manifest.epoch, incarnation=self._ancestry.incarnation)
-        what = told(host=participant, running=record.running, waiting=record.mailbox_count, timers=record.timers_count)
-        host.come_back(identity_of(self._ancestry, self._manifest.cluster), what, ())
-        # It has told of its schedules. No timer is to come in the rehearsal.
-        host.timers, host.timer_keys = [], None
+        describe_restore = partial(Restoration, epoch=self._manifest.epoch, incarnation=self._ancestry.incarnation)
+        restoration = describe_restore(
+            host=participant, running=record.running, waiting=record.mailbox_count, timers=record.timers_count
+        )
+        host.come_back(identity_of(self._ancestry, self._manifest.cluster), restoration, ())
+        # Schedule warnings are already logged. Remove the timers so that none fires during the replay.
+        host.timers = []
+        host.timer_keys = None
 
     async def _rehearse(self, hosts: list[AgentHost], seconds: float) -> None:
-        """Afterwards the list is empty."""
+        """Replay the agents' open turns, release their workspaces, and clear `hosts`."""
         entries = [entry for host in hosts for entry in self._entries.get(host.id, ())]
         await Rehearsal(list(hosts), entries, self._unread, self._manifest, self._ancestry, self._report).run(seconds)
         for files in filter(None, (host.files for host in hosts)):

@@ -1,7 +1,7 @@
-"""Runs open turns against their records, with the product's own scheduler and table of steps.
+"""Replays open turns against their records for ``cleancut check``, with the real scheduler and step runner.
 
-There is no participant around them. So no message or output leaves, and the effect ledger is a copy in memory. A step
-without a recorded end waits for ever in place of its function: there the records end, and the turn has shown all it can.
+There is no participant, so no message or output is sent, and the effect ledger is an in-memory copy. A step without a
+recorded outcome blocks forever instead of running, because nothing beyond it can be checked.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ if TYPE_CHECKING:
 
 _LOOK_SECONDS: Final = 0.01
 _LOOKS_AT_REST: Final = 5
-"""A turn that only waits at so many looks in a row has nothing more to come."""
+"""A turn that is idle for this many consecutive polls is considered blocked."""
 _LOOKS_BEYOND: Final = 100
-"""A turn that has passed all its records, and awaits something of its own, is watched for so many."""
+"""Polls for which to watch a turn that is past its records and still running its own code."""
 
 
 class NoSteps:
@@ -51,7 +51,7 @@ class NoSteps:
 
     def __init__(self) -> None:
         self.reached: defaultdict[str, list[StepCall]] = defaultdict(list)
-        """By agent."""
+        """The steps that were reached, by agent."""
 
     def __cleancut_instead__(self, _function: object, call: StepCall, agent: str, _token: str) -> Callable[..., Any]:
         self.reached[agent].append(call)
@@ -68,7 +68,7 @@ class _AnySink:
 
 
 class _AtTheCut(Surroundings):
-    """Time goes on from the cut. Otherwise each open call of an older epoch would have timed out."""
+    """Continues wall time from the epoch's cut. Otherwise all open calls of an old epoch would time out."""
 
     def __init__(self, clock: LoopClock, cut: int) -> None:
         super().__init__(clock)
@@ -79,7 +79,7 @@ class _AtTheCut(Surroundings):
 
 
 class Rehearsal:
-    """Some agents, each with only the messages in its mailbox that are to be tried. It listens to scheduler and steps."""
+    """Replays the mailboxes of a batch of agents, as the listener of their scheduler and step runner."""
 
     def __init__(
         self,
@@ -93,12 +93,20 @@ class Rehearsal:
         self._unread = unread
         """Agents whose effect ledger is not among the entries."""
         self._hosts = {host.id: host for host in hosts}
-        self._attempts = {each.id: each.attempts for host in hosts for each, _ in host.mailbox if each.version}
+        self._attempts = {
+            message.id: message.attempts for host in hosts for message, _ in host.mailbox if message.version
+        }
         """The messages that are tried, and how often they had failed."""
-        self._manifest, self._ancestry, self._report, self._refused = manifest, ancestry, report, report.refused
-        self._no_steps, self._crash = NoSteps(), cast("BaseException | None", None)
+        self._manifest = manifest
+        self._ancestry = ancestry
+        self._report = report
+        self._refused = report.refused
+        self._no_steps = NoSteps()
+        self._crash = cast("BaseException | None", None)
         self._context = contextvars.copy_context()
-        self._tasks, clock, ledger = TaskSet(self.effects_failed), LoopClock(), MemoryEffects()
+        self._tasks = TaskSet(self.effects_failed)
+        clock = LoopClock()
+        ledger = MemoryEffects()
         ledger.ledger.entries.update((entry.token, entry) for entry in entries)
         self._steps = StepRunner(
             ledger,
@@ -114,29 +122,40 @@ class Rehearsal:
         self._scheduler.calls.around = _AtTheCut(clock, manifest.started_at)
         self._scheduler.forget_agent = self._pass
         for host in hosts:
-            host.sinks, host.emits_refused, host.check_target, host.history = _AnySink(), "", None, None
+            host.sinks = _AnySink()
+            host.emits_refused = ""
+            host.check_target = None
+            host.history = None
 
     async def run(self, seconds: float) -> None:
         """Run until each agent has done its turns or can do no more, and report what has come of it."""
-        loop, scheduler = asyncio.get_running_loop(), self._scheduler
-        end, left = loop.time() + seconds, dict.fromkeys(self._hosts.values(), (0, 0))
-        scheduler.added(list(left))
+        loop = asyncio.get_running_loop()
+        scheduler = self._scheduler
+        deadline = loop.time() + seconds
+        pending = dict.fromkeys(self._hosts.values(), (0, 0))
+        scheduler.added(list(pending))
         self._steps.rolled_back(self._manifest.epoch, self._ancestry)
         scheduler.start()
         try:
-            while left:
+            while pending:
                 await asyncio.sleep(_LOOK_SECONDS)
                 if self._crash is not None:
                     raise self._crash
-                working, late = scheduler.at_work().difference(self._no_steps.reached), loop.time() > end
-                for host, (at_rest, beyond) in list(left.items()):
-                    unseen, rests = self._unseen(host), host.turn is not None and host.id not in working
-                    left[host] = at_rest + 1 if rests else 0, 0 if unseen else beyond + 1
-                    if host.dead or not any(each.id in self._attempts for each, _ in host.unhandled()):
-                        del left[host]
-                    elif late or (rests and at_rest >= _LOOKS_AT_REST) or (not unseen and beyond >= _LOOKS_BEYOND):
+                working = scheduler.at_work().difference(self._no_steps.reached)
+                late = loop.time() > deadline
+                for host, (idle_polls, extra_polls) in list(pending.items()):
+                    unseen = self._unseen(host)
+                    idle = host.turn is not None and host.id not in working
+                    next_idle = idle_polls + 1 if idle else 0
+                    next_extra = 0 if unseen else extra_polls + 1
+                    pending[host] = next_idle, next_extra
+                    if host.dead or not any(message.id in self._attempts for message, _ in host.unhandled()):
+                        del pending[host]
+                    elif (
+                        late or (idle and idle_polls >= _LOOKS_AT_REST) or (not unseen and extra_polls >= _LOOKS_BEYOND)
+                    ):
                         self._stands_still(host, unseen, seconds if late else 0)
-                        del left[host]
+                        del pending[host]
         finally:
             scheduler.stop()
             self._steps.stop()
@@ -145,13 +164,17 @@ class Rehearsal:
             await self._steps.close()
 
     def _unseen(self, host: AgentHost) -> str:
-        """What an agent has not shown yet; "": its turn has come to all its records."""
+        """Describe what is still unchecked for an agent, or return "" if its turn has reached all its records."""
         if host.turn is None:
             return "its open turn"
         if host.beginning and host.migrating:
             return "its migration"
-        others = (each for each, _ in host.unhandled() if each.id != host.turn.envelope.id and not _is_own(each))
-        behind = "an open turn that comes after this one" if any(each.id in self._attempts for each in others) else ""
+        others = (
+            message for message, _ in host.unhandled() if message.id != host.turn.envelope.id and not _is_own(message)
+        )
+        behind = (
+            "an open turn that comes after this one" if any(message.id in self._attempts for message in others) else ""
+        )
         return behind if host.beginning else self._unseen_records(host, host.turn.context) or behind
 
     def _unseen_records(self, host: AgentHost, context: Context) -> str:
@@ -163,14 +186,15 @@ class Rehearsal:
             if call.again or call.inside in run.have_run:
                 return f"what is recorded inside of the step {plain_name(call.name)}"
         for kind, name, *_ in run.matcher.left:
-            return f"its open turn has not come to the recorded {kind} {plain_name(name)}"
+            return f"its open turn has not reached the recorded {kind} {plain_name(name)}"
         return "the rest of its open turn's records" if run.is_behind() else ""
 
     def _stands_still(self, host: AgentHost, unseen: str, seconds: float) -> None:
-        host.dead, reached = True, self._no_steps.reached.get(host.id)
+        host.dead = True
+        reached = self._no_steps.reached.get(host.id)
         if reached and not unseen and host.id in self._unread:
             what = f"what is recorded of the step {plain_name(reached[-1].name)}"
-            self._report.add("untried", host.id, f"{what}: its effect ledger is not at hand; see --effects")
+            self._report.add("untried", host.id, f"{what}: its effect ledger is not available; see --effects")
         if not unseen:
             return
         if reached:
@@ -180,9 +204,10 @@ class Rehearsal:
         self._report.add("untried", host.id, f"{unseen}: {host.turn.handler_name if host.turn else 'it'} {why}")
 
     def _ended(self, agent: str, message: Envelope) -> bool:
-        """A turn has not committed. Returns whether that counts."""
+        """Stop an agent whose turn did not commit, and return whether to report that."""
         host = self._hosts[cast("Any", agent)]
-        counts, host.dead = message.id in self._attempts and not host.dead, True
+        counts = message.id in self._attempts and not host.dead
+        host.dead = True
         return counts
 
     def _raised(self, agent: str, message: Envelope, reason: str) -> None:
@@ -199,9 +224,9 @@ class Rehearsal:
     # --- listening ----------------------------------------------------------------------------------------------------
 
     def turn_parked(self, outcome: Parked) -> None:
-        """A step is in doubt with any code, and the records end there."""
+        """Report a diverged turn. A step in doubt is not a finding, since it would be in doubt with any code."""
         if self._ended(outcome.agent, outcome.message) and outcome.cause == "diverged":
-            # The sentence with the token tells how to settle the turn, which does not wait yet.
+            # Drop the advice on settling, because the real turn is not parked yet.
             reason = outcome.reason.partition(outcome.token)[0].rpartition(". ")[0] or outcome.reason
             self._report.add("problem", outcome.agent, f"its open turn would wait for a decision: {reason}")
 
@@ -222,11 +247,11 @@ class Rehearsal:
             self.effects_failed(error)
 
     def effects_failed(self, error: BaseException) -> None:
-        """See `LedgerListener`. It is a bug of ours, or a handler that ends the process."""
+        """Save a fatal error for `run` to raise: a bug in Cleancut, or a handler that exits the process."""
         self._crash = error
 
     def _pass(self, *_anything: object, **_more: object) -> None:
-        """Nothing leaves."""
+        """Ignore the event, since a replay has no external effects."""
 
     turn_committed = epoch_wanted = outputs_emitted = question_asked = step_settled = _pass
 

@@ -1,4 +1,4 @@
-"""What a check has found, and the surroundings in which the program's code runs meanwhile."""
+"""Collects the findings of ``cleancut check``, and blocks network and subprocess use by the checked code."""
 
 from __future__ import annotations
 
@@ -14,21 +14,29 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-_WAYS_OUT: Final = frozenset({
-    "socket.connect", "socket.sendto", "socket.getaddrinfo", "socket.gethostbyname",
-    "subprocess.Popen", "os.system", "os.posix_spawn", "os.exec",
-})  # fmt: skip
+_WAYS_OUT: Final = frozenset(
+    {
+        "socket.connect",
+        "socket.sendto",
+        "socket.getaddrinfo",
+        "socket.gethostbyname",
+        "subprocess.Popen",
+        "os.system",
+        "os.posix_spawn",
+        "os.exec",
+    }
+)
 _WARNERS: Final = frozenset({"warn_once", "say_what_is_left", "finish", "warn_of_kept", "warn_of_reading"})
-"""The functions whose warnings are about code and data. Others tell of the crash that a copy looks like."""
+"""Functions whose log warnings become findings. Other warnings arise only because a copy looks like a crash."""
 _sealed: list[Report] = []
 
 
 class Finding(msgspec.Struct):
-    """One sentence, which holds for some agents of a kind."""
+    """One finding, shared by `count` agents of a kind."""
 
     level: Literal["problem", "untried", "warning"]
     agent: str
-    """The first of them; "": it concerns no agent."""
+    """The first affected agent, or "" for a general finding."""
     text: str
     count: int = 1
 
@@ -43,17 +51,17 @@ class Report(logging.Handler):
         self.versions: dict[str, tuple[int, int]] = {}
         """Kinds that the code migrates -> their oldest stored version, and that of the code."""
         self.errors: list[str] = []
-        """What was logged as an error."""
+        """Messages that were logged as errors."""
         self.refused = 0
-        """How often the code was kept from reaching the world."""
+        """Number of blocked network or subprocess calls."""
 
     @property
     def findings(self) -> list[Finding]:
-        """In the order in which they were found."""
+        """The findings, in order of discovery."""
         return list(self._found.values())
 
     def add(self, level: Literal["problem", "untried", "warning"], agent: str, text: str) -> None:
-        """Note something of an agent. What is the same for others of its kind is only counted."""
+        """Record a finding, merging identical ones for agents of the same kind."""
         text = text.replace(f"agent {agent}: ", "")
         key = level, agent.partition("/")[0], text.replace(agent, "") if agent else text
         if key in self._found:
@@ -62,7 +70,7 @@ class Report(logging.Handler):
             self._found[key] = Finding(level, agent, text)
 
     def failed(self, agent: str, text: str, refused: int) -> None:
-        """Code has raised. That says nothing if it was kept from the world since `Report.refused` had this value."""
+        """Record an exception. It is inconclusive if a call was blocked since the counter was at `refused`."""
         self.add("problem" if self.refused == refused else "untried", agent, text)
 
     def migrates(self, kind: str, saved: int, code: int) -> None:
@@ -78,11 +86,12 @@ class Report(logging.Handler):
 
     @contextmanager
     def sealed(self) -> Iterator[None]:
-        """Meanwhile this gets Cleancut's log, and Python opens no connection and starts no process."""
+        """Capture Cleancut's log, and block connections and subprocesses, within the block."""
         logger = logging.getLogger("cleancut")
         _watch()
         logger.addHandler(self)
-        propagates, logger.propagate = logger.propagate, False
+        propagates = logger.propagate
+        logger.propagate = False
         _sealed.append(self)
         try:
             yield
@@ -99,12 +108,12 @@ def _watch() -> None:
     def refuse(event: str, _arguments: tuple[Any, ...]) -> None:
         if _sealed and event in _WAYS_OUT and not _reads_the_store():
             _sealed[-1].refused += 1
-            _sealed[-1].add("untried", "", f"the code has tried to reach the world outside of a step ({event})")
-            raise PermissionError(f"cleancut check does not let code reach the world ({event})")
+            _sealed[-1].add("untried", "", f"the code attempted external access outside a step ({event})")
+            raise PermissionError(f"cleancut check blocks network access and subprocesses ({event})")
 
     sys.addaudithook(refuse)
 
 
 def _reads_the_store() -> bool:
-    """A bucket is reached over the network, too."""
+    """Whether the call comes from the storage layer, which needs the network to read a bucket."""
     return any(frame.f_globals.get("__package__") == "protocol.storage" for frame, _ in traceback.walk_stack(None))

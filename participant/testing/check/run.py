@@ -1,6 +1,6 @@
-"""The two ways of a check: with an epoch, and with the copy of a program's folder, which also has what was logged since.
+"""Runs ``cleancut check`` on an epoch, or on a copy of a program's folder, which includes later log records.
 
-`app_of` sorts what ``--app`` names into declared agents and kinds on demand, as the stored agents were.
+`app_of` sorts what ``--app`` names into declared agents and on-demand kinds, as the stored agents were.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ if TYPE_CHECKING:
 
 _LOOK_SECONDS: Final = 0.02
 _START_SECONDS: Final = 600.0
-"""For the replay of a log, and for the epoch after it."""
+"""Timeout for replaying the log and taking the final epoch."""
 
 
 class Check(NamedTuple):
     """The options of the command."""
 
     given: object
-    """What ``--app`` names."""
+    """The objects loaded from ``--app``."""
     effects: str | None
     allow_unclaimed: bool
     allow_cloudpickle: bool
@@ -60,7 +60,7 @@ class Check(NamedTuple):
         return {kind: listing for kind, listing in listings.items() if listing is not None and listing.items}
 
     def of_epoch(self, store: ObjectStore, epoch: int, local: Path | None) -> Report:
-        """Try an epoch. `local` has the folders of participants, whose effect ledgers are read. Raises `SnapshotError`."""
+        """Check an epoch, using the effect ledgers in the participant folders under `local`. Raises `SnapshotError`."""
         report = Report()
         agents, hosts = self._app(store, epoch, None, report)
         program = Program(agents, hosts=hosts, messages=(), takes=(), sinks=(), allow_cloudpickle=True)
@@ -68,14 +68,16 @@ class Check(NamedTuple):
         return report
 
     def of_copy(self, folder: Path, last: LastProgram | None) -> Report:
-        """Start the program on a copy of its folder, without a turn, let it leave in order, and try the epoch that this gives."""
-        described, report = read_description("folder", folder), Report()
+        """Start the program paused on a copy of its folder, shut it down gracefully, and check the final epoch."""
+        described = read_description("folder", folder)
+        report = Report()
         cluster = cluster_name(described["cluster"])
         store = open_store(described["store"], cluster, writable=False, secret_file=Path(described["secret_file"]))
-        epoch, local = newest_epoch(store) or 0, local_root(folder / LOCAL_NAME, cluster)
+        epoch = newest_epoch(store) or 0
+        local = local_root(folder / LOCAL_NAME, cluster)
         app = self._app(store, epoch, last, report)
-        logs = [each for each in participants_in(local) if has_turn_log(each)] if local.is_dir() else []
-        sinks = {*_sinks_in(store, epoch), *(name for each in logs for name in logged_sinks(each))}
+        logs = [path for path in participants_in(local) if has_turn_log(path)] if local.is_dir() else []
+        sinks = {*_sinks_in(store, epoch), *(name for path in logs for name in logged_sinks(path))}
         participant = Participant(
             *app.agents,
             hosts=app.hosts,
@@ -86,7 +88,7 @@ class Check(NamedTuple):
             hooks=[NoSteps()],  # type: ignore[list-item]
             allow_cloudpickle=self.allow_cloudpickle,
         )
-        program, participant._paused = participant._program, True  # noqa: SLF001 - no part of its interface
+        program, participant._paused = participant._program, True  # noqa: SLF001 - internal API
         codes = {kind: cls.state_version for cls in program.classes for kind in cls.__cleancut_kinds__}
         for code in last.codes if last else ():
             report.migrates(code.kind, code.state_version, codes.get(code.kind, 0))
@@ -96,12 +98,13 @@ class Check(NamedTuple):
             trial = self._try(program, store, newest, local, report)
             if not (logs or failure):
                 trial.name_undone(epoch)
-        if failure and not any(each.level == "problem" and each.text in failure for each in report.findings):
-            report.failed("", f"the program would not go on from its folder: {failure.replace(str(folder), 'it')}", 0)
+        if failure and not any(finding.level == "problem" and finding.text in failure for finding in report.findings):
+            report.failed("", f"the program could not resume from its folder: {failure.replace(str(folder), 'it')}", 0)
         return report
 
     def _app(self, store: ObjectStore, epoch: int, last: LastProgram | None, report: Report) -> App:
-        named, kinds = [*(last.here if last else ())], [*(last.hosts if last else ())]
+        named = [*(last.here if last else ())]
+        kinds = [*(last.hosts if last else ())]
         if epoch:
             stored = StoredEpoch(store, read_outline(store, epoch), sleepers=False)
             named += [agent for row in stored.placements(stored.rows, {}) for agent in row.agents]
@@ -112,7 +115,7 @@ class Check(NamedTuple):
     def _try(self, program: Program, store: ObjectStore, epoch: int, local: Path | None, report: Report) -> EpochTrial:
         manifest = read_outline(store, epoch)
         folders = participants_in(local) if local is not None and local.is_dir() else []
-        ledgers = {each.name: in_folder(each) for each in folders if elsewhere_of(each) is None}
+        ledgers = {path.name: in_folder(path) for path in folders if elsewhere_of(path) is None}
         if self.effects is not None:
             ledgers[""] = at_server(self.effects, manifest.cluster, manifest.identity or manifest.cluster)
         allowed = allow_own_pickle() if self.allow_cloudpickle else None
@@ -123,7 +126,7 @@ class Check(NamedTuple):
 
 
 async def _start_and_leave(participant: Participant, report: Report) -> str:
-    """Why that has failed; "": it has not. A program that waits for other code only says so in its log."""
+    """Start and shut down, returning the error or "". Watches the log, since incompatible code only logs and waits."""
 
     async def life() -> None:
         async with asyncio.timeout(_START_SECONDS), participant:
@@ -146,12 +149,13 @@ async def _start_and_leave(participant: Participant, report: Report) -> str:
 
 
 def _sinks_in(store: ObjectStore, epoch: int) -> set[str]:
-    """A start refuses outputs that wait for a sink which it does not have."""
+    """Return the sinks that have pending outputs. A participant refuses to start without them."""
     if not epoch:
         return set()
-    stored, chunks = StoredEpoch(store, read_outline(store, epoch), sleepers=False), ChunkReader(store)
-    holders = (each for name in stored.rows for each in stored.unfiled(name) if each.outputs_count)
-    held = (decode_outputs(chunks.join(each.outputs, size_max=CONTENT_BYTES_MAX), each.id) for each in holders)
+    stored = StoredEpoch(store, read_outline(store, epoch), sleepers=False)
+    chunks = ChunkReader(store)
+    holders = (agent for name in stored.rows for agent in stored.unfiled(name) if agent.outputs_count)
+    held = (decode_outputs(chunks.join(agent.outputs, size_max=CONTENT_BYTES_MAX), agent.id) for agent in holders)
     return {output.sink for outputs in held for output in outputs}
 
 
@@ -168,7 +172,7 @@ def app_of(given: object, named: Iterable[str], on_demand: Iterable[str], report
     Args:
         given: The objects that ``--app`` names.
         named: The stored agents that were declared. A class stands for those of its kind.
-        on_demand: The stored kinds on demand.
+        on_demand: The stored on-demand kinds.
         report: Learns of agents that cannot be made.
 
     Raises:
@@ -177,8 +181,8 @@ def app_of(given: object, named: Iterable[str], on_demand: Iterable[str], report
     items = list(_flat(given))
     if not items:
         raise ConfigError("--app", "it holds no agents: name a list of agents, or of their classes")
-    agents = {str(each.id): each for each, _ in items if isinstance(each, Agent)}
-    makers = {each: make for each, make in items if _is_class(each)}
+    agents = {str(item.id): item for item, _ in items if isinstance(item, Agent)}
+    makers = {item: make for item, make in items if _is_class(item)}
     by_kind = {kind: cls for cls in makers for kind in cls.__cleancut_kinds__}
     for agent in named:
         kind, _, name = agent.partition("/")
@@ -186,8 +190,8 @@ def app_of(given: object, named: Iterable[str], on_demand: Iterable[str], report
             try:
                 agents[agent] = makers[cls](name if kind == cls.kind else agent)
             except Exception as error:  # noqa: BLE001 - the user's code
-                way = "if its class needs more than a name, give --app the agent itself"
-                report.add("problem", agent, f"it cannot be made from its name: {describe(error)}; {way}")
+                hint = "if its class needs more than a name, give --app the agent itself"
+                report.add("problem", agent, f"it cannot be made from its name: {describe(error)}; {hint}")
     hosted = {by_kind[kind] for kind in on_demand if kind in by_kind}
     return App(tuple(agents.values()), {cls: make for cls, make in makers.items() if cls in hosted})
 
@@ -197,13 +201,13 @@ def _flat(given: object) -> Iterator[tuple[Any, Any]]:
     if isinstance(given, Agent) or _is_class(given):
         yield given, given
     elif isinstance(given, Mapping):
-        for key, each in given.items():
-            yield from [(key, each)] if _is_class(key) else _flat(each)
+        for key, item in given.items():
+            yield from [(key, item)] if _is_class(key) else _flat(item)
     elif isinstance(given, list | tuple | set | frozenset):
-        for each in given:
-            yield from _flat(each)
+        for item in given:
+            yield from _flat(item)
     else:
-        raise ConfigError("--app", f"{given!r:.100} is no agent: name a list of agents, or of their classes")
+        raise ConfigError("--app", f"{given!r:.100} is not an agent: name a list of agents, or of their classes")
 
 
 def _is_class(given: object) -> bool:

@@ -275,7 +275,7 @@ async def test_a_function_can_make_the_agents(world):
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
 async def test_a_test_cluster_hosts_a_kind_over_crashes(tmp_path, durability):
     async with Cluster([], [], hosts=[Customer], local=str(tmp_path), durability=durability) as cluster:
-        with pytest.raises(UnknownAgent, match="has not begun"):
+        with pytest.raises(UnknownAgent, match="does not exist"):
             cluster[LOW]
         assert await cluster.call("customer/caller", Note(0, "call", LOW)) == 1
         epoch = await cluster.epoch()

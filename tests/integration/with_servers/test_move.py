@@ -233,7 +233,7 @@ def test_a_cluster_moves_with_its_logs_and_steps(shop, workers, other_url, home,
     if home == "same database":
         shutil.rmtree(shop.folder / "data-c0")  # as if it were on another machine
     else:
-        with pytest.raises(Failure, match="not at hand"):
+        with pytest.raises(Failure, match="not available"):
             run(move, *shop.words)
         assert can_write(shop.folder / "store", "shop")
     killed_everywhere(move, [*shop.words, *more], monkeypatch, lambda: None)
@@ -251,7 +251,7 @@ def test_a_cluster_on_several_machines_moves_from_one_of_them(shop, workers, cli
         ask("keys", "revoke", "ann", "--dir", shop.folder)
     ask("log", "move", "--cluster", "shop", "--local", tmp_path / "far", "--to", workers.url)
     (warning,) = run(move, "--config", shop.folder / "c1.toml", "--to", workers.url)["warnings"]
-    assert "made from the store" in warning
+    assert "rebuilt from the store" in warning
     shop.finish(goes_back=True)
     assert workers.ledger.state.keys["ann"].is_revoked
 
@@ -259,7 +259,7 @@ def test_a_cluster_on_several_machines_moves_from_one_of_them(shop, workers, cli
 @pytest.mark.thorough
 def test_a_log_that_is_given_up_counts_as_a_lost_disk(shop, workers, ask, tmp_path):
     shop.begin().kill()
-    assert "have not come along" in run(move, *shop.words, "--without", "main")["warnings"][0]
+    assert "were not moved" in run(move, *shop.words, "--without", "main")["warnings"][0]
     (new,) = workers.start(program=PROGRAM)
     assert new.call("shop/ann", Buy("a"), "first") == ["paid a"]
     new.ask("shop/ann", Buy("b"))

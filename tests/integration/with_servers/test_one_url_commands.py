@@ -173,10 +173,10 @@ def test_a_mistake_is_named_without_the_password(workers, said):
     url = workers.url
     assert "has no cluster" in said("status", 3)
     assert not has_table(workers.pool, "cleancut_cluster")
-    assert "give one of them" in said("status --dir .", 2)
+    assert "cannot be combined with --dir" in said("status --dir .", 2)
     assert "put --database before" in said("status", 2, [url])
     assert "give it to --database" in said("status --dir", 2, [url])
-    assert "asks no cluster" in said("epoch import shop.tar", 2)
+    assert "does not use a cluster" in said("epoch import shop.tar", 2)
     said("status --coordinators", 2, [url])
     for wrong in ("", "hunter2", f"DATABASE_URL={url}"):
         assert "is no postgresql://" in said("status --database", 2, [wrong])

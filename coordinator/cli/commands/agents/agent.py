@@ -1,4 +1,4 @@
-"""``cleancut agent list | history | cancel | move | resume | forget``: single agents. ``cancel`` and ``move`` are here."""
+"""The ``cleancut agent`` command group, and its subcommands ``cancel`` and ``move``."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 CANCEL_SECONDS: Final = 30.0
 MOVE_SECONDS: Final = 600.0
 AGAIN_SECONDS: Final = 0.2
-"""Between two attempts to start an epoch while another one is under way."""
+"""Delay between attempts to start an epoch while another is in progress."""
 SHOWN_MAX: Final = 10
 
 
 @click.group()
 def agent() -> None:
-    """Single agents: where they are, what they did; cancel or undo a turn; copy, move, resume or forget one."""
+    """Inspect agents, cancel or undo a turn, and copy, move, resume or delete an agent."""
 
 
 agent.add_command(list_agents)
@@ -40,15 +40,15 @@ agent.add_command(redo)
 agent.add_command(copy)
 
 
-@agent.command(short_help="Cancel an agent's turn, or an input that waits.")
+@agent.command(short_help="Cancel an agent's turn or a queued input.")
 @click.argument("name", type=AGENT, metavar="AGENT")
 @click.argument("token", required=False)
 @looks_at_cluster
 def cancel(session: Session, *, name: AgentId, token: str | None) -> None:
     """Cancel the current turn of an agent, or the input that came with TOKEN.
 
-    The turn is undone, unless its handler tidies up and returns. It is not tried again. Steps that are under way run to their end,
-    except repeatable ones.
+    The turn is rolled back, unless its handler cleans up and returns. It is not retried. Running steps finish, except
+    repeatable ones.
     """
     document = session.client.call(
         "POST",
@@ -56,7 +56,7 @@ def cancel(session: Session, *, name: AgentId, token: str | None) -> None:
         *name.split("/", 1),
         "cancel",
         body={} if token is None else {"token": token},
-        repeatable=token is not None,  # said twice, it could hit the next turn
+        repeatable=token is not None,  # without a token, a retry could cancel the next turn
         timeout=session.given.timeout or CANCEL_SECONDS,
     )
     if session.as_json:
@@ -76,12 +76,12 @@ def cancel(session: Session, *, name: AgentId, token: str | None) -> None:
 def move(session: Session, *, name: AgentId, participant: str) -> None:
     """Move an agent, with its state, its mailbox and its timers.
 
-    An epoch is taken, and the whole cluster continues from it with AGENT on PARTICIPANT, which must declare it or take its kind.
-    Work after that epoch is undone and done again.
+    An epoch is taken, and the whole cluster continues from it with AGENT on PARTICIPANT, which must declare it or take
+    its kind. Work after that epoch is undone and done again.
     """
     seconds = session.given.timeout or MOVE_SECONDS
-    where = _demand_movable(session, name, participant)
-    if where == participant:
+    current_host = _demand_movable(session, name, participant)
+    if current_host == participant:
         if session.as_json:
             print_json({"agent": name, "participant": participant, "moved": False})
         else:
@@ -105,31 +105,37 @@ def move(session: Session, *, name: AgentId, participant: str) -> None:
         why_not = f": {field(failure, 'participant')}: {field(failure, 'cause')}" if isinstance(failure, dict) else ""
         raise Failure(
             Exit.FAILED,
-            f"incarnation {field(document, 'incarnation')}, in which {name} is on {participant}, did not begin{why_not}",
+            f"incarnation {field(document, 'incarnation')}, "
+            f"in which {name} is on {participant}, did not begin{why_not}",
             "see `cleancut status --incarnations`",
             code="restore-failed",
             shown=session.as_json,
         )
     if not session.as_json:
-        say(f"{name} is on {participant}; the cluster stood still for {span(field(document, 'took_ms'))}")
+        say(f"{name} is on {participant}; the cluster was paused for {span(field(document, 'took_ms'))}")
 
 
 def _demand_movable(session: Session, name: AgentId, participant: str) -> str:
-    """Where the agent is now. Checked first, so that no epoch is taken in vain.
+    """Validate the move before an epoch is taken for it, and return the agent's current host.
 
     Raises:
-        Failure: The agent or the participant is not there, or the participant does not take this kind.
+        Failure: The agent or participant is unknown, or the participant does not accept this kind.
     """
     known = [
-        each
-        for each in items(session.client.read("participants", strict=True), "participants")
-        if field(each, "state") in {"joining", "member", "leaving"}
+        row
+        for row in items(session.client.read("participants", strict=True), "participants")
+        if field(row, "state") in {"joining", "member", "leaving"}
     ]
-    host = next((str(field(each, "id")) for each in known if name in items(each, "agents")), "")
-    target = next((each for each in known if field(each, "id") == participant), None)
+    host = next((str(field(row, "id")) for row in known if name in items(row, "agents")), "")
+    target = next((row for row in known if field(row, "id") == participant), None)
     if target is None:
-        there = ", ".join(str(field(each, "id")) for each in known[:SHOWN_MAX]) or "nobody"
-        raise Failure(Exit.NOT_FOUND, f"{participant} is not there", f"there now: {there}", code="unknown-participant")
+        available = ", ".join(str(field(row, "id")) for row in known[:SHOWN_MAX]) or "nobody"
+        raise Failure(
+            Exit.NOT_FOUND,
+            f"{participant} is not in the cluster",
+            f"current participants: {available}",
+            code="unknown-participant",
+        )
     if not host:
         raise Failure(
             Exit.NOT_FOUND, f"nobody hosts {name}", "`cleancut agent list` shows who hosts what", code="unknown-agent"
@@ -146,19 +152,19 @@ def _demand_movable(session: Session, name: AgentId, participant: str) -> str:
 
 
 def _take_epoch(session: Session, name: AgentId, reason: str, seconds: float) -> int:
-    """Take an epoch now, after waiting for one that is under way; returns it committed.
+    """Take an epoch, waiting for any that is in progress, and return its number once it has committed.
 
     Raises:
         Failure: It was aborted, or cannot be started.
     """
-    until = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     while True:
         try:
             taken = session.client.call(
                 "POST", "epochs", body={"reason": reason, "wait": True}, repeatable=False, timeout=seconds
             )
         except Failure as failure:
-            if failure.code not in {"epoch-open", "too-soon"} or time.monotonic() > until:
+            if failure.code not in {"epoch-open", "too-soon"} or time.monotonic() > deadline:
                 raise
             time.sleep(AGAIN_SECONDS)
             continue

@@ -1,4 +1,4 @@
-"""``cleancut dead-letters list | show | retry | drop`` and ``cleancut agent resume | forget``: what a person decides."""
+"""``cleancut dead-letters``, and ``cleancut agent resume | forget``: operator actions on failed work."""
 
 from __future__ import annotations
 
@@ -35,22 +35,22 @@ if TYPE_CHECKING:
 MESSAGE_CHARACTERS_MAX: Final = 50
 
 _ids = click.argument("ids", nargs=-1, metavar="[ID]...")
-_agent = click.option("--agent", type=AGENT, metavar="KIND/NAME", help="Those of this agent.")
-_all = click.option("--all", "everything", is_flag=True, help="Those of all agents.")
+_agent = click.option("--agent", type=AGENT, metavar="KIND/NAME", help="Only this agent's dead letters.")
+_all = click.option("--all", "everything", is_flag=True, help="The dead letters of all agents.")
 
 
 @click.group(name="dead-letters")
 def dead_letters() -> None:
-    """Messages that could not be handled. Their agents keep them until somebody retries or drops them.
+    """List, retry or drop messages that could not be handled. Their agents keep them until then.
 
-    A unique beginning of an id is enough.
+    A unique prefix of an id is enough.
     """
 
 
 @dead_letters.command(name="list")
 @_agent
-@click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="At most so many.")
-@click.option("--before", metavar="CURSOR", help="Only older ones; the cursor stands in the answer before.")
+@click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="Maximum number of rows.")
+@click.option("--before", metavar="CURSOR", help="Show the next page, using the previous page's cursor.")
 @looks_at_cluster
 def list_letters(session: Session, *, agent: AgentId | None, limit: int, before: str | None) -> None:
     """Dead letters with their ids and reasons, newest first."""
@@ -67,16 +67,16 @@ def list_letters(session: Session, *, agent: AgentId | None, limit: int, before:
             ("ID", "AGENT", "TASK", "FROM", "PUT ASIDE", "ATTEMPTS", "MESSAGE", "REASON"),
             [
                 (
-                    field(each, "id"),
-                    field(each, "agent"),
-                    field(each, "task"),
-                    field(each, "source"),
-                    moment(field(each, "at_ms")),
-                    field(each, "attempts"),
-                    _message(each),
-                    field(each, "reason"),
+                    field(row, "id"),
+                    field(row, "agent"),
+                    field(row, "task"),
+                    field(row, "source"),
+                    moment(field(row, "at_ms")),
+                    field(row, "attempts"),
+                    _message(row),
+                    field(row, "reason"),
                 )
-                for each in rows
+                for row in rows
             ],
             numbers=("ATTEMPTS",),
             spare=("ATTEMPTS", "FROM", "PUT ASIDE", "TASK"),
@@ -96,7 +96,8 @@ def show(session: Session, *, identity: str) -> None:
     """One dead letter, with its message, its task and the traceback of its last attempt."""
     (identity,) = whole_tokens(session, "dead-letters", [identity])
     if (row := row_of(session, "dead-letters", identity)) is None:
-        problem, hint = f"no dead letter {identity} is listed", "see `cleancut dead-letters list`"
+        problem = f"no dead letter {identity} is listed"
+        hint = "see `cleancut dead-letters list`"
         raise Failure(Exit.NOT_FOUND, problem, hint, code="no-dead-letter")
     if session.as_json:
         print_json(row)
@@ -121,9 +122,9 @@ def show(session: Session, *, identity: str) -> None:
 @_all
 @looks_at_cluster
 def retry(session: Session, *, ids: tuple[str, ...], agent: AgentId | None, everything: bool) -> None:
-    """Give dead letters to their agents again, oldest first.
+    """Redeliver dead letters to their agents, oldest first.
 
-    Each has all its attempts again. Steps that it has finished are not done twice.
+    The attempt count is reset. Completed steps are not repeated.
     """
     _decide(session, "retry", "retried", _chosen(ids, agent, everything=everything))
 
@@ -144,7 +145,7 @@ def drop(session: Session, *, ids: tuple[str, ...], agent: AgentId | None, every
 def resume(session: Session, *, name: AgentId) -> None:
     """Start a stopped agent again.
 
-    It begins with the message that it stopped at. If that still fails, it stops again.
+    It first retries the message that stopped it. If that still fails, it stops again.
     """
     document = session.client.call(
         "POST", "agents", *name.split("/", 1), "resume", body={}, timeout=session.given.timeout or WORD_SECONDS
@@ -157,12 +158,12 @@ def resume(session: Session, *, name: AgentId) -> None:
 @click.argument("name", type=AGENT, metavar="AGENT")
 @looks_at_cluster
 def forget(session: Session, *, name: AgentId) -> None:
-    """Delete an agent on demand.
+    """Delete an on-demand agent.
 
-    Its state, timers, mailbox and dead letters go, and a running turn is undone. Older epochs have it until they are removed. The next
-    message begins a new one.
+    Its state, timers, mailbox and dead letters are deleted, and a running turn is rolled back. Older epochs contain it
+    until they are removed. The next message to this name creates a new agent.
     """
-    # Said twice, it could end the next agent of this name.
+    # Never retried: a second request could delete a new agent with the same name.
     document = session.client.call(
         "POST",
         "agents",
@@ -179,7 +180,9 @@ def forget(session: Session, *, name: AgentId) -> None:
 
 def _chosen(ids: tuple[str, ...], agent: AgentId | None, *, everything: bool) -> dict[str, Any]:
     if not (ids or agent or everything) or (ids and everything):
-        raise click.UsageError("say which: ids from `cleancut dead-letters list`, or --agent KIND/NAME, or --all")
+        raise click.UsageError(
+            "select dead letters: ids from `cleancut dead-letters list`, or --agent KIND/NAME, or --all"
+        )
     return {name: value for name, value in (("ids", list(ids)), ("agent", agent), ("all", everything)) if value}
 
 
@@ -190,13 +193,17 @@ def _decide(session: Session, verb: str, done: str, body: dict[str, Any]) -> Non
         "POST", "dead-letters", verb, body=body, repeatable=False, timeout=session.given.timeout or WORD_SECONDS
     )
     _tell(session, document, f"{done} {plural(field(document, 'count'), 'dead letter')}")
-    unknown, silent = items(document, "unknown"), items(document, "unanswered")
+    unknown = items(document, "unknown")
+    silent = items(document, "unanswered")
     if silent:
-        named = "; ".join(f"{field(each, 'participant')}: {field(each, 'why')}" for each in silent)
+        named = "; ".join(f"{field(row, 'participant')}: {field(row, 'why')}" for row in silent)
         hint = "see `cleancut dead-letters list` when they are back"
-        raise Failure(Exit.FAILED, f"not all have answered: {named}", hint, code="unanswered", shown=session.as_json)
+        raise Failure(
+            Exit.FAILED, f"some participants did not respond: {named}", hint, code="unanswered", shown=session.as_json
+        )
     if unknown:
-        problem, hint = f"there is no dead letter {', '.join(unknown)}", "see `cleancut dead-letters list`"
+        problem = f"there is no dead letter {', '.join(unknown)}"
+        hint = "see `cleancut dead-letters list`"
         raise Failure(Exit.NOT_FOUND, problem, hint, code="no-dead-letter", shown=session.as_json)
 
 

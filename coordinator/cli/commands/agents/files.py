@@ -1,4 +1,7 @@
-"""``cleancut files``: what an agent's workspace held at a kept epoch or input. It reads the store, and never the folder."""
+"""``cleancut files``: reads an agent's workspace at a retained epoch or input, always from the store.
+
+A tree is one saved version of the workspace, identified by its digest.
+"""
 
 from __future__ import annotations
 
@@ -28,9 +31,9 @@ if TYPE_CHECKING:
 
 @click.group()
 def files() -> None:
-    """The files of an agent's workspace, at any kept epoch or input.
+    """Inspect an agent's workspace at any retained epoch or input.
 
-    These commands read the store. So they also work while nothing runs, and do not see what is newer than the last epoch.
+    These commands read the store. They work while the cluster is stopped, and do not see changes since the last epoch.
     """
 
 
@@ -42,8 +45,8 @@ def _chooses_a_tree(function: Callable[..., None]) -> Callable[..., None]:
         click.option(
             "--tree", metavar="DIGEST", help="A tree that `files list --trees` names, such as a replaced one."
         ),
-        click.option("--input", "after", metavar="TOKEN", help="The files as this input has left them."),
-        click.option("--before", metavar="TOKEN", help="The files as this input has found them."),
+        click.option("--input", "after", metavar="TOKEN", help="The files as they were after this input."),
+        click.option("--before", metavar="TOKEN", help="The files as they were before this input."),
         click.option("--epoch", type=EPOCH, default="latest", help="The epoch to read [latest]."),
     ):
         function = decorator(function)
@@ -59,7 +62,7 @@ def _choose(session: Session, choice: dict[str, Any]) -> Chosen:
 @files.command("list")
 @click.argument("agent", type=AGENT)
 @click.argument("path", default="")
-@click.option("--trees", is_flag=True, help="List the kept inputs, and what was replaced, in place of files.")
+@click.option("--trees", is_flag=True, help="List the saved versions of the workspace instead of files.")
 @_chooses_a_tree
 def list_files(session: Session, *, trees: bool, **choice: Any) -> None:  # noqa: ANN401 - options
     """List the files of a workspace, or of one folder in it."""
@@ -99,7 +102,8 @@ def show(session: Session, **choice: Any) -> None:  # noqa: ANN401 - options
     from protocol.trees.nodes import content
 
     chosen = _choose(session, choice)
-    entry, path = chosen.entry(), as_text(chosen.path) or "."
+    entry = chosen.entry()
+    path = as_text(chosen.path) or "."
     if entry.kind == "folder":
         raise Failure(Exit.USAGE, f"{path} is a folder", "`files list` shows what is in it")
     pieces = content(chosen.get, entry)
@@ -128,11 +132,12 @@ def show(session: Session, **choice: Any) -> None:  # noqa: ANN401 - options
 @click.argument("path", default="")
 @_chooses_a_tree
 @click.option("--since", type=EPOCH, help="Compare with this epoch.")
-@click.option("--exit-code", is_flag=True, help="End with 1 if anything differs.")
+@click.option("--exit-code", is_flag=True, help="Exit with 1 if anything differs.")
 def diff(session: Session, *, since: int | str | None, exit_code: bool, **choice: Any) -> None:  # noqa: ANN401 - options
     """Show changed files, line by line.
 
-    With --input, it shows what that one input has changed. With --since, --before or --tree, it shows all changes from there up to --epoch.
+    With --input, it shows what that one input has changed. With --since, --before or --tree, it shows all changes from
+    there up to --epoch.
     """
     from protocol.offline.files import blobs_of
     from protocol.trees.diff import difference_lines, differences
@@ -145,15 +150,15 @@ def diff(session: Session, *, since: int | str | None, exit_code: bool, **choice
     old = _choose(session, choice | earlier | {"field": new.field, "or_empty": True})
     get = blobs_of(new.agent, old.reader, new.reader)
     if find(get, old.tree, new.path) is None:
-        new.entry()  # a path that neither has is a mistake, and not "no changes"
-    found = differences(get, old.tree, new.tree, under=new.path, whole=True)
+        new.entry()  # raises: a path in neither tree is an error, not "no changes"
+    changes = differences(get, old.tree, new.tree, under=new.path, whole=True)
     if session.as_json:
-        print_json({"from": old.facts, "to": new.facts, "files": found["files"]})
+        print_json({"from": old.facts, "to": new.facts, "files": changes["files"]})
     else:
-        for line in difference_lines(found):
+        for line in difference_lines(changes):
             click.echo(line)
-        say(f"{plural(len(found['files']), 'change')} from {old.when} to {new.when}")
-    if exit_code and found["files"]:
+        say(f"{plural(len(changes['files']), 'change')} from {old.when} to {new.when}")
+    if exit_code and changes["files"]:
         raise Failure(Exit.FAILED, "the files differ", code="differ", shown=session.as_json)
 
 
@@ -167,14 +172,13 @@ def get_files(session: Session, *, out: Path, **choice: Any) -> None:  # noqa: A
     from protocol.trees.nodes import below, walk
 
     chosen = _choose(session, choice)
-    top, count = chosen.entry(), 0
+    top = chosen.entry()
+    count = 0
     if top.kind != "folder" and out.is_dir():
         out /= os.fsdecode(top.name)
     into_empty = top.kind == "folder" and out.is_dir() and not any(out.iterdir())
     if os.path.lexists(out) and not into_empty:
-        raise Failure(
-            Exit.REFUSED, f"{out} is there already", "give --out a new name, or an empty folder", code="exists"
-        )
+        raise Failure(Exit.REFUSED, f"{out} already exists", "give --out a new name, or an empty folder", code="exists")
     out.parent.mkdir(parents=True, exist_ok=True)
     with holding(session, chosen.source, chosen.epoch, "files"):
         try:
@@ -194,7 +198,7 @@ def get_files(session: Session, *, out: Path, **choice: Any) -> None:  # noqa: A
 
 
 def _make(get: Get, entry: TreeEntry, path: Path) -> int:
-    """Returns the number of files. It fails if the name is taken, so nothing is written through a link."""
+    """Create one entry, and return the file count. Fails if the path exists, so it never writes through a link."""
     from protocol.trees.nodes import content, usual_mode
 
     if entry.kind == "folder":

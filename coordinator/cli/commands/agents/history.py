@@ -25,16 +25,16 @@ if TYPE_CHECKING:
     from protocol.ids import AgentId
 
 HISTORY_SECONDS = 20.0
-"""A long log is read from the disk."""
+"""Request timeout. The participant may have to read a long log from disk."""
 
 
 @click.command(name="list")
 @click.option("--kind", metavar="KIND", help="Only agents of this kind.")
-@click.option("--asleep/--awake", default=None, help="Only those that have left memory, or only the others.")
+@click.option("--asleep/--awake", default=None, help="Only agents that are unloaded from memory, or only loaded ones.")
 @click.option(
-    "--limit", type=click.IntRange(1, 1000), help="At most so many. Default: 100 if there are agents on demand."
+    "--limit", type=click.IntRange(1, 1000), help="Maximum number of rows. Default: 100 with on-demand agents."
 )
-@click.option("--after", type=AGENT, metavar="AGENT", help="The next page: only agents behind this one.")
+@click.option("--after", type=AGENT, metavar="AGENT", help="Show the next page, starting after this agent.")
 @local_option
 @looks_at_cluster
 def list_agents(
@@ -46,14 +46,14 @@ def list_agents(
     after: AgentId | None,
     local: Path | None,
 ) -> None:
-    """Agents, where they are, who is asleep, and who waits for what. With --local: agents with turns in a log."""
+    """List agents, their hosts, and what they are waiting for. With --local, list agents that have logged turns."""
     from protocol.control.operator_requests import AGENTS_LISTED, ListAgents
 
-    what = ListAgents(kind=kind or "", asleep=asleep, after=after or "", limit=limit or AGENTS_LISTED)
+    request = ListAgents(kind=kind or "", asleep=asleep, after=after or "", limit=limit or AGENTS_LISTED)
     if local is not None:
         if asleep is not None:
-            raise click.UsageError("a log does not say who is asleep: leave out --local")
-        rows = [row for row in reader().logged_agents(local) if what.wants(row["agent"], asleep=False)]
+            raise click.UsageError("--asleep and --awake cannot be combined with --local")
+        rows = [row for row in reader().logged_agents(local) if request.wants(row["agent"], asleep=False)]
         rows = sorted(rows, key=lambda row: row["agent"])[:limit]
         if session.as_json:
             print_json({"agents": rows})
@@ -72,21 +72,21 @@ def list_agents(
     }
     document = session.client.read("agents", query=query)
     if session.stopped_local is not None and items(document, "unanswered"):
-        document = Stopped(session, session.stopped_local).agents(document, what)
+        document = Stopped(session, session.stopped_local).agents(document, request)
     if session.as_json:
         print_json(document)
         return
-    known = items(document, "agents")
-    if known:
-        _print_agents(known, {} if session.one_folder is None else {"member": "awake", "left": "saved"})
-    elif any(each is not None for each in (kind, asleep, after)):
+    agents = items(document, "agents")
+    if agents:
+        _print_agents(agents, {} if session.one_folder is None else {"member": "awake", "left": "saved"})
+    elif any(option is not None for option in (kind, asleep, after)):
         say("no such agents")
     elif not items(document, "unanswered"):
-        say("no agents: no participant has registered yet, or no message has begun one")
+        say("no agents: no participant has registered yet, or no message has created one")
     if field(document, "more"):
         say(f"more: add --after {shlex.quote(str(field(document, 'after')))}")
-    if known and session.stopped_local is not None:
-        note("the program does not run, so agents may wait for more than this shows: see `cleancut task list`")
+    if agents and session.stopped_local is not None:
+        note("the program is not running, so agents may wait for more than this shows: see `cleancut task list`")
     tell_unanswered(document)
 
 
@@ -95,13 +95,13 @@ def _print_agents(known: list[Any], states: dict[str, str]) -> None:
         ("AGENT", "PARTICIPANT", "STATE", "VERSION", "WAITS FOR"),
         [
             (
-                field(each, "agent"),
-                field(each, "participant"),
-                "asleep" if field(each, "asleep") else states.get(state := field(each, "participant_state"), state),
-                field(each, "state_version"),
-                _needs(each),
+                field(row, "agent"),
+                field(row, "participant"),
+                "asleep" if field(row, "asleep") else states.get(state := field(row, "participant_state"), state),
+                field(row, "state_version"),
+                _needs(row),
             )
-            for each in known
+            for row in known
         ],
         numbers=("VERSION",),
     )
@@ -109,10 +109,12 @@ def _print_agents(known: list[Any], states: dict[str, str]) -> None:
 
 def _wait(wait: object) -> str:
     """``call: pricer/main (Quote), and 2 more``."""
-    what, count, which = field(wait, "what"), field(wait, "count"), items(wait, "which")
-    if not which:
-        return plural(count, "step") if what == "step" else str(what)
-    return f"{what}: {which[0]}" + (f", and {count - 1} more" if count > 1 else "")
+    kind = field(wait, "what")
+    count = field(wait, "count")
+    targets = items(wait, "which")
+    if not targets:
+        return plural(count, "step") if kind == "step" else str(kind)
+    return f"{kind}: {targets[0]}" + (f", and {count - 1} more" if count > 1 else "")
 
 
 def _needs(agent: object) -> str:
@@ -128,15 +130,15 @@ def _needs(agent: object) -> str:
 
 @click.command()
 @click.argument("name", metavar="AGENT", type=AGENT)
-@click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="The newest so many turns.")
+@click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="Number of turns to show.")
 @click.option("--before", type=click.IntRange(min=1), help="Only turns before the one with this number.")
 @local_option
 @looks_at_cluster
 def history(session: Session, *, name: AgentId, limit: int, before: int | None, local: Path | None) -> None:
     """Turns of an agent with their steps, sends, timers and outputs, oldest first.
 
-    With --local, or if the cluster keeps no history, they come from the log of turns. That is kept with durability `turn`,
-    back to the newest committed epoch.
+    With --local, or if the cluster keeps no history, they come from the turn log. That log exists with durability
+    `turn`, and reaches back to the newest committed epoch.
     """
     if local is None and session.stopped_local is not None and not session.client.get("policy")["keep_history_ms"]:
         local = session.stopped_local
@@ -170,7 +172,8 @@ def history(session: Session, *, name: AgentId, limit: int, before: int | None, 
     elif field(document, "more"):
         say(f"older ones: {again(before=field(turns[0], 'number'))}")
     for turn in turns:
-        at, origin = field(turn, "at"), field(turn, "origin")
+        at = field(turn, "at")
+        origin = field(turn, "origin")
         say(f"{moment(at // 1_000_000) if isinstance(at, int) else ''}  {headline(turn)}")
         for line, _ in (*([(f"task {origin}", "")] if origin else []), *details(turn)):
             say(f"    {line}")

@@ -1,4 +1,4 @@
-"""``cleancut questions list | answer``: what agents ask of people."""
+"""``cleancut questions list | answer``: agents' requests for human input."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
 
 @click.group()
 def questions() -> None:
-    """Questions of agents that wait for an answer."""
+    """List and answer agents' open questions."""
 
 
 @questions.command(name="list")
 @click.option("--agent", type=AGENT, metavar="KIND/NAME", help="Only this agent's.")
-@click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="At most so many.")
-@click.option("--before", metavar="CURSOR", help="Only older ones; the cursor stands in the answer before.")
+@click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="Maximum number of rows.")
+@click.option("--before", metavar="CURSOR", help="Show the next page, using the previous page's cursor.")
 @local_option
 @looks_at_cluster
 def list_questions(
@@ -55,14 +55,14 @@ def list_questions(
                 ("TOKEN", "AGENT", "TASK", "ASKED", "EXPIRES IN", "QUESTION"),
                 [
                     (
-                        field(each, "token"),
-                        field(each, "agent"),
-                        field(each, "task"),
-                        moment(field(each, "claimed_at_ms")),
-                        span(field(each, "expires_in_ms")),
-                        _text(field(each, "question")),
+                        field(row, "token"),
+                        field(row, "agent"),
+                        field(row, "task"),
+                        moment(field(row, "claimed_at_ms")),
+                        span(field(row, "expires_in_ms")),
+                        _text(field(row, "question")),
                     )
-                    for each in rows
+                    for row in rows
                 ],
                 spare=("ASKED", "TASK"),
             )
@@ -81,7 +81,7 @@ def answer(session: Session, *, token: str, answer: str) -> None:
     """Answer a question with a JSON value: true, 12, '"yes"', '{"cents": 5}'.
 
     The first answer counts. Another one is refused, and so is one that comes after the question has expired.
-    A unique beginning of TOKEN is enough.
+    A unique prefix of TOKEN is enough.
     """
     value = parse_json("the answer", answer)
     (token,) = whole_tokens(session, "questions", [token])
@@ -97,8 +97,8 @@ def answer(session: Session, *, token: str, answer: str) -> None:
         print_json(document)
         return
     row = field(document, "question")
-    again = "had this answer already" if field(document, "duplicate") else "has its answer"
-    say(f"{field(row, 'agent')} {again}: {_text(field(row, 'question'))}")
+    outcome = "had this answer already" if field(document, "duplicate") else "has its answer"
+    say(f"{field(row, 'agent')} {outcome}: {_text(field(row, 'question'))}")
 
 
 def _text(question: object) -> str:

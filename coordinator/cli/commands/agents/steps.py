@@ -1,4 +1,7 @@
-"""``cleancut steps list | settle``: steps that agents did outside of the cluster, and decisions about those in doubt."""
+"""``cleancut steps list | settle``: lists agents' external calls, and records decisions on those in doubt.
+
+The API calls steps "effects". The listing helpers at the end are shared with other commands.
+"""
 
 from __future__ import annotations
 
@@ -31,24 +34,24 @@ CELL = 60
 
 @click.group(name="steps")
 def effects() -> None:
-    """Steps that agents did outside of the cluster; settle those that are in doubt.
+    """List agents' steps (their external calls), and settle those in doubt.
 
-    A step is in doubt if it was begun and nobody knows whether it was done. It has diverged if its turn runs again and wants something
-    else at the same place. Its agent waits until somebody settles it.
+    A step is in doubt if it started and its outcome is unknown. It has diverged if its turn is replayed and makes a
+    different call at the same position. Its agent waits until you settle it. `effects` is an alias of this command.
     """
 
 
 @effects.command(name="list")
-@click.option("--in-doubt", is_flag=True, help="Only what waits for a decision: in doubt, or diverged.")
+@click.option("--in-doubt", is_flag=True, help="Only steps that need a decision: in doubt or diverged.")
 @click.option("--agent", type=AGENT, metavar="KIND/NAME", help="Only this agent's.")
-@click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="At most so many.")
-@click.option("--before", metavar="CURSOR", help="Only older ones; the cursor stands in the answer before.")
+@click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="Maximum number of rows.")
+@click.option("--before", metavar="CURSOR", help="Show the next page, using the previous page's cursor.")
 @local_option
 @looks_at_cluster
 def list_effects(
     session: Session, *, in_doubt: bool, agent: AgentId | None, limit: int, before: str | None, local: Path | None
 ) -> None:
-    """Steps with their tokens, newest first. With --local they come from a folder, whether its participant runs or not."""
+    """List steps, newest first. With --local, read them from the folder of a running or stopped participant."""
     local = local or session.stopped_local
     if local is not None:
         document = reader().effects_page(local, in_doubt=in_doubt, agent=agent or "", before=before or "", limit=limit)
@@ -68,17 +71,17 @@ def list_effects(
                 ("TOKEN", "AGENT", "TASK", "STEP", "STATE", "CLAIMED", "BY", "ARGUMENTS", "CAME TO"),
                 [
                     (
-                        field(each, "token"),
-                        field(each, "agent"),
-                        field(each, "task"),
-                        f"{field(each, 'name') or 'question'}#{field(each, 'ordinal')}",
-                        state_of(each),
-                        moment(field(each, "claimed_at_ms")),
-                        field(each, "claimed_by"),
-                        _cut(field(each, "arguments")),
-                        _came_to(each),
+                        field(step, "token"),
+                        field(step, "agent"),
+                        field(step, "task"),
+                        f"{field(step, 'name') or 'question'}#{field(step, 'ordinal')}",
+                        state_of(step),
+                        moment(field(step, "claimed_at_ms")),
+                        field(step, "claimed_by"),
+                        _cut(field(step, "arguments")),
+                        _came_to(step),
                     )
-                    for each in rows
+                    for step in rows
                 ],
                 spare=("BY", "CLAIMED", "TASK", "ARGUMENTS"),
             )
@@ -91,11 +94,9 @@ def list_effects(
 
 @effects.command()
 @click.argument("tokens", nargs=-1, metavar="[TOKEN]...")
-@click.option(
-    "--result", metavar="JSON", help="It happened, and this is what it returned; null where it returns nothing."
-)
+@click.option("--result", metavar="JSON", help="The call took effect and returned this value; use null for no value.")
 @click.option("--did-not-happen", is_flag=True, help="The call did not take effect; run it again.")
-@click.option("--take-recorded", is_flag=True, help="It has diverged: take the result that is recorded.")
+@click.option("--take-recorded", is_flag=True, help="The step diverged; use its recorded result.")
 @click.option("--all", "every", is_flag=True, help="Every step that waits for this kind of decision.")
 @click.option("--agent", metavar="PATTERN", help="Filter: the agent, such as shop/ann or 'shop/*'.")
 @click.option("--step", metavar="PATTERN", help="Filter: the step's name.")
@@ -117,12 +118,12 @@ def settle(
     yes: bool,
     **filters: Any,  # noqa: ANN401 - the fields of `Filter`
 ) -> None:
-    """Say what became of steps that are in doubt or have diverged. Their agents then continue.
+    """Record the outcome of steps that are in doubt or have diverged. Their agents then continue.
 
-    First find out at the other side what happened: it was sent the token. The first decision counts.
-    Give tokens, or unique beginnings of them, or filters. With several tokens or with filters, --result and
-    --did-not-happen apply to steps in doubt, and --take-recorded to diverged ones. --did-not-happen then applies to
-    left-over steps only with --left-over.
+    First check what happened in the external system, which was sent the token. The first decision is final. Pass
+    tokens, unique prefixes of them, or filters. With several tokens or with filters, --result and --did-not-happen
+    apply to steps in doubt, and --take-recorded to diverged ones. --did-not-happen then applies to steps that the code
+    no longer reaches only with --left-over.
     """
     wanted = Filter(**filters)
     if "" in filters.values():
@@ -132,7 +133,7 @@ def settle(
     if (result is not None) + did_not_happen + take_recorded != 1:
         raise Failure(
             Exit.USAGE,
-            "say one thing: --result JSON, --did-not-happen or --take-recorded",
+            "pass exactly one of: --result JSON, --did-not-happen or --take-recorded",
             "`cleancut steps list --in-doubt` says what is known",
         )
     body: dict[str, Any] = {"did_not_happen": True} if did_not_happen else {"take_recorded": True}
@@ -153,13 +154,14 @@ def settle(
         return
     row = field(document, "effect")
     already = " already" if field(document, "duplicate") else ""
-    what = "its recorded result is taken" if take_recorded else f"{state_of(row)}{already}"
-    say(f"{field(row, 'name') or 'question'} of {field(row, 'agent')}: {what}")
+    outcome = "its recorded result is taken" if take_recorded else f"{state_of(row)}{already}"
+    say(f"{field(row, 'name') or 'question'} of {field(row, 'agent')}: {outcome}")
 
 
 def _confirm(row: Any, result: str | None, *, did_not_happen: bool) -> None:  # noqa: ANN401 - JSON
-    """Say what the decision leads to, and ask. `row` is None if the step is not listed: its host may just have been silent."""
-    agent, call = field(row, "agent") or "Its agent", field(row, "call") or "the step's function"
+    """Explain the decision and ask for confirmation. `row` is None if the step is unknown or its host is silent."""
+    agent = field(row, "agent") or "Its agent"
+    call = field(row, "call") or "the step's function"
     if row is None:
         note("This step is not listed as one that needs a decision.")
     elif field(row, "why"):
@@ -169,9 +171,11 @@ def _confirm(row: Any, result: str | None, *, did_not_happen: bool) -> None:  # 
     if did_not_happen:
         note(f"{agent} will call {call} now. If it has happened before, it then happens twice.")
     elif result is None:
-        note(f"{agent} will not call {call}. It goes on with the recorded result.")
+        note(f"{agent} will not call {call}. It continues with the recorded result.")
     else:
-        note(f"{agent} will not call {field(row, 'name') or call} again. It goes on as if that had returned {result}.")
+        note(
+            f"{agent} will not call {field(row, 'name') or call} again. It continues as if that had returned {result}."
+        )
     if not click.confirm("Go on?", default=False, err=True):
         raise Failure(Exit.REFUSED, "nothing was done", code="not-confirmed")
 
@@ -180,8 +184,9 @@ effects.add_command(close_gap)
 
 
 def state_of(row: Any) -> str:  # noqa: ANN401 - JSON
-    """How a step stands, in a word."""
-    standing, state = field(row, "standing"), field(row, "state")
+    """Format a step's state for the STATE column."""
+    standing = field(row, "standing")
+    state = field(row, "state")
     if standing == "claimed":
         return "claimed (its claimer does not answer)"
     shown = str(standing or state or "")
@@ -189,6 +194,7 @@ def state_of(row: Any) -> str:  # noqa: ANN401 - JSON
 
 
 def _came_to(row: Any) -> str:  # noqa: ANN401 - JSON
+    """Format a step's result, or the reason why it failed or is blocked."""
     if (
         isinstance(row, dict)
         and "result" in row
@@ -206,11 +212,11 @@ def _cut(text: object) -> str:
 # --- also for questions -----------------------------------------------------------------------------------------------
 
 
-def parse_json(what: str, text: str) -> Any:  # noqa: ANN401 - JSON
+def parse_json(label: str, text: str) -> Any:  # noqa: ANN401 - JSON
     """A JSON value from the command line.
 
     Raises:
-        Failure: It is none.
+        Failure: The text is not valid JSON.
     """
     from protocol.values import exact_json
 
@@ -220,11 +226,11 @@ def parse_json(what: str, text: str) -> Any:  # noqa: ANN401 - JSON
         hint = (
             f"write true, false or a number as it is, and a text with its quotes: {shlex.quote(json.dumps(text[:60]))}"
         )
-        raise Failure(Exit.USAGE, f"{what} is not JSON: {error}", hint) from None
+        raise Failure(Exit.USAGE, f"{label} is not JSON: {error}", hint) from None
 
 
 def tell_task(rows: list[Any]) -> None:
-    """Lead a person to the task of the first row. A pipe gets only the table."""
+    """On a terminal, suggest the command that shows the first row's task."""
     if (task := field(rows[0], "task")) and sys.stdout.isatty():
         note(f"what has led to the first: {task_command(task)}")
 
@@ -235,13 +241,13 @@ def task_command(task: str) -> str:
 
 
 def tell_more(document: Any, **fixed: str) -> None:  # noqa: ANN401 - JSON
-    """Say how to see older rows, if there are any. `fixed`: options such as "2h", which would mean something else by then."""
+    """Print the command for the next page, if any. `fixed` pins relative options such as "2h" to absolute values."""
     cursor = field(document, "before")
     if field(document, "more") and cursor:
         say(f"older ones: {again(**fixed, before=cursor)}")
 
 
 def tell_unanswered(document: Any) -> None:  # noqa: ANN401 - JSON
-    """Name the participants whose part is missing."""
-    for each in items(document, "unanswered"):
-        note(f"cleancut: {field(each, 'participant')} is not in this list: {field(each, 'why')}")
+    """Warn about participants whose rows are missing from the listing."""
+    for row in items(document, "unanswered"):
+        note(f"cleancut: {field(row, 'participant')} is not in this list: {field(row, 'why')}")

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from coordinator.cli.arguments.settings import Session
 
 SETTLE_SECONDS: Final = 25.0
-"""Two rounds: one to find the participant that knows the step, one to tell it."""
+"""Timeout for two round trips: finding the participant that has the step, and sending it the decision."""
 _SECONDS_PER_STEP: Final = 0.05
 """Each decision asks a participant twice, and the leader allows 50 requests a second."""
 _CONSEQUENCES: Final = {

@@ -1,4 +1,7 @@
-"""``cleancut steps close-gap``: closes a gap, and can release the steps that only the gap has blocked."""
+"""``cleancut steps close-gap``: closes a gap, and can release the steps that only the gap has blocked.
+
+A gap is a period whose step records may be lost, for example after a restore from a backup.
+"""
 
 from __future__ import annotations
 

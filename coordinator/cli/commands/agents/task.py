@@ -1,4 +1,4 @@
-"""``cleancut task``: finds tasks, and shows all that came of one input."""
+"""``cleancut task``: lists and shows tasks. A task is all the turns that one input caused."""
 
 from __future__ import annotations
 
@@ -29,24 +29,24 @@ _INDENTS_MAX = 20
 
 @click.group()
 def task() -> None:
-    """All that came of one input."""
+    """Inspect tasks. A task is all the work that one input caused."""
 
 
 @task.command(name="list")
 @click.option(
     "--state",
     type=click.Choice(("running", "waiting", "failed", "cancelled", "undone", "done")),
-    help="Only these. A task is waiting if it needs a person's answer or decision.",
+    help="Only tasks in this state. `waiting` means that it needs an answer or a decision.",
 )
 @click.option("--kind", metavar="KIND", help="Only those that have reached an agent of this kind.")
-@click.option("--prefix", metavar="TEXT", help="Only those whose token begins so.")
+@click.option("--prefix", metavar="TEXT", help="Only tasks whose token starts with this text.")
 @click.option("--label", "labels", multiple=True, metavar="NAME=VALUE", help="Only those with this label. Repeatable.")
 @click.option(
     "--since", metavar="TIME", help='Only those with a turn since then: today, 14:00, 2h, "2026-03-01 14:00".'
 )
 @click.option("--until", metavar="TIME", help="Only those with a turn until then.")
-@click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="At most so many.")
-@click.option("--before", metavar="CURSOR", help="Only older ones; the cursor stands in the answer before.")
+@click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="Maximum number of rows.")
+@click.option("--before", metavar="CURSOR", help="Show the next page, using the previous page's cursor.")
 @looks_at_cluster
 def list_command(
     session: Session,
@@ -57,11 +57,11 @@ def list_command(
     before: str | None,
     **filters: object,
 ) -> None:
-    """Tasks with their states, the one that changed last first."""
+    """List tasks and their states, most recently changed first."""
     query = {name: str(value) for name, value in filters.items() if value}
     times = {name: _time_ms(name, text) for name, text in (("since", since), ("until", until)) if text is not None}
     query |= {f"{name}_ms": str(value) for name, value in times.items()} | ({"before": before} if before else {})
-    for name, equals, value in (each.partition("=") for each in labels):
+    for name, equals, value in (label.partition("=") for label in labels):
         if not equals or query.setdefault(f"label.{name.lower()}", value) != value:
             raise click.UsageError(f"--label {name}: give one value for it, as in --label customer=ann")
     if (lookup := stopped_lookup(session, "", task=True)) is not None:
@@ -81,7 +81,7 @@ def list_command(
         headings = "TOKEN", "STATE", "CHANGED", "AGENT", "INPUT", "LABELS", "WHY"
         print_table(headings, list(map(_row, rows)), spare=("INPUT", "LABELS", "AGENT"))
     else:
-        say("no task fits" if len(query) > 1 else "the history has no task")
+        say("no task matches" if len(query) > 1 else "the history has no task")
     tell_more(document, **{name: f"{value:013}" for name, value in times.items()})
     if query.get("state") in {"waiting", "failed"} and since is None and not document.get("more"):
         others = "questions" if query["state"] == "waiting" else "dead-letters"
@@ -130,18 +130,20 @@ def show(session: Session, *, token: str) -> None:
     if (lookup := stopped_lookup(session, token, task=True)) is not None:
         import msgspec
 
-        found = lookup.task(token)
-        if not found.turns:
-            raise Failure(Exit.NOT_FOUND, *found.why_empty(), code="no-task")
-        document = msgspec.to_builtins(found)
+        result = lookup.task(token)
+        if not result.turns:
+            raise Failure(Exit.NOT_FOUND, *result.why_empty(), code="no-task")
+        document = msgspec.to_builtins(result)
     else:
         document = session.client.call("GET", "tasks", token, timeout=session.given.timeout or HISTORY_SECONDS)
     if session.as_json:
         print_json(document)
         return
-    turns, began = items(document, "turns"), document["began_ms"]
-    agents = plural(len({each["agent"] for each in turns}), "agent")
-    took, used = span(max(0.1, document["ended_ms"] - began)), usage(document["usage"])
+    turns = items(document, "turns")
+    began = document["began_ms"]
+    agents = plural(len({turn["agent"] for turn in turns}), "agent")
+    took = span(max(0.1, document["ended_ms"] - began))
+    used = usage(document["usage"])
     say(f"task {token}: {plural(len(turns), 'turn')} of {agents} in {took}, from {moment(int(began))}")
     if labels := document.get("labels"):
         say(f"labels: {_labels(labels)}")
@@ -152,7 +154,8 @@ def show(session: Session, *, token: str) -> None:
     if document["more"]:
         say(
             runnable(
-                f"later turns are left out; each agent has its own: `cleancut agent history {shlex.quote(turns[-1]['agent'])}`"
+                "later turns are left out; each agent has its own: "
+                f"`cleancut agent history {shlex.quote(turns[-1]['agent'])}`"
             )
         )
     tell_unanswered(document)
@@ -166,19 +169,24 @@ def tree_lines(turns: list[Any], began: float) -> Iterator[str]:
 
 
 def _tree(turns: list[Any]) -> Iterator[tuple[float, int, str]]:
-    """Time, depth and text of each line. A turn stands under the line that sent its message."""
+    """Yield the time, depth and text of each line. A turn is nested under the line that sent its message."""
     caused: dict[tuple[int | None, str], list[int]] = {}
     for index, turn in enumerate(turns):
         caused.setdefault((turn["parent"], "" if turn["parent"] is None else turn["message"]["id"]), []).append(index)
+    # Depth-first traversal. An int is the index of a turn to expand; a tuple is a finished line.
     stack: list[int | tuple[float, int, str]] = [*reversed(caused.get((None, ""), ()))]
     while stack:
         if not isinstance(next_ := stack.pop(), int):
             yield next_
             continue
-        turn, depth = turns[next_], 2 * turns[next_]["depth"]
+        turn = turns[next_]
+        depth = 2 * turns[next_]["depth"]
         yield turn["began_ms"], depth, f"{turn['agent']}: {headline(turn, sender=not depth)}"
-        times = [0] * bool(items(turn, "fields")) + [each["began_ms"] or 0 for each in turn["steps"]]
-        below: list[int | tuple[float, int, str]] = []
+        times = [0] * bool(items(turn, "fields")) + [step["began_ms"] or 0 for step in turn["steps"]]
+        children: list[int | tuple[float, int, str]] = []
         for number, (line, message) in enumerate(details(turn)):
-            below += [(times[number] if number < len(times) else 0, depth + 1, line), *caused.pop((next_, message), ())]
-        stack += reversed(below)
+            children += [
+                (times[number] if number < len(times) else 0, depth + 1, line),
+                *caused.pop((next_, message), ()),
+            ]
+        stack += reversed(children)

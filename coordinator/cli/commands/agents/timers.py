@@ -1,4 +1,4 @@
-"""``cleancut timers list``: what comes next."""
+"""``cleancut timers list``: upcoming timers and schedules."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ def timers() -> None:
 @timers.command(name="list")
 @click.option("--agent", type=AGENT, metavar="KIND/NAME", help="Only this agent's.")
 @click.option("--kind", metavar="KIND", help="Only those of agents of this kind.")
-@click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="At most so many.")
+@click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="Maximum number of rows.")
 @looks_at_cluster
 def list_timers(session: Session, *, agent: AgentId | None, kind: str | None, limit: int) -> None:
-    """Timers and schedules, the next one first. Sleeping agents sleep on.
+    """List timers and schedules, soonest first, without waking sleeping agents.
 
-    Of a program that does not run, it shows those of the newest epoch.
+    If the program is stopped, they are read from the newest epoch.
     """
     if session.stopped_local is None:
         document = session.client.get("timers", query={"agent": agent, "kind": kind, "limit": limit})
@@ -38,13 +38,16 @@ def list_timers(session: Session, *, agent: AgentId | None, kind: str | None, li
         from protocol.control.operator_requests import ListAgents
         from protocol.control.timer_list import merged_timers, stored_timers
 
-        what = ListAgents(only=agent or "", kind=kind or "", limit=limit)
+        request = ListAgents(only=agent or "", kind=kind or "", limit=limit)
         epoch = session.client.get("status")["recovery"]["epoch"]
-        pages = [stored_timers(session.open_store(None, None), epoch, what)] if epoch else []
+        pages = [stored_timers(session.open_store(None, None), epoch, request)] if epoch else []
         document = {**merged_timers(pages, limit), "unanswered": [], "epoch": epoch}
-        has = f"this is epoch {epoch}, without any turns that were logged after it" if epoch else "it has no epoch yet"
-        note(f"the program does not run: {has}")
-    rows, now = items(document, "timers"), time.time_ns() // 1_000_000
+        detail = (
+            f"this is epoch {epoch}, without any turns that were logged after it" if epoch else "it has no epoch yet"
+        )
+        note(f"the program does not run: {detail}")
+    rows = items(document, "timers")
+    now = time.time_ns() // 1_000_000
     if session.as_json:
         print_json(document)
     elif rows:
@@ -52,11 +55,11 @@ def list_timers(session: Session, *, agent: AgentId | None, kind: str | None, li
             ("AT", "IN", "AGENT", "KEY", "EVERY", "SET BY", "MESSAGE"),
             [
                 (
-                    moment(each["at_ms"]),
-                    span(each["at_ms"] - now) if each["at_ms"] > now else "due",
-                    *(field(each, name) or "" for name in ("agent", "key", "every", "set_by", "type")),
+                    moment(row["at_ms"]),
+                    span(row["at_ms"] - now) if row["at_ms"] > now else "due",
+                    *(field(row, name) or "" for name in ("agent", "key", "every", "set_by", "type")),
                 )
-                for each in rows
+                for row in rows
             ],
             spare=("SET BY", "IN"),
         )

@@ -1,4 +1,4 @@
-"""``cleancut agent undo | redo | copy``."""
+"""``cleancut agent undo | redo | copy``: reverts or copies one agent's state, without a cluster rollback."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ _when_busy = click.option(
     type=click.Choice(["refuse", "cancel", "wait"]),
     default="refuse",
     show_default=True,
-    help="If the agent has other work: refuse this order, cancel that work, or wait behind it.",
+    help="If the agent is busy: refuse the command, cancel its work, or wait for it.",
 )
 
 
-@click.command(short_help="Bring an agent back to before an input.")
+@click.command(short_help="Revert an agent to before an input.")
 @click.argument("name", type=AGENT, metavar="AGENT")
 @click.argument("before", required=False, metavar="[TOKEN]")
 @_check
@@ -37,14 +37,14 @@ _when_busy = click.option(
 @_when_busy
 @looks_at_cluster
 def undo(session: Session, *, name: str, **body: object) -> None:
-    """Bring back an agent's fields, timers and files as they were before the input with TOKEN, or before its newest one.
+    """Revert an agent's fields, timers and files to before the input with TOKEN, or before its newest input.
 
-    Agents that have worked for it since go back, too. Steps and outputs stay done. Its kind needs undo=.
+    Agents that have worked for it since are reverted too. Steps and outputs are not undone. Its kind needs undo=.
     """
     _order(session, name, "undo", body, "undone; `cleancut agent redo` takes that back until the next message")
 
 
-@click.command(short_help="Take an agent's last undo back.")
+@click.command(short_help="Reverse an agent's last undo.")
 @click.argument("name", type=AGENT, metavar="AGENT")
 @_check
 @_alone
@@ -52,24 +52,25 @@ def undo(session: Session, *, name: str, **body: object) -> None:
 @_when_busy
 @looks_at_cluster
 def redo(session: Session, *, name: str, **body: object) -> None:
-    """Take an agent's last undo back, unless it has handled a message since. No handler runs again."""
+    """Reverse an agent's last undo, unless it has handled a message since. No handler runs again."""
     _order(session, name, "redo", body, "redone")
 
 
-@click.command(short_help="Begin a new agent as a copy of another.")
+@click.command(short_help="Create an agent as a copy of another.")
 @click.argument("name", type=AGENT, metavar="AGENT")
 @click.argument("to", type=AGENT, metavar="NEW")
 @click.option("--before", metavar="TOKEN", help="Copy it as it was before this input.")
 @click.option("--no-timers", is_flag=True, help="Leave out its timers, which otherwise fire at both agents.")
 @looks_at_cluster
 def copy(session: Session, *, name: str, no_timers: bool, **body: object) -> None:
-    """Give the agent NEW the fields, timers and files of AGENT, which works on. Their kind needs undo=."""
+    """Create the agent NEW with the fields, timers and files of AGENT, which keeps running. The kind needs undo=."""
     if no_timers:
         body["timers"] = False
     _order(session, name, "copy", body, f"copied from {name}")
 
 
 def _order(session: Session, agent: str, verb: str, given: dict[str, Any], done: str) -> None:
+    """Send the command `verb` and print its report. `done` is the success message."""
     import msgspec
 
     from protocol.undo.report import UndoReport
@@ -99,5 +100,5 @@ def _order(session: Session, agent: str, verb: str, given: dict[str, Any], done:
         if verb == "copy" and report.agents[0].timers:
             note("warning: these timers now fire at both agents; --no-timers leaves them out")
     if report.ties:
-        hint = f"with --alone, only {agent} goes"
+        hint = f"with --alone, only {agent} is changed"
         raise Failure(Exit.REFUSED, f"the {verb} would be refused", hint, code="tied", shown=session.as_json)

@@ -1,4 +1,7 @@
-"""``cleancut check``: tries new code on what is stored. The trial itself is the participant's (``participant.testing.check``)."""
+"""``cleancut check``: tests new code against stored data before a deploy.
+
+This module selects the data and prints the report. ``participant.testing.check`` runs the checks.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +35,11 @@ _TRIAL: Final = "participant.testing.check.run"
 """Loaded by name, because the two packages do not import each other."""
 _TURN_SECONDS: Final = 10.0
 _SHOWN_MAX: Final = 20
-"""Findings of each level that people are shown; programs get all."""
+"""Maximum findings printed per level. ``--json`` has all of them."""
 _LEVELS: Final = {"problem": "problem", "untried": "not tried", "warning": "warning"}
 
 
-@click.command(short_help="Try new code on what is stored, before a deploy.")
+@click.command(short_help="Test new code against stored data before a deploy.")
 @click.argument("number", type=EPOCH_OR_FILE, metavar="[EPOCH]", required=False)
 @click.option(
     "--app",
@@ -50,7 +53,7 @@ _LEVELS: Final = {"problem": "problem", "untried": "not tried", "warning": "warn
 )
 @click.option("--tools", is_flag=True, help="Only list what a crash does to each tool and node. It needs no data.")
 @click.option("--allow-unclaimed", is_flag=True, help="Agents that --app lacks belong to another program.")
-@click.option("--allow-untried", is_flag=True, help="End with 0 although something could not be tried.")
+@click.option("--allow-untried", is_flag=True, help="Exit with 0 even if something could not be checked.")
 @click.option("--allow-cloudpickle", is_flag=True, help="Load pickled state. That runs code from the source.")
 @reads_a_store
 @looks_at_cluster
@@ -67,11 +70,11 @@ def check(
     store: str | None,
     cluster: str | None,
 ) -> None:
-    """Try new code on what is stored: each agent's state, waiting messages, timers and open turns. Nothing is changed.
+    """Test new code against stored state, queued messages, timers and open turns. Nothing is changed.
 
-    EPOCH may also be a file of `cleancut epoch export`. Without it: all that a program's folder has, or a cluster's newest
-    epoch. No step's function is called, and no sink is written to. --timeout is the time for each turn. Exit codes: 1 if the
-    code cannot go on, 6 if something could not be tried.
+    EPOCH may also be a file from `cleancut epoch export`. The default is everything in a program's folder, or a
+    cluster's newest epoch. No step function is called, and no sink is written to. --timeout applies to each turn. Exit
+    codes: 1 if the code is incompatible, 6 if something could not be checked.
 
     For the kinds of framework adapters, it also lists what happens to each tool and node that a crash interrupts.
     """
@@ -85,8 +88,9 @@ def check(
     effects = effects or database or None
     # What the code prints must not get into the JSON.
     with redirect_stdout(sys.stderr):
-        given, seconds = [_load(place) for place in app], session.given.timeout or _TURN_SECONDS
-        # Records name steps by their module, which is `__main__` for a script. Nothing of the command needs its own.
+        given = [_load(spec) for spec in app]
+        seconds = session.given.timeout or _TURN_SECONDS
+        # Recorded step names include the module, which is `__main__` for a script. The CLI does not need its own.
         sys.modules["__main__"] = sys.modules[app[0].partition(":")[0]]
         trial = importlib.import_module(_TRIAL).Check(given, effects, allow_unclaimed, allow_cloudpickle, seconds)
         interruptions = msgspec.to_builtins(trial.interruptions())
@@ -100,7 +104,10 @@ def check(
         return
     with redirect_stdout(sys.stderr):
         if number is None and folder and session.one_folder and (copy := copy_of(session.one_folder)):
-            report, epoch, source, since = trial.of_copy(copy, read_last_program(copy)), None, str(folder), ""
+            report = trial.of_copy(copy, read_last_program(copy))
+            epoch = None
+            source = str(folder)
+            since = ""
         else:
             if isinstance(number, Path):
                 opened: Any = click.get_current_context().with_resource(verified(number, None))
@@ -108,12 +115,14 @@ def check(
             else:
                 opened = session.open_store(store, cluster)
                 manifest = open_epoch(session, opened, number or "latest", store).manifest
-            ours = folder if session.description.get("cluster") == manifest.cluster else None
-            local = ours and names.local_root(
-                ours / session.description.get("local", names.LOCAL_NAME), manifest.cluster
+            own_folder = folder if session.description.get("cluster") == manifest.cluster else None
+            local = own_folder and names.local_root(
+                own_folder / session.description.get("local", names.LOCAL_NAME), manifest.cluster
             )
-            epoch, source = manifest.epoch, f"epoch {manifest.epoch}"
-            report, since = trial.of_epoch(opened, epoch, local), ""
+            epoch = manifest.epoch
+            source = f"epoch {manifest.epoch}"
+            report = trial.of_epoch(opened, epoch, local)
+            since = ""
             if running := [row.participant for row in manifest.members if not row.left]:
                 since = f"what has happened since {moment(manifest.started_at // 1_000_000)} is not in {source}"
                 why = _logs_behind(session, running) if number is None and (folder or database) else ""
@@ -121,39 +130,46 @@ def check(
                     since = ""
                 elif why:
                     report.add("untried", "", f"what was logged after {source}: {why}; `latest` tries the epoch alone")
-    found = {level: [each for each in report.findings if each.level == level] for level in _LEVELS}
+    by_level = {level: [finding for finding in report.findings if finding.level == level] for level in _LEVELS}
     if session.as_json:
         migrates = {kind: {"from": saved, "to": code} for kind, (saved, code) in report.versions.items()}
-        fits = not (found["problem"] or found["untried"])
+        compatible = not (by_level["problem"] or by_level["untried"])
         findings = msgspec.to_builtins(report.findings)
-        document = {"ok": fits, "epoch": epoch, "tried": report.tried, "migrates": migrates, "findings": findings}
+        document = {"ok": compatible, "epoch": epoch, "tried": report.tried, "migrates": migrates, "findings": findings}
         if interruptions:
             document["interruptions"] = interruptions
         print_json(document)
     else:
-        _tell(report, found, since)
-    if found["problem"]:
-        problem = f"this code cannot go on with {source}: {plural(len(found['problem']), 'problem')}"
-        raise Failure(Exit.FAILED, problem, "nothing was changed; mend the code", code="unfit", shown=session.as_json)
-    if found["untried"] and not allow_untried:
+        _tell(report, by_level, since)
+    if by_level["problem"]:
+        problem = f"this code is incompatible with {source}: {plural(len(by_level['problem']), 'problem')}"
+        raise Failure(Exit.FAILED, problem, "nothing was changed; fix the code", code="unfit", shown=session.as_json)
+    if by_level["untried"] and not allow_untried:
         hint = "look at these yourself, then give --allow-untried"
-        problem = f"not all of {source} could be tried, so this code may not fit"
+        problem = f"not all of {source} could be tried, so this code may be incompatible"
         raise Failure(Exit.REFUSED, problem, hint, code="untried", shown=session.as_json)
     if not session.as_json:
-        say(f"nothing that was tried of {source} stands in the way" if report.findings else f"this code fits {source}")
+        say(
+            f"no problems in the checked parts of {source}"
+            if report.findings
+            else f"this code is compatible with {source}"
+        )
 
 
 def _logs_behind(session: Session, running: list[str]) -> str:
-    """Why new code may have to replay a log, which only a start in its place can do; "": each member can still leave in order."""
+    """Explain why new code may have to replay a log, which this check cannot test.
+
+    Returns "" if every member can still shut down gracefully.
+    """
     if session.one_folder is not None:
-        return "a part of the program's folder lies elsewhere"
+        return "a part of the program's folder is stored elsewhere"
     try:
         listed = items(session.client.read("participants"), "participants")
     except (Failure, SnapshotError) as error:
         return f"the coordinators cannot be asked whether {running[0]} has crashed ({error})"
-    # Where nothing runs, nobody has noted that the last workers were lost.
-    gone = {"lost"} if session.stopped_local is None else {field(each, "state") for each in listed} - {"left"}
-    lost = [field(each, "id") for each in listed if field(each, "state") in gone]
+    # In a stopped cluster, no coordinator was left to mark the last workers as lost.
+    gone = {"lost"} if session.stopped_local is None else {field(row, "state") for row in listed} - {"left"}
+    lost = [field(row, "id") for row in listed if field(row, "state") in gone]
     return next((f"{name} is lost" for name in lost if name in running), "")
 
 
@@ -177,28 +193,28 @@ def _all_have_left(session: Session, store: ObjectStore, manifest: Manifest) -> 
     return members <= left and not any(record.live for record in records)
 
 
-def _load(place: str) -> object:
+def _load(spec: str) -> object:
     try:
-        return load("--app", place, "agents", agents_of)
+        return load("--app", spec, "agents", agents_of)
     except Failure as failure:
         cause = failure.__cause__
-        misspelt = isinstance(cause, ModuleNotFoundError) and place.startswith(cause.name or ":")
-        if misspelt or (isinstance(cause, AttributeError) and place.endswith(f":{cause.name}")):
+        misspelt = isinstance(cause, ModuleNotFoundError) and spec.startswith(cause.name or ":")
+        if misspelt or (isinstance(cause, AttributeError) and spec.endswith(f":{cause.name}")):
             raise
-        raise Failure(Exit.FAILED, failure.message, "nothing was changed; mend the code", code="unfit") from cause
+        raise Failure(Exit.FAILED, failure.message, "nothing was changed; fix the code", code="unfit") from cause
 
 
-def _tell(report: Any, found: dict[str, list[Any]], since: str) -> None:  # noqa: ANN401 - of another package
-    for level, findings in found.items():
-        for each in findings[:_SHOWN_MAX]:
-            who = each.agent + (f" and {each.count - 1} more" if each.count > 1 else "")
-            say(f"{_LEVELS[level]}: {who}: {each.text}" if who else f"{_LEVELS[level]}: {each.text}")
+def _tell(report: Any, by_level: dict[str, list[Any]], since: str) -> None:  # noqa: ANN401 - imported by name
+    for level, findings in by_level.items():
+        for finding in findings[:_SHOWN_MAX]:
+            who = finding.agent + (f" and {finding.count - 1} more" if finding.count > 1 else "")
+            say(f"{_LEVELS[level]}: {who}: {finding.text}" if who else f"{_LEVELS[level]}: {finding.text}")
         if len(findings) > _SHOWN_MAX:
             say(f"{_LEVELS[level]}: and {len(findings) - _SHOWN_MAX} more; --json lists all")
-    for kind, (saved, code) in () if found["problem"] else report.versions.items():
+    for kind, (saved, code) in () if by_level["problem"] else report.versions.items():
         say(f"one-way: {kind} goes from version {saved} to {code}, which older code cannot load")
-    words = {"agents": "agent", "messages": "waiting message", "timers": "timer", "turns": "open turn"}
-    say(f"tried {', '.join(plural(count, words[what]) for what, count in report.tried.items())}")
+    nouns = {"agents": "agent", "messages": "waiting message", "timers": "timer", "turns": "open turn"}
+    say(f"tried {', '.join(plural(count, nouns[counter]) for counter, count in report.tried.items())}")
     if since:
         say(f"note: {since}")
 

@@ -13,7 +13,7 @@ def completion(shell: str) -> None:
     \b
     For bash:
       cleancut completion bash > ~/.local/share/bash-completion/completions/cleancut
-    """  # noqa: D301 - click wants the character itself
+    """  # noqa: D301 - click needs a literal backspace
     from click.shell_completion import get_completion_class
 
     from coordinator.cli.root import root

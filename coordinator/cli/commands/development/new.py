@@ -1,4 +1,4 @@
-"""``cleancut new``: a project to begin with. It is the example in ``examples/team``, and the rules for coding assistants."""
+"""``cleancut new``: creates a starter project from ``examples/team``, plus instructions for coding assistants."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ RAFT_FILES: Final = ("Dockerfile", "compose.yaml", "kubernetes.yaml", "kustomiza
     default="database",
     help="What the workers in containers need: only a PostgreSQL, or also three coordinators and a store [database].",
 )
-@click.option("--json", "as_json", is_flag=True, help="One JSON document on standard output, nothing else.")
+@click.option("--json", "as_json", is_flag=True, help="Print a single JSON document.")
 def new(folder: Path, *, fleet: str, as_json: bool) -> None:
     """Write a project with five agents, their tests, and files for Docker and Kubernetes into FOLDER.
 
@@ -53,7 +53,7 @@ def new(folder: Path, *, fleet: str, as_json: bool) -> None:
     files = _project(fleet)
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        if taken := sorted({each.name for each in folder.iterdir()} - {".git", ".venv"}):
+        if taken := sorted({entry.name for entry in folder.iterdir()} - {".git", ".venv"}):
             raise Failure(Exit.REFUSED, f"{folder} is not empty: it has {taken[0]}", "name a new folder", code="exists")
         for name, text in files.items():
             (folder / name).write_text(text, encoding="utf-8")
@@ -71,9 +71,11 @@ def new(folder: Path, *, fleet: str, as_json: bool) -> None:
 def _project(fleet: str) -> dict[str, str]:
     """Name -> text of each file."""
     root = Path(__file__).resolve().parents[4]
-    example, rules = root / "examples/team", root / "docs/assistants.md"
+    example = root / "examples/team"
+    rules = root / "docs/assistants.md"
     if (packed := root / "cleancut-template").is_dir():  # a wheel has them here; see pyproject.toml
-        example, rules = packed, packed / rules.name
+        example = packed
+        rules = packed / rules.name
     python = shlex.quote(sys.executable).replace("$", "$$").replace("#", r"\#")
     return {
         **{name: (example / name).read_text(encoding="utf-8") for name in FILES},

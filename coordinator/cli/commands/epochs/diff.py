@@ -23,14 +23,16 @@ _CHARACTERS: Final = 100
 _SIGNS: Final = {"added": "+", "removed": "-", "changed": "~"}
 
 
-@click.command(short_help="What differs between two epochs.")
+@click.command(short_help="Compare two epochs.")
 @click.argument("first", type=EPOCH, metavar="A")
 @click.argument("second", type=EPOCH, metavar="B")
 @click.option("--agent", "agents", type=AGENT, multiple=True, help="Only this agent. May be repeated.")
 @click.option(
-    "--limit", type=click.IntRange(min=0), help=f"Show so many changes, and count the rest [{_LINES}; with --json all]."
+    "--limit",
+    type=click.IntRange(min=0),
+    help=f"Show this many changes, and count the rest [{_LINES}; with --json all].",
 )
-@click.option("--exit-code", is_flag=True, help="End with 1 if anything differs.")
+@click.option("--exit-code", is_flag=True, help="Exit with 1 if anything differs.")
 @reads_a_store
 @looks_at_cluster
 def diff(
@@ -44,7 +46,7 @@ def diff(
     store: str | None,
     cluster: str | None,
 ) -> None:
-    """What differs between two epochs, agent by agent and key by key: + is added, - removed, ~ changed."""
+    """Compare two epochs by agent and key: + is added, - removed, ~ changed."""
     from protocol.offline.diff import changes_between, shown_change
 
     source = session.open_store(store, cluster)
@@ -57,7 +59,9 @@ def diff(
         counts[change.agent] = counts.get(change.agent, 0) + 1
         if limit is None or len(changes) < limit:
             changes.append(shown_change(change))
-    count, a, b = sum(counts.values()), old.manifest.epoch, new.manifest.epoch
+    count = sum(counts.values())
+    a = old.manifest.epoch
+    b = new.manifest.epoch
     if session.as_json:
         print_json({"from": a, "to": b, "count": count, "agents": counts, "changes": changes})
     else:
@@ -74,21 +78,21 @@ def print_changes(changes: list[dict[str, Any]]) -> None:
     """Print documents of `shown_change`, agent by agent."""
     from protocol.trees.diff import difference_lines
 
-    for agent, own in groupby(changes, key=lambda each: each["agent"]):
+    for agent, agent_changes in groupby(changes, key=lambda change: change["agent"]):
         say(agent)
-        for each in own:
-            say(f"  {_line(each)}")
-            for line in difference_lines(each["workspace"]) if "workspace" in each else ():
+        for change in agent_changes:
+            say(f"  {_line(change)}")
+            for line in difference_lines(change["workspace"]) if "workspace" in change else ():
                 click.echo(f"    {line}")
 
 
 def _line(change: dict[str, Any]) -> str:
     head, *keys = change["path"] if change["kind"] == "state" else [f"({change['kind']})", *change["path"]]
-    if found := change.get("workspace"):
-        return f"{_SIGNS[change['change']]} {head}: {plural(len(found['files']) + found['more'], 'file')}"
+    if workspace := change.get("workspace"):
+        return f"{_SIGNS[change['change']]} {head}: {plural(len(workspace['files']) + workspace['more'], 'file')}"
     values = [change[side] for side in ("before", "after") if side in change]
     if change["kind"] not in {"state", "agent"}:
-        # Ids would fill the line before it says what the message is.
+        # Omit ids, which would push the message's content out of the truncated line.
         values = [
             {key: part for key, part in values[0].items() if key not in {"id", "agent", "target", "version", "in_ms"}}
         ]

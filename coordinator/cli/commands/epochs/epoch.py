@@ -45,18 +45,18 @@ if TYPE_CHECKING:
     from protocol.ids import AgentId
 
 TRIGGER_SECONDS = 160.0
-"""To wait for an epoch: its turn, its default deadline, and as much again for an election."""
+"""Covers the wait before an epoch starts, its default deadline, and a leader election."""
 WAITING_SHOWN_MAX = 20
 """Waiting agents that `why` lists."""
 STATE_SECONDS = 120.0
-"""To decode millions of keys."""
+"""Request timeout, long enough to decode millions of keys."""
 VERIFY_SECONDS = 600.0
 """A deep check reads every chunk of the epoch."""
 
 
 @click.group()
 def epoch() -> None:
-    """Look at epochs; start, abort, name and verify them; go back to one.
+    """Inspect, trigger, abort, pin, verify and restore epochs.
 
     EPOCH is a number, `latest` for the newest committed one, or the name of a savepoint (`pin`).
     """
@@ -70,7 +70,7 @@ epoch.add_command(unpin)
 
 
 @epoch.command(name="list")
-@click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="At most so many.")
+@click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="Maximum number of rows.")
 @click.option("--before", type=click.IntRange(min=1), help="Only epochs older than this one.")
 @click.option("--at", metavar="TIME", help='Begin with the newest epoch before "14:01" or "2h ago".')
 @click.option("--named", is_flag=True, help="Only savepoints.")
@@ -93,20 +93,18 @@ def list_epochs(session: Session, *, limit: int, before: int | None, at: str | N
         ("EPOCH", "STATE", "STARTED", "TOOK", "MEMBERS", "STATE SIZE", "NEW", "IN-FLIGHT", "SAVEPOINT", "WHY"),
         [
             (
-                field(each, "epoch"),
-                "undone" if field(each, "undone") and not field(each, "abort") else field(each, "state"),
-                moment(field(each, "started_at_ms")),
-                span(field(each, "duration_ms")),
-                _reported(each),
-                size(field(each, "state_bytes")),
-                size(field(each, "new_bytes")),
-                field(each, "in_flight"),
-                listed(field(each, "names")),
-                f"{field(each, 'reason')}; aborted: {abort_line(each)}"
-                if field(each, "abort")
-                else field(each, "reason"),
+                field(row, "epoch"),
+                "undone" if field(row, "undone") and not field(row, "abort") else field(row, "state"),
+                moment(field(row, "started_at_ms")),
+                span(field(row, "duration_ms")),
+                _reported(row),
+                size(field(row, "state_bytes")),
+                size(field(row, "new_bytes")),
+                field(row, "in_flight"),
+                listed(field(row, "names")),
+                f"{field(row, 'reason')}; aborted: {abort_line(row)}" if field(row, "abort") else field(row, "reason"),
             )
-            for each in rows
+            for row in rows
         ],
         numbers=("EPOCH", "TOOK", "MEMBERS", "STATE SIZE", "NEW", "IN-FLIGHT"),
         spare=("IN-FLIGHT", "NEW", "MEMBERS", "STATE SIZE"),
@@ -120,30 +118,36 @@ def list_epochs(session: Session, *, limit: int, before: int | None, at: str | N
 @click.argument("number", type=EPOCH, metavar="EPOCH")
 @looks_at_cluster
 def show(session: Session, *, number: int | str) -> None:
-    """All that is known of one epoch."""
+    """Show the details of one epoch."""
     document = session.client.read("epochs", number)
     if session.as_json:
         print_json(document)
         return
-    print_pairs([
-        ("epoch", field(document, "epoch")),
-        ("savepoint", listed(field(document, "names")) or None),
-        ("state", field(document, "state")),
-        ("undone", "by a rollback: the present does not come from it" if field(document, "undone") else None),
-        ("removed", "by retention: it cannot be restored" if field(document, "retired") else None),
-        ("started because", field(document, "reason")),
-        ("started", moment(field(document, "started_at_ms"))),
-        ("ended", moment(field(document, "ended_at_ms")) or None),
-        ("took", span(field(document, "duration_ms")) or None),
-        ("term", listed(field(document, "terms")) or field(document, "term")),
-        ("incarnation", field(document, "incarnation")),
-        ("topology", field(document, "topology")),
-        ("state size", size(field(document, "state_bytes")) or None),
-        ("newly written", size(field(document, "new_bytes")) or None),
-        ("in-flight", _messages(field(document, "in_flight"))),
-        ("manifest", field(document, "manifest")),
-        ("aborted", abort_line(document) or None),
-    ], session.needless)  # fmt: skip
+    print_pairs(
+        [
+            ("epoch", field(document, "epoch")),
+            ("savepoint", listed(field(document, "names")) or None),
+            ("state", field(document, "state")),
+            (
+                "undone",
+                "by a rollback: the current state does not descend from it" if field(document, "undone") else None,
+            ),
+            ("removed", "by retention: it cannot be restored" if field(document, "retired") else None),
+            ("started because", field(document, "reason")),
+            ("started", moment(field(document, "started_at_ms"))),
+            ("ended", moment(field(document, "ended_at_ms")) or None),
+            ("took", span(field(document, "duration_ms")) or None),
+            ("term", listed(field(document, "terms")) or field(document, "term")),
+            ("incarnation", field(document, "incarnation")),
+            ("topology", field(document, "topology")),
+            ("state size", size(field(document, "state_bytes")) or None),
+            ("newly written", size(field(document, "new_bytes")) or None),
+            ("in-flight", _messages(field(document, "in_flight"))),
+            ("manifest", field(document, "manifest")),
+            ("aborted", abort_line(document) or None),
+        ],
+        session.needless,
+    )
     members = field(document, "members")
     if isinstance(members, dict) and members:
         say()
@@ -168,35 +172,35 @@ def show(session: Session, *, number: int | str) -> None:
 
 
 def _start(session: Session, reason: str, *, wait: bool) -> Any:  # noqa: ANN401 - JSON
-    """Ask until the pause is over, which may last longer than one request."""
-    begun, limit, told = time.monotonic(), session.given.timeout, False
+    """Request an epoch, retrying during the minimum pause between epochs, which may outlast one request."""
+    started = time.monotonic()
+    limit = session.given.timeout
+    notified = False
     while True:
-        left = TRIGGER_SECONDS if limit is None else limit - (time.monotonic() - begun)
+        remaining = TRIGGER_SECONDS if limit is None else limit - (time.monotonic() - started)
         try:
             return session.client.call(
-                "POST", "epochs", body={"reason": reason, "wait": wait}, repeatable=False, timeout=left
+                "POST", "epochs", body={"reason": reason, "wait": wait}, repeatable=False, timeout=remaining
             )
         except Failure as failure:
-            if failure.code != "too-soon" or (limit is not None and time.monotonic() - begun + 1 > limit):
+            if failure.code != "too-soon" or (limit is not None and time.monotonic() - started + 1 > limit):
                 raise
-            if not told:
+            if not notified:
                 note(f"cleancut: waiting: {failure.message}")
-            told = True
+            notified = True
         time.sleep(0.1)  # an older coordinator refuses at once
 
 
 @epoch.command()
-@click.option("--reason", default="manual", show_default=True, help="Why; kept with the epoch.")
-@click.option("--wait/--no-wait", default=True, show_default=True, help="Until it is committed or aborted.")
+@click.option("--reason", default="manual", show_default=True, help="Reason, recorded with the epoch.")
+@click.option("--wait/--no-wait", default=True, show_default=True, help="Wait until it commits or aborts.")
 @click.option("--name", type=SAVEPOINT, help="Make it a savepoint of this name, once it is committed.")
 @looks_at_cluster
 def trigger(session: Session, *, reason: str, wait: bool, name: str | None) -> None:
-    """Start an epoch: now, or when the open one and the pause after it are over."""
+    """Start an epoch as soon as any open epoch and the pause after it have ended."""
     if name is not None:
         if not wait:
-            raise click.UsageError(
-                "--name needs the end of the epoch, so not --no-wait: only a committed one gets a name"
-            )
+            raise click.UsageError("--name cannot be combined with --no-wait: only a committed epoch can be named")
         demand_free(session, name)
     document = _start(session, reason, wait=wait)
     for warning in items(document, "warnings"):
@@ -207,9 +211,9 @@ def trigger(session: Session, *, reason: str, wait: bool, name: str | None) -> N
         try:
             give_name(session, number, name)
         except Failure as failure:
-            what = f"epoch {number} is committed, and has no name: {failure.message}"
+            problem = f"epoch {number} is committed, and has no name: {failure.message}"
             hint = failure.hint or f"`cleancut epoch pin {number} NAME`"
-            raise Failure(failure.exit, what, hint, code=failure.code) from None
+            raise Failure(failure.exit, problem, hint, code=failure.code) from None
         document["names"] = [name]
     if session.as_json:
         print_json(document)
@@ -231,10 +235,10 @@ def trigger(session: Session, *, reason: str, wait: bool, name: str | None) -> N
 
 @epoch.command()
 @click.argument("number", type=EPOCH, metavar="EPOCH")
-@click.option("--reason", default="operator", show_default=True, help="Why; kept with the epoch.")
+@click.option("--reason", default="operator", show_default=True, help="Reason, recorded with the epoch.")
 @looks_at_cluster
 def abort(session: Session, *, number: int | str, reason: str) -> None:
-    """Abort an open epoch. One that is sealed can be aborted only while something keeps it from its commit."""
+    """Abort an open epoch. A sealed epoch can be aborted only while its commit is blocked."""
     if not isinstance(number, int):
         raise click.UsageError("`latest` and savepoints are committed epochs; name the number of an open one")
     document = session.client.call("POST", "epochs", number, "abort", body={"reason": reason})
@@ -249,32 +253,30 @@ def on_a_store(function: Callable[..., None]) -> Callable[..., None]:
     function = click.option(
         "--offline", is_flag=True, help="Read the store of --dir, CLEANCUT_DIR or CLEANCUT_STORE; ask no coordinator."
     )(function)
-    function = click.option("--cluster", help="Cluster in the store; not needed where it holds only one.")(function)
+    function = click.option("--cluster", help="Cluster name, if the store has several.")(function)
     return click.option("--store", help="Store folder or URL; asks no coordinator.")(function)
 
 
-@epoch.command(short_help="Take the whole cluster back to an epoch.")
+@epoch.command(short_help="Roll the cluster back to an epoch.")
 @click.argument("number", type=EPOCH_OR_START, metavar="EPOCH")
-@click.option("--reason", default="operator", show_default=True, help="Why; kept with the incarnation.")
-@click.option("--wait/--no-wait", default=True, show_default=True, help="Until all agents run again.")
-@click.option("--yes", is_flag=True, help="Do not ask; needed where there is no terminal.")
-@click.option("--check", is_flag=True, help="Say what it would do to every agent, and do nothing.")
+@click.option("--reason", default="operator", show_default=True, help="Reason, recorded with the incarnation.")
+@click.option("--wait/--no-wait", default=True, show_default=True, help="Wait until all agents are running again.")
+@click.option("--yes", is_flag=True, help="Skip the confirmation. Required without a terminal.")
+@click.option("--check", is_flag=True, help="Preview the effect on every agent, and change nothing.")
 @click.option(
     "--map",
     "renames",
     type=RENAME,
     multiple=True,
     metavar="OLD=NEW",
-    help="The epoch's agent OLD comes back as NEW, with what is in flight to it; both kind/name. May be repeated.",
+    help="Restore agent OLD as NEW (both kind/name), with its in-flight messages. May be repeated.",
 )
-@click.option("--allow-unclaimed", is_flag=True, help="Agents that nobody takes are given up.")
+@click.option("--allow-unclaimed", is_flag=True, help="Discard agents that no participant can host.")
 @click.option(
     "--leave-out", multiple=True, metavar="TOKEN", help="Do not handle this later input again. May be repeated."
 )
-@click.option("--leave-out-all", is_flag=True, help="Handle no input again that came after the epoch.")
-@click.option(
-    "--app", multiple=True, metavar="MODULE:AGENTS", help="With --check and a store alone: the code; it is imported."
-)
+@click.option("--leave-out-all", is_flag=True, help="Skip all input that arrived after the epoch.")
+@click.option("--app", multiple=True, metavar="MODULE:AGENTS", help="Code to import for an offline --check.")
 @on_a_store
 @looks_at_cluster
 def restore(
@@ -294,21 +296,21 @@ def restore(
     cluster: str | None,
     offline: bool,
 ) -> None:
-    """Take the whole cluster back to an epoch: every agent, and what was in flight.
+    """Roll the cluster back to an epoch, including all agents and in-flight messages.
 
-    EPOCH is a number, the name of a savepoint, `latest` (the epoch of the next automatic rollback), or `start`. Everything since
-    then is undone. Outputs and steps that have reached the world stay: they are listed first, and are not repeated.
-    Later input is handled again, unless you leave it out. A program with one folder that does not run goes back at its next start.
+    EPOCH is a number, a savepoint name, `latest` (the target of the next automatic rollback), or `start`. All later
+    work is undone. Outputs and steps that reached external systems remain: they are listed first, and are not repeated.
+    Later input is handled again unless you leave it out. A stopped program in folder mode rolls back at its next start.
 
     \b
-    Look, then do it:
+    Preview, then restore:
       cleancut epoch restore 41 --check
       cleancut epoch restore 41
     Without the input that did the harm:
       cleancut epoch restore 41 --leave-out m7
     The agents of a host that was renamed, one by one:
       cleancut epoch restore latest --map worker/old=worker/new --yes
-    """  # noqa: D301 - click wants the character itself
+    """  # noqa: D301 - click needs a literal backspace
     from protocol.errors import LimitExceeded
     from protocol.restore.leaving_out import Choice
 
@@ -317,12 +319,12 @@ def restore(
     except LimitExceeded as error:
         raise click.UsageError(str(error)) from None
     if choice and (store or offline):
-        raise click.UsageError("a store does not have the later input: give --dir in place of --store or --offline")
+        raise click.UsageError("a store does not have the later input: give --dir instead of --store or --offline")
     mapped = dict(renames)
     if len(mapped) < len(renames):
         raise click.UsageError("--map names an agent twice")
     if mapped and number == "start":
-        raise click.UsageError("--map is for epochs: at the start no agent has a state that could be another's")
+        raise click.UsageError("--map is for epochs: `start` has no saved agents to rename")
     if check:
         from coordinator.cli.commands.epochs import restore_check
 
@@ -356,17 +358,15 @@ def restore(
     )
 
 
-@epoch.command(short_help="An epoch as the beginning of another cluster.")
+@epoch.command(short_help="Create a new cluster from an epoch.")
 @click.argument("number", type=EPOCH, metavar="EPOCH")
 @click.option("--cluster", metavar="NEW", help="The fork's name.")
-@click.option(
-    "--store", metavar="STORE", help="Where the fork goes; may be the original's store: its folder is its own."
-)
+@click.option("--store", metavar="STORE", help="The fork's store. It may share the original's, under its own prefix.")
 @click.option(
     "--fork-secret-file", type=click.Path(path_type=Path), help="The fork's secret; made if missing [./NEW.secret]."
 )
 @click.option(
-    "--into", type=click.Path(path_type=Path), help="Folder that `keys init` made for the fork: names all three."
+    "--into", type=click.Path(path_type=Path), help="Folder from `keys init` with the fork's name, store and secret."
 )
 @click.option("--from-store", metavar="STORE", help="The original's store, if neither --dir nor CLEANCUT_DIR names it.")
 @click.option("--from-cluster", metavar="NAME", help="Its name there; not needed where the store holds only one.")
@@ -388,30 +388,30 @@ def fork(
     from_cluster: str | None,
     do_repeatable: bool,
 ) -> None:
-    """Make an epoch the beginning of another cluster, with its own name, secret and incarnations.
+    """Create a new cluster from an epoch, with its own name, secret and incarnations.
 
-    --dir names the original, which is only read. A coordinator is asked only if EPOCH is a savepoint's name. Participants of the
-    fork do no steps outside (dry-run): a step that had ended before the epoch keeps its result. A later one raises DryRun, unless
-    the fork shares the original's effect ledger and finds it there. Outputs are written to
-    local files and not to sinks. Savepoints are not copied.
+    --dir names the original, which is only read. A coordinator is asked only if EPOCH is a savepoint's name.
+    Participants of the fork do no steps outside (dry-run): a step that had ended before the epoch keeps its result. A
+    later one raises DryRun, unless the fork shares the original's effect ledger and finds it there. Outputs are written
+    to local files and not to sinks. Savepoints are not copied.
 
     \b
     Beside the original, in the same store:
       cleancut keys init ./try --cluster shop-try --store /srv/store --coordinators c1=127.0.0.1:7600:7700
       cleancut epoch fork latest --dir ./shop --into ./try
       cleancut coordinator --config ./try/c1.toml
-    """  # noqa: D301 - click wants the character itself
+    """  # noqa: D301 - click needs a literal backspace
     from coordinator.cli.commands.epochs import fork as forking
 
-    place = forking.place_of(cluster, store, fork_secret_file, into)
-    forking.fork(session, number, place, from_store=from_store, from_cluster=from_cluster, do_repeatable=do_repeatable)
+    target = forking.place_of(cluster, store, fork_secret_file, into)
+    forking.fork(session, number, target, from_store=from_store, from_cluster=from_cluster, do_repeatable=do_repeatable)
 
 
-@epoch.command(short_help="What an epoch waited for, in words.")
+@epoch.command(short_help="Explain what an epoch waited for.")
 @click.argument("number", type=EPOCH, metavar="EPOCH")
 @looks_at_cluster
 def why(session: Session, *, number: int | str) -> None:
-    """What an epoch waited for, in words; aborted and open ones too."""
+    """Explain what a committed, aborted or open epoch waited for."""
     document = session.client.read("epochs", number, "why")
     if session.as_json:
         print_json(document)
@@ -426,19 +426,19 @@ def why(session: Session, *, number: int | str) -> None:
             ("PARTICIPANT", "PHASE", "CHANNEL", "TOOK"),
             [
                 (
-                    field(each, "participant") or "(leader)",
-                    field(each, "phase"),
-                    field(each, "channel"),
-                    span(field(each, "ms")),
+                    field(phase, "participant") or "(leader)",
+                    field(phase, "phase"),
+                    field(phase, "channel"),
+                    span(field(phase, "ms")),
                 )
-                for each in phases
+                for phase in phases
             ],
             numbers=("TOOK",),
         )
 
 
 def _tell_waiting(session: Session) -> None:
-    """Name agents that wait for a decision now. No epoch waits for them, but people look for them here first."""
+    """List agents that are waiting for a decision. They never block an epoch, but operators look here first."""
     try:
         waiting = field(session.client.get("status"), "waiting")
         if not field(waiting, "count"):
@@ -448,11 +448,7 @@ def _tell_waiting(session: Session) -> None:
         return  # the epoch's own sentences are printed already
     stuck = [row for row in rows if field(row, "waits")]
     if stuck:
-        say(
-            runnable(
-                "No epoch waits for agents that wait for a decision; now these do (`cleancut steps list --in-doubt`):"
-            )
-        )
+        say(runnable("These agents need a decision, but do not block epochs (`cleancut steps list --in-doubt`):"))
     for row in stuck:
         say(f"  {field(row, 'why')}")
 
@@ -497,7 +493,7 @@ def verify(
     type=click.IntRange(min=1),
     help=f"So many entries of each map and list [{ENTRIES_SHOWN}; with --json all].",
 )
-@click.option("--offset", type=click.IntRange(min=0), default=0, help="Leave out so many entries first.")
+@click.option("--offset", type=click.IntRange(min=0), default=0, help="Number of entries to skip.")
 @on_a_store
 @looks_at_cluster
 def state(
@@ -524,7 +520,8 @@ def state(
         from coordinator.cli.sources import offline as offline_commands
         from protocol.offline.state_pages import Page
 
-        opened, keys = session.open_store(store, cluster), session.keys_of_store(store)
+        opened = session.open_store(store, cluster)
+        keys = session.keys_of_store(store)
         document = (
             offline_commands.agents(opened, number, keys)
             if agent is None
@@ -541,9 +538,11 @@ def state(
             "epochs", number, "state", query=query, work=session.given.timeout or STATE_SECONDS
         )
         if field(document, "more") is None and (name or key or offset):
-            raise Failure(Exit.REFUSED, "this coordinator's older build has no pages", "upgrade it, or use --offline")
+            raise Failure(
+                Exit.REFUSED, "this coordinator's older build does not support paging", "upgrade it, or use --offline"
+            )
     if not (store or offline or session.as_json):
-        with suppress(Failure):  # the state has come, and is worth showing
+        with suppress(Failure):  # print the state even if this extra lookup fails
             if field(session.client.read("epochs", number), "undone"):
                 note(UNDONE.format(number))
     if session.as_json:
@@ -559,13 +558,15 @@ def state(
 
 def abort_line(document: Any) -> str:  # noqa: ANN401 - JSON
     """Why an epoch was aborted: participant, phase and cause; "": it was not."""
-    why_not = field(document, "abort")
-    if not isinstance(why_not, dict):
+    details = field(document, "abort")
+    if not isinstance(details, dict):
         return ""
-    who, phase, cause = why_not.get("participant"), why_not.get("phase"), why_not.get("cause")
+    who = details.get("participant")
+    phase = details.get("phase")
+    cause = details.get("cause")
     match phase:
         case "lost":
-            first = next(iter(items(why_not, "waiting")), None)
+            first = next(iter(items(details, "waiting")), None)
             where = f" in phase {field(first, 'phase')}" if field(first, "participant") == who else ""
             return f"{who} was lost{where}: {cause}"
         case "operator":
@@ -593,10 +594,10 @@ def _timings(timings: Any) -> str:  # noqa: ANN401 - JSON
 
 
 def _tell_report(report: Any, *, as_json: bool) -> None:  # noqa: ANN401 - JSON
-    """Print the report of a verification in words.
+    """Print a verification report.
 
     Raises:
-        Failure: It found something.
+        Failure: The epoch failed verification.
     """
     number = field(report, "epoch")
     findings = items(report, "findings")
@@ -619,7 +620,7 @@ def _tell_report(report: Any, *, as_json: bool) -> None:  # noqa: ANN401 - JSON
             doubt = "" if field(report, "other_secret") else ", or its manifest was changed"
             raise Failure(
                 Exit.INCONSISTENT,
-                f"no damage was found in epoch {number}, but its signature is of another secret{doubt}",
+                f"no damage was found in epoch {number}, but its signature was made with another secret{doubt}",
                 f"check it with the secret of its time: `cleancut epoch verify {number} --offline --secret-file OLD`",
                 shown=as_json,
             )
@@ -636,13 +637,14 @@ def _tell_report(report: Any, *, as_json: bool) -> None:  # noqa: ANN401 - JSON
 
 
 def _finding(finding: Any) -> str:  # noqa: ANN401 - JSON
-    """A finding as `protocol.offline.verify.Finding` tells it."""
+    """Format a `protocol.offline.verify.Finding` that was received as JSON."""
     if not isinstance(finding, dict):
         return str(finding)
-    place = finding.get("channel") or finding.get("participant") or finding.get("key")
-    expected, found = finding.get("expected"), finding.get("found")
+    location = finding.get("channel") or finding.get("participant") or finding.get("key")
+    expected = finding.get("expected")
+    found = finding.get("found")
     counts = f" (expected {expected}, found {found})" if expected or found else ""
-    return f"{finding.get('kind')}{f' at {place}' if place else ''}: {finding.get('detail')}{counts}"
+    return f"{finding.get('kind')}{f' at {location}' if location else ''}: {finding.get('detail')}{counts}"
 
 
 for _command in epoch.commands.values():

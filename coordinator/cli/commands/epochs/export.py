@@ -35,7 +35,7 @@ SUFFIXES: Final = {
 @click.command(short_help="Write an epoch into a file.")
 @click.argument("number", type=EPOCH, metavar="EPOCH")
 @click.option(
-    "--format", "form", type=click.Choice(list(SUFFIXES)), help="Without it: by the file's suffix, else archive."
+    "--format", "form", type=click.Choice(list(SUFFIXES)), help="Default: inferred from the suffix, else archive."
 )
 @click.option(
     "--out",
@@ -43,7 +43,7 @@ SUFFIXES: Final = {
     type=click.Path(path_type=Path, dir_okay=False, allow_dash=True),
     help="The file; - is standard output [CLUSTER-EPOCH.SUFFIX].",
 )
-@click.option("--force", is_flag=True, help="Replace the file if it is there.")
+@click.option("--force", is_flag=True, help="Overwrite an existing file.")
 @click.option("--agent", "agents", type=AGENT, multiple=True, help="Only this agent. May be repeated.")
 @click.option(
     "--redact", metavar="MODULE:FUNCTION", help="Gets each row, and returns it changed, or None to leave it out."
@@ -64,8 +64,8 @@ def export(
 ) -> None:
     """Write an epoch into a file, which is not encrypted.
 
-    An archive is the whole epoch, for `cleancut verify` and `cleancut epoch import`. jsonl, sqlite and parquet have a row for each
-    value, key and message. safetensors has the arrays.
+    An archive is the whole epoch, for `cleancut verify` and `cleancut epoch import`. jsonl, sqlite and parquet have a
+    row for each value, key and message. safetensors has the arrays.
     """
     from coordinator.cli import export_formats
     from protocol.offline.archive import Archive, write_archive
@@ -84,7 +84,8 @@ def export(
     hook = None if redact is None else load("--redact", redact)
     source = session.open_store(store, cluster)
     reader = open_epoch(session, source, number, store)
-    epoch, rows = reader.manifest.epoch, _documents(reader, agents, hook)
+    epoch = reader.manifest.epoch
+    rows = _documents(reader, agents, hook)
     click.get_current_context().with_resource(holding(session, source, epoch, "export"))
     if piped:
         export_formats.write_jsonl(rows, sys.stdout.buffer)
@@ -130,9 +131,9 @@ def _documents(
             kept = kept if kept is None else {name: shown(kept[name]) for name in COLUMNS}
         except Exception as error:
             # The error's own text may quote what was to be hidden.
-            what = f"--redact failed with {type(error).__name__} at {field or kind} of {agent}"
+            problem = f"--redact failed with {type(error).__name__} at {field or kind} of {agent}"
             raise Failure(
-                Exit.FAILED, what, "it must return a whole row or None; CLEANCUT_DEBUG=1 shows more"
+                Exit.FAILED, problem, "it must return a whole row or None; CLEANCUT_DEBUG=1 shows more"
             ) from error
         if kept is not None:
             yield kept
@@ -140,7 +141,7 @@ def _documents(
 
 @contextmanager
 def _whole_or_nothing(path: Path, *, force: bool) -> Iterator[tuple[BinaryIO, Path]]:
-    """A draft that only its owner reads. It gets its name when it is whole and durable."""
+    """Yield a private temporary file, and rename it to `path` once it is complete and synced."""
     import tempfile
 
     from protocol.system.fsync import sync
@@ -148,16 +149,15 @@ def _whole_or_nothing(path: Path, *, force: bool) -> Iterator[tuple[BinaryIO, Pa
     if not path.parent.is_dir():
         raise Failure(Exit.USAGE, f"there is no folder {path.parent}", "make it, or name another file with --out")
     if path.is_symlink() or (path.exists() and not path.is_file()):
-        raise Failure(Exit.USAGE, f"{path} is no regular file", "name one with --out, or - for standard output")
+        raise Failure(Exit.USAGE, f"{path} is not a regular file", "name one with --out, or - for standard output")
     if path.exists() and not force:
-        raise Failure(
-            Exit.REFUSED, f"{path} is there already", "name another with --out, or use --force", code="exists"
-        )
+        raise Failure(Exit.REFUSED, f"{path} already exists", "name another with --out, or use --force", code="exists")
     descriptor, name = tempfile.mkstemp(prefix=".export-", dir=path.parent)
     draft = Path(name)
     try:
         with open(descriptor, "w+b") as file:
             yield file, draft
+        # Sync before the rename, so that a crash cannot leave a partial file under the final name.
         sync(draft)
         draft.replace(path)
         sync(path.parent)

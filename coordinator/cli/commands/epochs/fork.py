@@ -1,6 +1,6 @@
-"""``cleancut epoch fork``: an epoch as the beginning of another cluster. The original is only read.
+"""``cleancut epoch fork``: creates a new cluster from an epoch. The original is only read.
 
-It needs no coordinator, except for what a savepoint's name stands for.
+A coordinator is needed only to resolve a savepoint name.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from protocol.ports import ObjectStore
 
 _NOT_CONFINED: Final = (
-    "repeatable tools run for real, and Cleancut cannot confine them. Workspaces are copied, but a shell command or a tool "
+    "repeatable tools run for real, and Cleancut cannot confine them. "
+    "Workspaces are copied, but a shell command or a tool "
     "with a path of its own can change the original's files, and whatever else it reaches"
 )
 
@@ -48,19 +49,19 @@ def fork(
     from_cluster: str | None,
     do_repeatable: bool = False,
 ) -> None:
-    """Make a fork, and say what to do next.
+    """Create a fork, and print the next steps.
 
     Args:
         session: Names the original: its store, and its secret to check the signature.
         number: The epoch, ``latest``, or a savepoint's name.
-        place: Of the fork.
-        from_store: The original's store; None: as the session says.
-        from_cluster: Its name in there; None: as the session says, or the only one.
-        do_repeatable: The fork does `repeatable` steps.
+        place: The fork's name, store and secret.
+        from_store: The original's store. Defaults to the session's.
+        from_cluster: The original's name. Defaults to the session's, or the only cluster in the store.
+        do_repeatable: Whether the fork really runs `repeatable` steps.
 
     Raises:
         Failure: There is no such epoch.
-        ConfigError: The place is taken, or is the original's own.
+        ConfigError: The destination is in use, or is the original itself.
         StoreError: The epoch is damaged, or a store failed.
     """
     from protocol.ids import cluster_name
@@ -68,9 +69,9 @@ def fork(
 
     name = cluster_name(place.cluster)
     source = session.open_store(from_store, from_cluster)
-    whose = str(getattr(source, "cluster", ""))
+    source_cluster = str(getattr(source, "cluster", ""))
     epoch = number_in(session, source, number)
-    if whose == name:
+    if source_cluster == name:
         raise ConfigError("--cluster", f"{name} is the original's own name; a fork needs another one")
     source_keys = session.keys_of_store(from_store)
     if source_keys is None:
@@ -115,7 +116,7 @@ def fork(
         say("dry-run: its participants do only repeatable steps, and write to no sink")
         say(_NOT_CONFINED)
     else:
-        say("dry-run: its participants do no effect and write to no sink; the original is untouched")
+        say("dry-run: its participants run no steps and write to no sink; the original is untouched")
     note(f"the fork's secret is {place.secret_file}" + (" (new)" if made_secret else ""))
     note(
         f"check it: cleancut epoch verify {epoch} --store {shlex.quote(str(place.store))} --cluster {name} "
@@ -135,7 +136,8 @@ def open_target(place: ForkHome, *, encrypt: bool) -> tuple[ClusterName, ObjectS
     from protocol.storage.rotation import encrypt_store
     from protocol.storage.urls import check_kept, folder_of
 
-    name, keys = cluster_name(place.cluster), ClusterKeys.from_secret(read_secret(place.secret_file))
+    name = cluster_name(place.cluster)
+    keys = ClusterKeys.from_secret(read_secret(place.secret_file))
     if names_table(place.store):
         check_kept(place.store)
     if folder := folder_of(place.store):
@@ -149,7 +151,7 @@ def open_target(place: ForkHome, *, encrypt: bool) -> tuple[ClusterName, ObjectS
 
 
 def place_of(cluster: str | None, store: str | None, secret_file: Path | None, into: Path | None) -> ForkHome:
-    """Where the fork goes, by options or by the folder that `keys init` made for it.
+    """Resolve the fork's destination from the options, or from a folder created by `keys init`.
 
     Raises:
         Failure: Something is missing.
@@ -158,25 +160,26 @@ def place_of(cluster: str | None, store: str | None, secret_file: Path | None, i
     if into is not None and not into.exists():
         hint = "make it first, with a name and ports of its own; `cleancut epoch fork --help` has an example"
         raise Failure(Exit.USAGE, f"--into: there is no folder {into}", hint)
-    said: dict[str, Any] = {} if into is None else read_description("--into", into)
-    name, where = cluster or said.get("cluster"), store or said.get("store")
-    if not name or not where:
+    description: dict[str, Any] = {} if into is None else read_description("--into", into)
+    name = cluster or description.get("cluster")
+    location = store or description.get("store")
+    if not name or not location:
         raise Failure(
             Exit.USAGE,
             "a fork needs a name and a store of its own",
             "give --cluster NEW --store STORE, or --into DIR with a folder of `cleancut keys init`",
         )
-    secret = secret_file or said.get("secret_file")
+    secret = secret_file or description.get("secret_file")
     if secret is None:
         secret = Path(f"{name}.secret")
-    return ForkHome(str(name), str(where), Path(secret))
+    return ForkHome(str(name), str(location), Path(secret))
 
 
 def _secret_of(path: Path, original: Path | None) -> bool:
-    """Make sure that the fork has a secret of its own; returns whether it was made now.
+    """Create the fork's secret if it is missing, and return whether it was created.
 
     Raises:
-        ConfigError: It is the original's.
+        ConfigError: `path` is the original's secret.
     """
     if original is not None and path.exists() and original.exists() and path.samefile(original):
         raise ConfigError("--fork-secret-file", f"{path} is the original's secret; a fork has one of its own")
@@ -197,9 +200,9 @@ def _bar(session: Session) -> Any:  # noqa: ANN401 - a callable
     if session.as_json or not sys.stderr.isatty():
         return lambda done, of: None
 
-    def show(done: int, of: int) -> None:
-        end = "\n" if done == of else ""
-        sys.stderr.write(f"\rcopying: {done} of {of} objects{end}")
+    def show(done: int, total: int) -> None:
+        end = "\n" if done == total else ""
+        sys.stderr.write(f"\rcopying: {done} of {total} objects{end}")
         sys.stderr.flush()
 
     return show

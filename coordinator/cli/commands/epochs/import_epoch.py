@@ -1,4 +1,4 @@
-"""``cleancut epoch import``: an exported epoch as the beginning of a cluster. It is a fork whose original is a file."""
+"""``cleancut epoch import``: creates a cluster from an exported epoch, by forking from the archive."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from coordinator.cli.exits import Exit, Failure
 from protocol.system.folder import DESCRIPTION_NAME, FolderLock, begin_folder, read_description
 
 
-@click.command(name="import", short_help="Begin a cluster from an exported epoch.")
+@click.command(name="import", short_help="Create a cluster from an exported epoch.")
 @click.argument("file", type=FILE)
 @click.option(
     "--into",
@@ -24,11 +24,11 @@ from protocol.system.folder import DESCRIPTION_NAME, FolderLock, begin_folder, r
     help="A folder of `keys init` that has not run yet, or a new one for a program that runs alone.",
 )
 @click.option("--key", type=FILE, help="The public key of the cluster that exported it.")
-@click.option("--trust", is_flag=True, help="Take it without --key. It is still checked for damage.")
+@click.option("--trust", is_flag=True, help="Import without --key. Integrity is still checked.")
 @click.option("--live", is_flag=True, help="Do real steps and outputs. The original must have ended with this epoch.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON document on standard output, nothing else.")
+@click.option("--json", "as_json", is_flag=True, help="Print a single JSON document.")
 def import_epoch(*, file: Path, into: Path, key: Path | None, trust: bool, live: bool, as_json: bool) -> None:
-    """Begin a cluster from an archive of `cleancut epoch export`.
+    """Create a cluster from an archive written by `cleancut epoch export`.
 
     Without --live it is a fork in dry-run: it does no step and writes to no sink.
     """
@@ -58,7 +58,7 @@ def import_epoch(*, file: Path, into: Path, key: Path | None, trust: bool, live:
 
 
 def _take(folder: Path, cluster: str) -> None:
-    """Make the folder if it is new. Coordinators that have run would ignore the epoch."""
+    """Create and lock the folder. Refuse a used one, because coordinators that have run would ignore the epoch."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     lock = FolderLock(folder)
     click.get_current_context().call_on_close(lock.release)

@@ -28,7 +28,7 @@ _SETTINGS_OF = {
 
 @click.group()
 def policy() -> None:
-    """When epochs are started, and which are kept: show it, change it."""
+    """Show or change when epochs are taken and which are retained."""
 
 
 @policy.command()
@@ -47,15 +47,15 @@ def show(session: Session) -> None:
 @click.option(
     "--kind",
     type=click.Choice(["periodic", "event", "adaptive", "manual"]),
-    help="By the clock, when work has piled up, within a budget, or only on request.",
+    help="Take epochs at a fixed interval, after enough work, within an overhead budget, or only on request.",
 )
 @click.option("--interval", type=DURATION, help="From the start of one epoch to the start of the next (10s).")
 @click.option("--output-wait", type=DURATION, help="event: when an output has waited this long (200ms); 0s: off.")
 @click.option(
-    "--after-turns", type=click.IntRange(min=0), help="event: after so many turns at one participant (10000); 0: off."
+    "--after-turns", type=click.IntRange(min=0), help="event: after this many turns at one participant (10000); 0: off."
 )
 @click.option(
-    "--after-bytes", type=SIZE, help="event: after so many bytes of messages to one participant (64MiB); 0: off."
+    "--after-bytes", type=SIZE, help="event: after this many bytes of messages to one participant (64MiB); 0: off."
 )
 @click.option("--overhead", type=_PERCENT, help="adaptive: share of the time for which an epoch may be open (1%).")
 @click.option("--min-interval", type=DURATION, help="adaptive: the shortest interval (1s).")
@@ -65,23 +65,27 @@ def show(session: Session) -> None:
 @click.option("--tolerable-failures", type=click.IntRange(min=0), help="Aborted epochs in a row; 0: no limit.")
 @click.option("--max-concurrent", type=click.IntRange(1, CONCURRENT_EPOCHS_MAX), help="Open epochs at one time.")
 @click.option(
-    "--recovery", type=click.Choice(["auto", "manual", "off"]), help="What the loss of a participant leads to."
+    "--recovery", type=click.Choice(["auto", "manual", "off"]), help="How to recover from a lost participant."
 )
-@click.option("--silence-timeout", type=DURATION, help="A silent participant or leading worker is replaced (15s).")
-@click.option("--takeover-after", type=DURATION, help="Agents of a lost participant go to others (30s); 0s: they wait.")
 @click.option(
-    "--max-rollbacks", type=click.IntRange(min=0), help="In one window, then an operator decides; 0: no limit."
+    "--silence-timeout", type=DURATION, help="Replace a participant or leading worker after this much silence (15s)."
 )
-@click.option("--rollback-window", type=DURATION, help="The window (10m).")
+@click.option(
+    "--takeover-after", type=DURATION, help="Reassign a lost participant's agents after this long (30s); 0s: never."
+)
+@click.option(
+    "--max-rollbacks", type=click.IntRange(min=0), help="Automatic rollbacks allowed per window; 0: no limit."
+)
+@click.option("--rollback-window", type=DURATION, help="The window for --max-rollbacks (10m).")
 @click.option(
     "--fallback",
     type=click.Choice(["newest-good", "refuse"]),
-    help="Where the epoch to go back to is damaged: an older one, or an operator has to say.",
+    help="If the rollback epoch is damaged: use an older one, or wait for an operator.",
 )
 @click.option(
     "--durability",
     type=click.Choice(["epoch", "turn"]),
-    help="What a crash costs: everybody goes back, or one goes on from its log. Only while no participant is there.",
+    help="After a crash, all roll back (epoch) or one resumes from its log (turn). Stop all participants first.",
 )
 @click.option(
     "--keep-history", type=DURATION, help="Keep the records of turns this long (30d); 0s: none, and delete all."
@@ -146,14 +150,14 @@ def set_policy(
     changes |= rules
     if not changes:
         raise click.UsageError("nothing to change: name at least one of the options")
-    meant = [name for name, settings in _SETTINGS_OF.items() if not changes.keys().isdisjoint(settings)]
-    if kind is None and len(meant) > 1:
+    implied_kinds = [name for name, settings in _SETTINGS_OF.items() if not changes.keys().isdisjoint(settings)]
+    if kind is None and len(implied_kinds) > 1:
         raise click.UsageError("these are options of both event and adaptive: choose one with --kind")
-    if kind is None and meant:
-        changes["kind"] = meant[0]
+    if kind is None and implied_kinds:
+        changes["kind"] = implied_kinds[0]
     document = session.client.call("PUT", "policy", body=changes)
     if keep_history and session.stopped_local is None:
-        # Participants learn of it with an epoch, and at rest none would begin.
+        # Participants receive the setting with the next epoch, and an idle cluster would not start one.
         with suppress(Failure):
             session.client.call("POST", "epochs", body={"reason": "history", "wait": True}, repeatable=False)
     if session.as_json:
@@ -195,26 +199,28 @@ def _timing(document: dict[str, Any], chosen: dict[str, Any] | None) -> list[tup
 
 def _print(document: Any, chosen: dict[str, Any] | None) -> None:  # noqa: ANN401 - JSON
     get = document.get if isinstance(document, dict) else {}.get
-    print_pairs([
-        ("kind", get("kind")),
-        *_timing(document if isinstance(document, dict) else {}, chosen),
-        ("pause", span(get("pause_ms"))),
-        ("deadline", span(get("deadline_ms"))),
-        ("tolerable failures", get("tolerable_failures") or "no limit"),
-        ("open at one time", get("max_concurrent")),
-        ("keeps", None if get("keep_all") is None else rules_in_words(document)),
-        ("history", None if get("keep_history_ms") is None else _history(get("keep_history_ms"))),
-        ("recovery", get("recovery")),
-        ("silence timeout", span(get("silence_timeout_ms"))),
-        ("takeover after", span(get("takeover_after_ms")) if get("takeover_after_ms") else "never"),
-        ("durability", get("durability")),
-        ("damaged epoch", _fallback(get("fallback"))),
-        ("rollbacks at most", _rollbacks(get("max_rollbacks"), get("rollback_window_ms"))),
-    ])  # fmt: skip
+    print_pairs(
+        [
+            ("kind", get("kind")),
+            *_timing(document if isinstance(document, dict) else {}, chosen),
+            ("pause", span(get("pause_ms"))),
+            ("deadline", span(get("deadline_ms"))),
+            ("tolerable failures", get("tolerable_failures") or "no limit"),
+            ("open at one time", get("max_concurrent")),
+            ("keeps", None if get("keep_all") is None else rules_in_words(document)),
+            ("history", None if get("keep_history_ms") is None else _history(get("keep_history_ms"))),
+            ("recovery", get("recovery")),
+            ("silence timeout", span(get("silence_timeout_ms"))),
+            ("takeover after", span(get("takeover_after_ms")) if get("takeover_after_ms") else "never"),
+            ("durability", get("durability")),
+            ("damaged epoch", _fallback(get("fallback"))),
+            ("rollbacks at most", _rollbacks(get("max_rollbacks"), get("rollback_window_ms"))),
+        ]
+    )
 
 
 def _fallback(fallback: Any) -> str | None:  # noqa: ANN401 - JSON
-    return {"newest-good": "back to an older one", "refuse": "an operator has to say"}.get(fallback)
+    return {"newest-good": "back to an older one", "refuse": "an operator decides"}.get(fallback)
 
 
 def _rollbacks(most: Any, window: Any) -> str:  # noqa: ANN401 - JSON

@@ -1,4 +1,7 @@
-"""``cleancut epoch restore``: says what will be undone and what stays, asks, waits for the end, and says how long it took."""
+"""``cleancut epoch restore``: previews a rollback, asks for confirmation, starts it and waits for the result.
+
+Each rollback starts a new incarnation (generation) of the cluster.
+"""
 
 from __future__ import annotations
 
@@ -28,15 +31,15 @@ if TYPE_CHECKING:
     from protocol.restore.leaving_out import Choice
 
 BEGIN_SECONDS: Final = 60.0
-"""Until a restore is under way. Sealed epochs commit first, and it must be clear who is lost."""
+"""Timeout for starting a restore. Sealed epochs must commit first, and lost participants must be detected."""
 END_SECONDS: Final = 600.0
 POLL_SECONDS: Final = 0.2
 SHOWN_MAX: Final = 8
-"""Epochs that are named one by one."""
+"""Maximum number of epochs listed by number."""
 
 
 class Wanted(NamedTuple):
-    """What is to be done."""
+    """The options of the restore command."""
 
     number: int | str
     """A number, ``latest``, ``start``, or a savepoint's name."""
@@ -65,7 +68,7 @@ def restore(session: Session, wanted: Wanted) -> None:
     if asks and not (sys.stdin.isatty() and sys.stderr.isatty()):
         raise Failure(
             Exit.USAGE,
-            "a restore gives up what happened since: in a script, say --yes",
+            "a restore discards all later work: in a script, pass --yes",
             f"see what it would do: `cleancut epoch restore {wanted.number} --check`" if number else "",
             code="not-confirmed",
         )
@@ -74,7 +77,7 @@ def restore(session: Session, wanted: Wanted) -> None:
         "Take all agents back?" if session.one_folder else "Take the whole cluster back?", default=False, err=True
     ):
         raise Failure(Exit.REFUSED, "nothing was done", code="not-confirmed")
-    begun = session.client.call(
+    rollback = session.client.call(
         "POST",
         "epochs",
         # A name may stand for another epoch by now. The user agreed to the one that was shown.
@@ -91,40 +94,40 @@ def restore(session: Session, wanted: Wanted) -> None:
         timeout=session.given.timeout or BEGIN_SECONDS,
     )
     if stopped:
-        begun["state"] = "at-next-start"
-    document = _end_of(session, begun) if wanted.wait else begun
+        rollback["state"] = "at-next-start"
+    document = _end_of(session, rollback) if wanted.wait else rollback
     if session.as_json:
         print_json(document)
     _tell_end(session, document)
 
 
 def _resolved(session: Session, number: int | str) -> int:
-    """The epoch; 0: the start. `latest` is where the next rollback would go to."""
+    """Resolve the argument to an epoch number, 0 for `start`. `latest` is the target of the next rollback."""
     if number == "start":
         return 0
     if number == "latest":
-        found = field(session.client.read("status"), "recovery", "epoch")
-        return found if isinstance(found, int) else 0
+        epoch = field(session.client.read("status"), "recovery", "epoch")
+        return epoch if isinstance(epoch, int) else 0
     return number_of(session, number)
 
 
 def _tell_consequences(session: Session, wanted: Wanted, number: int, *, stopped: bool) -> None:
-    """Print what has happened since the epoch, if a person looks on. Check that the restore would succeed.
+    """Print what the restore would discard, and check that it would succeed.
 
     Raises:
-        Failure: It would not.
+        Failure: The restore would be refused.
     """
     newer = [
-        each
-        for each in items(session.client.read("epochs", query={"limit": 1000}), "epochs")
-        if field(each, "state") == "committed" and int(field(each, "epoch") or 0) > number
+        row
+        for row in items(session.client.read("epochs", query={"limit": 1000}), "epochs")
+        if field(row, "state") == "committed" and int(field(row, "epoch") or 0) > number
     ]
     if newer:
-        numbers = sorted(int(field(each, "epoch")) for each in newer)
+        numbers = sorted(int(field(row, "epoch")) for row in newer)
         shown = ", ".join(map(str, numbers[:SHOWN_MAX])) + (" and others" if len(numbers) > SHOWN_MAX else "")
-        note(f"after it: {plural(len(numbers), 'newer epoch')} ({shown}); what happened in them is given up")
+        note(f"after it: {plural(len(numbers), 'newer epoch')} ({shown}); their work is discarded")
     if not number:
-        note("every agent begins anew")
+        note("every agent restarts from its initial state")
         if horizon := field(session.client.read("status"), "retention", "horizon"):
             note(f"steps and outputs from before epoch {horizon} are forgotten by retention: they may happen again")
         if not wanted.choice:
@@ -138,7 +141,7 @@ def _tell_consequences(session: Session, wanted: Wanted, number: int, *, stopped
             timeout = session.given.timeout or CHECK_SECONDS
             plan = session.client.call("POST", "epochs", number or "start", "check", body=body, timeout=timeout)
     except Failure as failure:
-        # If this epoch is damaged, `latest` may go further back. The policy says so, and the coordinators decide.
+        # If this epoch is damaged, the policy may let the coordinators fall back to an older one for `latest`.
         if wanted.number != "latest" or failure.exit is not Exit.INCONSISTENT:
             raise
         note(f"epoch {number} is damaged: {failure.message}")
@@ -147,24 +150,24 @@ def _tell_consequences(session: Session, wanted: Wanted, number: int, *, stopped
     for kind in ("output", "effect"):
         tell_outside(plan, kind, tell=note)
     tell_inputs(plan, tell=note)
-    dropped = [field(each, "agent") for each in items(plan, "agents") if field(each, "fate") == "unclaimed"]
+    dropped = [field(row, "agent") for row in items(plan, "agents") if field(row, "fate") == "unclaimed"]
     if dropped:
-        note(f"given up, nobody takes them: {', '.join(map(str, dropped))}")
+        note(f"discarded, since no participant can host them: {', '.join(map(str, dropped))}")
     for line in items(plan, "notes"):
         note(str(line))
 
 
-def _end_of(session: Session, begun: Any) -> Any:  # noqa: ANN401 - JSON
-    """The rollback once it is over.
+def _end_of(session: Session, rollback: Any) -> Any:  # noqa: ANN401 - JSON
+    """Poll until the rollback ends, and return its final status.
 
     Raises:
-        Failure: It is not within the time.
+        Failure: It did not end within the timeout.
     """
-    incarnation = field(begun, "incarnation")
-    until = time.monotonic() + (session.given.timeout or END_SECONDS)
+    incarnation = field(rollback, "incarnation")
+    deadline = time.monotonic() + (session.given.timeout or END_SECONDS)
     shown = ""
     on_terminal = sys.stderr.isatty() and not session.as_json
-    document = begun
+    document = rollback
     while field(document, "state") in {"fencing", "restoring"}:
         if on_terminal:
             line = (
@@ -174,16 +177,16 @@ def _end_of(session: Session, begun: Any) -> Any:  # noqa: ANN401 - JSON
                 sys.stderr.write(f"\r{line} participants ")
                 sys.stderr.flush()
                 shown = line
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             raise Failure(
                 Exit.FAILED,
                 f"{_name(session, incarnation)} has not begun yet: {field(document, 'state')}",
-                f"it goes on; {_look(session)}",
+                f"the restore continues; {_look(session)}",
                 code="still-restoring",
             )
         time.sleep(POLL_SECONDS)
         known = items(session.client.read("incarnations"), "rollbacks")
-        document = next((each for each in known if field(each, "incarnation") == incarnation), document)
+        document = next((row for row in known if field(row, "incarnation") == incarnation), document)
     if shown:
         sys.stderr.write("\n")
     return document
@@ -198,15 +201,16 @@ def _look(session: Session) -> str:
 
 
 def _tell_end(session: Session, document: Any) -> None:  # noqa: ANN401 - JSON
-    incarnation, state = field(document, "incarnation"), field(document, "state")
-    place = place_of(document)
+    incarnation = field(document, "incarnation")
+    state = field(document, "state")
+    target = place_of(document)
     if state in {"failed", "superseded"}:
         failure = field(document, "failure")
-        why_not = f"{field(failure, 'participant')}: {field(failure, 'cause')}" if isinstance(failure, dict) else state
+        cause = f"{field(failure, 'participant')}: {field(failure, 'cause')}" if isinstance(failure, dict) else state
         corrupt = isinstance(failure, dict) and field(failure, "kind") == "corrupt"
         raise Failure(
             Exit.INCONSISTENT if corrupt else Exit.FAILED,
-            f"{_name(session, incarnation)} from {place} did not begin: {why_not}",
+            f"{_name(session, incarnation)} from {target} did not begin: {cause}",
             _look(session),
             code=f"restore-{state}",
             shown=session.as_json,
@@ -214,16 +218,16 @@ def _tell_end(session: Session, document: Any) -> None:  # noqa: ANN401 - JSON
     if session.as_json:
         return
     if state == "at-next-start":
-        say(f"all agents and their workspaces go back to {place} when the program starts")
+        say(f"all agents and their workspaces go back to {target} when the program starts")
         return
     members = plural(int(field(document, "members_count") or 0), "participant")
     took = f" in {span(field(document, 'took_ms'))}" if state == "done" else f", {state}"
     who = "all agents are" if session.one_folder else f"incarnation {incarnation}: {members}"
-    say(f"{who} back at {place}{took}")
+    say(f"{who} back at {target}{took}")
     for old, new in (field(document, "map") or {}).items():
         say(f"{old} is {new} now")
     dropped = items(document, "dropped")
     if dropped:
-        say(f"given up, nobody takes them: {', '.join(map(str, dropped))}")
+        say(f"discarded, since no participant can host them: {', '.join(map(str, dropped))}")
     if "in place of" in str(field(document, "cause")):
         say(f"because: {field(document, 'cause')}")

@@ -1,7 +1,7 @@
 """``cleancut epoch restore N --check``: what the restore would do. Nothing is changed.
 
-In a running cluster the leader asks the participants for their code. With ``--store`` nobody is asked: the code is ``--app
-module:attribute``, which is imported.
+In a running cluster the leader asks the participants for their code. With ``--store`` nobody is asked: the code is
+``--app module:attribute``, which is imported.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from protocol.restore.plan import AgentCode, RestorePlan
 
 CHECK_SECONDS: Final = 120.0
-"""Every participant is asked, and mailboxes are read."""
+"""Request timeout. The leader queries every participant and reads mailboxes."""
 LISTED: Final = 20
-"""Outputs and effects that people are shown; programs get all."""
+"""Maximum outputs or steps printed. ``--json`` has all of them."""
 _CODE: Final = "__cleancut_code__"
 
 
@@ -41,13 +41,13 @@ def check(
     """Print the plan of a restore.
 
     Args:
-        session: Of the command.
+        session: The command's connection settings.
         number: The epoch, ``latest``, or a savepoint's name.
         app: ``module:attribute`` of agents or their classes; only without a coordinator.
         store: Folder or URL; asks no coordinator.
-        cluster: In the store.
+        cluster: The cluster's name in the store.
         offline: Read the store that the session names.
-        allow_unclaimed: Agents that nobody takes do not stand in the way.
+        allow_unclaimed: Whether to accept agents that no participant can host.
         renames: Agent of the epoch -> its name from then on.
         choice: The input to leave out.
 
@@ -56,7 +56,9 @@ def check(
         ConfigError: `app` cannot be loaded.
     """
     if number == "start" and not choice:
-        raise Failure(Exit.USAGE, "the start has nothing to check: every agent begins anew", "name an epoch")
+        raise Failure(
+            Exit.USAGE, "the start has nothing to check: every agent restarts from its initial state", "name an epoch"
+        )
     of_folder = not store and not offline and session.home is not None and (app or not session.home.runs)
     if number == "latest" and choice:
         number = field(session.client.read("status"), "recovery", "epoch") or "start"
@@ -70,7 +72,7 @@ def check(
         raise Failure(
             Exit.USAGE,
             "--app is for --store and --offline",
-            "a running cluster's participants tell their code themselves",
+            "a running cluster's participants report their own code",
         )
     else:
         document = session.client.call(
@@ -94,7 +96,8 @@ def check(
         raise Failure(
             Exit.INCONSISTENT,
             f"epoch {field(document, 'epoch')} is damaged: after a restore {safe(damaged[0])} could not wake",
-            "put the pack back from a copy, choose an older epoch, or forget the agent; `cleancut store check` lists all damage",
+            "restore the pack from a copy, choose an older epoch, "
+            "or forget the agent; `cleancut store check` lists all damage",
             shown=session.as_json,
         )
     if not session.as_json:
@@ -102,7 +105,7 @@ def check(
 
 
 def place_of(document: Any) -> str:  # noqa: ANN401 - JSON
-    """Where a plan or a rollback goes, in words."""
+    """Describe the target of a plan or rollback."""
     return f"epoch {field(document, 'epoch')}" if field(document, "epoch") else "the start"
 
 
@@ -110,7 +113,7 @@ def demand_ok(session: Session, document: Any) -> None:  # noqa: ANN401 - JSON
     """Refuse a plan that has problems.
 
     Raises:
-        Failure: It would not; the first reason.
+        Failure: The restore would be refused. The message has the first reason.
     """
     problems = items(document, "problems")
     if problems or field(document, "ok") is not True:
@@ -128,41 +131,44 @@ def demand_ok(session: Session, document: Any) -> None:  # noqa: ANN401 - JSON
 
 
 def load_codes(places: Sequence[str]) -> tuple[list[AgentCode], dict[str, str] | None]:
-    """The code of agents that modules hold.
+    """Import agents, and describe their classes.
 
     Args:
-        places: ``module:attribute``; the attribute is an agent, an agent class, a list or dict of them, or a function that
-            gives one of these.
+        places: ``module:attribute``; the attribute is an agent, an agent class, a list or dict of them, or a function
+            that gives one of these.
 
     Returns:
-        One description per class, and the agents that are there as objects, if there are only objects: agent -> place.
+        One description per class, and a map from agent id to its import path. The map is None unless only
+        instances were given.
 
     Raises:
         Failure: It cannot be imported, or holds no agents.
     """
-    here: dict[str, str] = {}
+    declared: dict[str, str] = {}
     codes: dict[str, AgentCode] = {}
     only_objects = True
     for place in places:
-        for found in _found(place):
-            code = getattr(found, _CODE)()
+        for agent in _found(place):
+            code = getattr(agent, _CODE)()
             codes[code.kind] = code
-            if isinstance(found, type):
+            if isinstance(agent, type):
                 only_objects = False
             else:
-                here[str(found.id)] = place
-    return list(codes.values()), here if only_objects and here else None
+                declared[str(agent.id)] = place
+    return list(codes.values()), declared if only_objects and declared else None
 
 
-def _found(place: str) -> list[Any]:
-    value = load("--app", place, "agents", agents_of)
+def _found(spec: str) -> list[Any]:
+    value = load("--app", spec, "agents", agents_of)
     listed: list[Any] = []
-    for each in value.values() if isinstance(value, dict) else value if _is_many(value) else [value]:
-        listed += each if _is_many(each) else [each]
-    strangers = [each for each in listed if not hasattr(each, _CODE)]
-    if strangers or not listed:
-        shown = f"{strangers[0]!r} is no agent" if strangers else "it holds no agents"
-        raise Failure(Exit.USAGE, f"--app {safe(place)}: {shown}", "name a list of agents, or of agent classes")
+    if isinstance(value, dict):
+        value = list(value.values())
+    for item in value if _is_many(value) else [value]:
+        listed += item if _is_many(item) else [item]
+    invalid = [item for item in listed if not hasattr(item, _CODE)]
+    if invalid or not listed:
+        shown = f"{invalid[0]!r} is not an agent" if invalid else "it holds no agents"
+        raise Failure(Exit.USAGE, f"--app {safe(spec)}: {shown}", "name a list of agents, or of agent classes")
     return listed
 
 
@@ -179,7 +185,7 @@ def folder_plan(
     *,
     samples: bool = False,
 ) -> RestorePlan:
-    """As `offline_plan`, for one folder or a database, which also has the later input. Epoch 0 is the start."""
+    """Like `offline_plan`, but also previews later input from the folder's or database's logs. 0 is the start."""
     from coordinator.cli.sources.local import reader
     from protocol.restore.plan import RestorePlan
 
@@ -210,23 +216,25 @@ def offline_plan(
     from protocol.restore.plan import restore_plan, saved_agents
     from protocol.restore.renames import rename_problem, renamed_epoch
 
-    codes, here = load_codes(app)
+    codes, declared = load_codes(app)
     hosts = [kind for code in codes for kind in (code.kind, *code.renamed_from)]
     opened = session.open_store(store, cluster)
     reader = offline_commands.reader(opened, number, session.keys_of_store(store), samples=samples)
     damage = check_epoch(opened, reader, lambda: not samples)
     notes = [] if app else ["no code was named (--app module:agents): every agent is unclaimed"]
     if not app and not store and session.home is not None and (last := session.home.last_program()):
-        codes, here, hosts = list(last.codes), last.here, list(last.hosts)
+        codes = list(last.codes)
+        declared = last.here
+        hosts = list(last.hosts)
         notes = ["checked against the code that ran last; --app module:agents names other code"]
     notes.append("sinks and effect ledgers were not asked what happened after the epoch")
-    problem = rename_problem(renames, reader.agents(), here or {})
+    problem = rename_problem(renames, reader.agents(), declared or {})
     if problem:
         raise Failure(
             Exit.REFUSED, problem, f"`cleancut epoch state {reader.manifest.epoch}` lists its agents", code="bad-map"
         )
     manifest, saved = renamed_epoch(reader.manifest, saved_agents(reader, messages=not damage.agents), renames)
-    plan = restore_plan(manifest, saved, codes, here=here, hosts=hosts, notes=notes).with_damage(damage)
+    plan = restore_plan(manifest, saved, codes, here=declared, hosts=hosts, notes=notes).with_damage(damage)
     return replace(plan, unread=reader.unread())
 
 
@@ -235,8 +243,8 @@ def _tell(document: Any) -> None:  # noqa: ANN401 - JSON
     print_table(
         ("AGENT", "FATE", "WAS ON", "STATE", "WHY"),
         [
-            (field(each, "agent"), field(each, "fate"), field(each, "participant"), _versions(each), _why(each))
-            for each in rows
+            (field(row, "agent"), field(row, "fate"), field(row, "participant"), _versions(row), _why(row))
+            for row in rows
         ],
     )
     say()
@@ -251,7 +259,8 @@ def _tell(document: Any) -> None:  # noqa: ANN401 - JSON
 
 
 def _versions(line: Any) -> str:  # noqa: ANN401 - JSON
-    saved, now = field(line, "saved_version"), field(line, "version")
+    saved = field(line, "saved_version")
+    now = field(line, "version")
     if not saved:
         return f"new, version {now}" if now else "new"
     return f"version {saved}" if saved == now or not now else f"version {saved}, code {now}"
@@ -269,7 +278,7 @@ def _why(line: Any) -> str:  # noqa: ANN401 - JSON
 
 
 def tell_outside(document: Any, kind: str, *, tell: Callable[[str], None] = say) -> None:  # noqa: ANN401 - JSON
-    """Outputs or effects of after the epoch, in words."""
+    """Print the outputs or steps that reached external systems after the epoch."""
     count = field(document, f"{kind}s_after")
     if not isinstance(count, int):
         return
@@ -277,23 +286,28 @@ def tell_outside(document: Any, kind: str, *, tell: Callable[[str], None] = say)
         f"{plural(count, kind)} after the epoch"
         + (": they stay, and are not repeated at the same positions" if count else "")
     )
-    shown = [each for each in items(document, "outside") if field(each, "kind") == kind]
-    for each in shown[:LISTED]:
-        tell(f"  {field(each, 'place')} of {field(each, 'agent')}: {field(each, 'detail')} ({field(each, 'token')})")
+    shown = [row for row in items(document, "outside") if field(row, "kind") == kind]
+    for row in shown[:LISTED]:
+        tell(f"  {field(row, 'place')} of {field(row, 'agent')}: {field(row, 'detail')} ({field(row, 'token')})")
     if count > LISTED:
         tell(f"  and {count - LISTED} more")
 
 
 def tell_inputs(document: Any, *, tell: Callable[[str], None] = say) -> None:  # noqa: ANN401 - JSON
-    """The input that came after the epoch, in words."""
+    """Print how much input arrived after the epoch, and which of it is skipped."""
     inputs = field(document, "inputs")
-    count, out = field(inputs, "count"), field(inputs, "left_out")
+    count = field(inputs, "count")
+    skipped = field(inputs, "left_out")
     if not count:
         return
-    fate = f"{out} left out, {count - out} handled again" if out else "handled again, unless you give --leave-out"
+    fate = (
+        f"{skipped} left out, {count - skipped} handled again"
+        if skipped
+        else "handled again, unless you give --leave-out"
+    )
     tell(f"{plural(count, 'input')} after the epoch: {fate}")
-    shown = [each for each in items(inputs, "listed") if field(each, "left_out")]
-    for each in shown:
-        tell(safe(f"  left out: {field(each, 'token')} ({field(each, 'type')} for {field(each, 'agent')})"))
-    if out > len(shown):
-        tell(f"  and {out - len(shown)} more")
+    shown = [row for row in items(inputs, "listed") if field(row, "left_out")]
+    for row in shown:
+        tell(safe(f"  left out: {field(row, 'token')} ({field(row, 'type')} for {field(row, 'agent')})"))
+    if skipped > len(shown):
+        tell(f"  and {skipped - len(shown)} more")

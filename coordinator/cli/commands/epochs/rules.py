@@ -1,4 +1,7 @@
-"""``cleancut rules``: what must hold over all agents."""
+"""``cleancut rules``: user-defined invariants over all agents, evaluated on each epoch.
+
+The verdict "held" means that a rule is satisfied. Separately, ``otherwise="hold"`` withholds outputs while it is not.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ _CHANGES: Final = 200
 
 @click.group()
 def rules() -> None:
-    """What must hold over all agents: see the verdicts, try a new rule on old epochs, let held outputs go."""
+    """Show the verdicts of rules (invariants over all agents), test a rule on old epochs, or release outputs."""
 
 
 @rules.command("list")
@@ -44,10 +47,10 @@ def list_rules(session: Session) -> None:
         say("no rules; a participant brings them: Participant(..., rules=[...])")
     else:
         names = ("rule", "state", "epoch", "otherwise", "last_held", "savepoint", "says")
-        rows = [[field(each, name) or "" for name in names] for each in items(document, "rules")]
+        rows = [[field(rule, name) or "" for name in names] for rule in items(document, "rules")]
         print_table([name.upper().replace("_", " ") for name in names], rows, numbers=("EPOCH", "LAST HELD"))
-        for each in items(document, "rules"):
-            _tell_way_on(each)
+        for rule in items(document, "rules"):
+            _tell_way_on(rule)
 
 
 def _tell_way_on(rule: Any) -> None:  # noqa: ANN401 - JSON
@@ -66,7 +69,7 @@ def _tell_way_on(rule: Any) -> None:  # noqa: ANN401 - JSON
 @click.argument("name")
 @looks_at_cluster
 def release(session: Session, *, name: str) -> None:
-    """Let the outputs go that a rule holds back, up to the newest epoch. It holds later ones as before."""
+    """Release the outputs that a rule withholds, up to the newest epoch. Later outputs are still withheld."""
     # Not repeated if the answer is lost: the second time would release further epochs.
     document = session.client.call("POST", "rules", name, "release", repeatable=False)
     if session.as_json:
@@ -79,7 +82,7 @@ def release(session: Session, *, name: str) -> None:
 @click.argument("name")
 @looks_at_cluster
 def forget(session: Session, *, name: str) -> None:
-    """Remove a rule whose hosts have gone for good. The outputs that it holds leave."""
+    """Remove a rule whose hosts are permanently gone, and release the outputs that it withholds."""
     document = session.client.call("DELETE", "rules", name, repeatable=False)
     if session.as_json:
         print_json(document)
@@ -89,13 +92,13 @@ def forget(session: Session, *, name: str) -> None:
 
 @rules.command()
 @click.option("--app", required=True, metavar="MODULE:NAME", help="A rule or a list of rules, such as shop:rules.")
-@click.option("--since", type=EPOCH, default=1, help="Begin with this epoch, or with the one that --at names.")
+@click.option("--since", type=EPOCH, default=1, help="Start with this epoch, or with the one that --at names.")
 @reads_a_store
 @looks_at_cluster
 def check(session: Session, *, app: str, since: int | str, store: str | None, cluster: str | None) -> None:
     """Find the first kept epoch that breaks each rule, and show its difference to the one before.
 
-    This runs the rules here, and changes nothing. It ends with 1 unless all rules have held in all epochs.
+    The rules run locally, and nothing is changed. Exits with 1 unless every rule holds in every epoch.
     """
     from protocol.offline.diff import changes_between, shown_change
     from protocol.offline.verify import committed_epochs
@@ -105,19 +108,19 @@ def check(session: Session, *, app: str, since: int | str, store: str | None, cl
     epochs = [int(number) for number in committed_epochs(source) if number >= first]
     if not epochs:
         raise Failure(Exit.NOT_FOUND, f"{source.url} holds no epoch from {since} on", "`cleancut epoch list` has all")
-    found = []
-    for rule, judge in _load(app, source).items():
-        found.append(row := {"rule": rule.name, **_first_breach(judge, epochs)})
+    results = []
+    for rule, evaluator in _load(app, source).items():
+        results.append(row := {"rule": rule.name, **_first_breach(evaluator, epochs)})
         if row["state"] == "broken" and row["before"]:
             old, new = (open_epoch(session, source, row[which], store) for which in ("before", "epoch"))
-            changes = (each for each in changes_between(old, new) if rule.reads.sees(each))
+            changes = (change for change in changes_between(old, new) if rule.reads.sees(change))
             row["changes"] = list(map(shown_change, islice(changes, None if session.as_json else _CHANGES)))
             row["rollback"] = old.manifest.incarnation != new.manifest.incarnation
         if not session.as_json:
             _print(row)
     if session.as_json:
-        print_json({"rules": found})
-    if failed := [row["rule"] for row in found if row["state"] != "held"]:
+        print_json({"rules": results})
+    if failed := [row["rule"] for row in results if row["state"] != "held"]:
         text = f"not held in every epoch: {', '.join(failed)}"
         raise Failure(Exit.FAILED, text, code="rule-not-held", shown=session.as_json)
 
@@ -126,17 +129,18 @@ by_time(check)
 
 
 def _load(place: str, store: ObjectStore) -> dict[Any, Any]:
-    """`participant.rules.rule.judges_in`. It is loaded by name, because this package imports no participant."""
-    judges_in, module = import_quickly("participant.rules.rule").judges_in, place.partition(":")[0]
+    """Load the rules, each with its evaluator. Imports by name, because this package must not import `participant`."""
+    judges_in = import_quickly("participant.rules.rule").judges_in
+    module = place.partition(":")[0]
     return dict(load("--app", place, "rules", lambda given: judges_in(sys.modules[module], given, store)))
 
 
-def _first_breach(judge: Any, epochs: list[int]) -> dict[str, Any]:  # noqa: ANN401 - see `_load`
+def _first_breach(evaluator: Any, epochs: list[int]) -> dict[str, Any]:  # noqa: ANN401 - see `_load`
     row: dict[str, Any] = {"state": "held", "epoch": None, "says": "", "before": None}
     row |= {"held": 0, "unknown": 0, "changes": [], "rollback": False}
     for number in epochs:
-        verdict = judge.verdict(number)
-        if isinstance(judge.error, ObjectMissing) and judge.error.key == manifest_key(number):
+        verdict = evaluator.verdict(number)
+        if isinstance(evaluator.error, ObjectMissing) and evaluator.error.key == manifest_key(number):
             continue  # retention has just removed it
         if verdict.state == "broken" or (verdict.state == "unknown" and not row["unknown"]):
             row |= {"state": verdict.state, "epoch": number, "says": verdict.says}
@@ -148,7 +152,9 @@ def _first_breach(judge: Any, epochs: list[int]) -> dict[str, Any]:  # noqa: ANN
 
 
 def _print(row: dict[str, Any]) -> None:
-    name, epoch, says = row["rule"], row["epoch"], f": {row['says']}" if row["says"] else ""
+    name = row["rule"]
+    epoch = row["epoch"]
+    says = f": {row['says']}" if row["says"] else ""
     if row["state"] == "held":
         say(f"{name} holds in {plural(row['held'], 'epoch')}, up to epoch {row['before']}")
     elif row["state"] == "unknown":

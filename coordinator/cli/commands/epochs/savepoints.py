@@ -1,4 +1,4 @@
-"""``cleancut epoch pin | unpin``: savepoints, and for all other commands the epoch of a name.
+"""``cleancut epoch pin | unpin``, and savepoint name resolution for other commands.
 
 Names are in the ledger, so only the coordinators know them. Commands that read a store alone need a number.
 """
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from coordinator.cli.arguments.settings import Session
 
 
-_HOW_TO_FREE = "take another name, or take this one back first: `cleancut epoch unpin {}`"
+_HOW_TO_FREE = "choose another name, or remove this one first: `cleancut epoch unpin {}`"
 
 
 @click.command()
@@ -28,14 +28,14 @@ _HOW_TO_FREE = "take another name, or take this one back first: `cleancut epoch 
 def pin(session: Session, *, number: int | str, name: str) -> None:
     """Name a committed epoch, and keep it: a savepoint.
 
-    Every command that takes an epoch takes its name. The name stays through rollbacks and restarts, until `unpin` takes it back. An
-    epoch may have several names.
+    Any command that takes an epoch accepts the name. It survives rollbacks and restarts until you `unpin` it. An epoch
+    may have several names.
 
     \b
-    Before something daring, and back:
+    Before a risky change, and to revert it:
       cleancut epoch trigger --name before-the-migration
       cleancut epoch restore before-the-migration
-    """  # noqa: D301 - click wants the character itself
+    """  # noqa: D301 - click needs a literal backspace
     if not isinstance(number, int):
         # Looked up once. If the request below has to be repeated, `latest` may be another epoch by then.
         number = number_of(session, number)
@@ -52,7 +52,7 @@ def pin(session: Session, *, number: int | str, name: str) -> None:
 @click.argument("name", type=SAVEPOINT)
 @looks_at_cluster
 def unpin(session: Session, *, name: str) -> None:
-    """Take a savepoint's name back. Its epoch is then an ordinary one."""
+    """Remove a savepoint name. Without a name, its epoch is subject to normal retention."""
     # Not repeated if the answer is lost: the second answer would say that there is no such name.
     document = session.client.call("DELETE", "savepoints", name, repeatable=False)
     if session.as_json:
@@ -78,18 +78,18 @@ def demand_free(session: Session, name: str) -> None:
     Raises:
         Failure: It is taken.
     """
-    for each in items(session.client.read("savepoints", strict=True), "savepoints"):
-        if field(each, "name") == name:
+    for savepoint in items(session.client.read("savepoints", strict=True), "savepoints"):
+        if field(savepoint, "name") == name:
             raise Failure(
                 Exit.REFUSED,
-                f"savepoint {name} is epoch {field(each, 'epoch')}; no epoch was started",
+                f"savepoint {name} is epoch {field(savepoint, 'epoch')}; no epoch was started",
                 _HOW_TO_FREE.format(name),
                 code="name-taken",
             )
 
 
 def number_of(session: Session, number: int | str, *, cluster: str = "") -> int:
-    """The epoch of a number or name, as the coordinators know it.
+    """Resolve ``latest`` or a savepoint name to an epoch number through the coordinators.
 
     Args:
         session: Names the coordinators.
@@ -102,26 +102,26 @@ def number_of(session: Session, number: int | str, *, cluster: str = "") -> int:
     if isinstance(number, int):
         return number
     try:
-        found = field(session.client.read("epochs", number), "epoch")
-        theirs = field(session.client.read("status"), "cluster") if cluster else cluster
+        epoch = field(session.client.read("epochs", number), "epoch")
+        their_cluster = field(session.client.read("status"), "cluster") if cluster else cluster
     except Failure as failure:
         if failure.exit is not Exit.UNREACHABLE:
             raise
-        what = f"what savepoint {number} is" if named(number) else "which epoch is the latest"
+        subject = f"what savepoint {number} is" if named(number) else "which epoch is the latest"
         hint = "or give the epoch's number"
         raise Failure(
             failure.exit,
-            f"only the coordinators know {what}: {failure.message}",
+            f"only the coordinators know {subject}: {failure.message}",
             f"{failure.hint}, {hint}" if failure.hint else hint,
             code=failure.code,
         ) from None
-    if theirs != cluster:
+    if their_cluster != cluster:
         raise Failure(
             Exit.REFUSED,
-            f"the coordinators that were asked for savepoint {number} are of cluster {theirs}, not {cluster}",
+            f"the coordinators that were asked for savepoint {number} are of cluster {their_cluster}, not {cluster}",
             "name the cluster's own with --dir or --coordinators, or give the epoch's number",
             code="foreign-cluster",
         )
-    if not isinstance(found, int):
+    if not isinstance(epoch, int):
         raise Failure(Exit.FAILED, f"the coordinators do not say what epoch {number} is", "give the epoch's number")
-    return found
+    return epoch

@@ -28,7 +28,7 @@ FILE: Final = click.Path(path_type=Path, exists=True, dir_okay=False)
 @click.option("--out", type=click.Path(path_type=Path), help="New file for it; without it: standard output.")
 @looks_at_cluster
 def public(session: Session, *, out: Path | None) -> None:
-    """The cluster's public key, for `cleancut verify`. It is no secret."""
+    """Print the cluster's public key, for `cleancut verify`. It is safe to share."""
     from protocol.epochs.signatures import public_pem
 
     if session.keys is None:
@@ -36,7 +36,7 @@ def public(session: Session, *, out: Path | None) -> None:
     text = public_pem(session.keys)
     if out is not None:
         if out.exists() and read_small(out) != text.encode():
-            raise Failure(Exit.REFUSED, f"{out} is there already", "name a new file", code="exists")
+            raise Failure(Exit.REFUSED, f"{out} already exists", "name a new file", code="exists")
         out.write_text(text, encoding="ascii")
     if session.as_json:
         print_json({"key": text, "file": None if out is None else str(out)})
@@ -50,34 +50,41 @@ def public(session: Session, *, out: Path | None) -> None:
 @click.argument("files", type=FILE, nargs=-1, required=True, metavar="FILE...")
 @click.option("--key", type=FILE, required=True, help="The public key, from `cleancut keys public`.")
 @click.option("--chain", is_flag=True, help="Also demand that no epoch is missing between the files.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON document on standard output, nothing else.")
+@click.option("--json", "as_json", is_flag=True, help="Print a single JSON document.")
 def verify(*, files: tuple[Path, ...], key: Path, chain: bool, as_json: bool) -> None:
-    """Prove exported epochs whole and genuine, with the public key alone.
+    """Verify the integrity and signature of exported epochs, using only the public key.
 
-    It needs no cluster, store or secret. It ends with 4 if a file was changed or is another cluster's.
+    No cluster, store or secret is needed. Exits with 4 if a file was modified or belongs to another cluster.
     """
-    found = sorted((_facts(path, key) for path in dict.fromkeys(files)), key=lambda each: each["epoch"])
-    for earlier, later in pairwise(found):
+    epochs = sorted((_facts(path, key) for path in dict.fromkeys(files)), key=lambda epoch: epoch["epoch"])
+    for earlier, later in pairwise(epochs):
         if later["previous"] == earlier["manifest"]:
             later["follows"] = earlier["epoch"]
         elif chain and later["manifest"] != earlier["manifest"]:
-            what = f"epoch {later['epoch']} in {later['file']} does not follow epoch {earlier['epoch']} in {earlier['file']}"
+            problem = (
+                f"epoch {later['epoch']} in {later['file']} does not "
+                f"follow epoch {earlier['epoch']} in {earlier['file']}"
+            )
             raise Failure(
-                Exit.INCONSISTENT, what, "an epoch between them is missing, or they are of two histories", code="chain"
+                Exit.INCONSISTENT,
+                problem,
+                "an epoch between them is missing, or they belong to different histories",
+                code="chain",
             )
     if as_json:
-        print_json({"ok": True, "epochs": found})
+        print_json({"ok": True, "epochs": epochs})
         return
-    for each in found:
-        follows = f"; it follows epoch {each['follows']}" if each["follows"] else ""
+    for epoch in epochs:
+        follows = f"; it follows epoch {epoch['follows']}" if epoch["follows"] else ""
         say(
-            f"{each['file']} is whole and genuine: epoch {each['epoch']} of {each['cluster']}, {moment(each['started_at_ms'])}{follows}"
+            f"{epoch['file']} is intact and authentic: "
+            f"epoch {epoch['epoch']} of {epoch['cluster']}, {moment(epoch['started_at_ms'])}{follows}"
         )
 
 
 @contextmanager
 def verified(path: Path, key: Path | None) -> Iterator[Archive]:
-    """An archive that is whole and, with a key, genuine. Raises `Failure`."""
+    """Open an archive after verifying its integrity and, given a key, its signature. Raises `Failure`."""
     from protocol.epochs.signatures import read_public_key
     from protocol.offline.archive import Archive
 

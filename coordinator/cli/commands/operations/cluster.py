@@ -18,12 +18,12 @@ if TYPE_CHECKING:
 
 
 _fresh_option = click.option(
-    "--fresh", is_flag=True, help="Fail rather than show what may be old, where no quorum of coordinators answers."
+    "--fresh", is_flag=True, help="Fail instead of showing possibly stale data when there is no quorum."
 )
 
 
 @click.command()
-@click.option("--incarnations", is_flag=True, help="The rollbacks: why, to which epoch, how long what took.")
+@click.option("--incarnations", is_flag=True, help="List rollbacks with their causes, epochs and timings.")
 @_fresh_option
 @looks_at_cluster
 def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
@@ -36,17 +36,19 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
         print_json(document)
         return
     epochs = field(document, "epochs") or {}
-    alone = session.one_folder is not None
+    folder_mode = session.one_folder is not None
     open_now = epochs.get("open") or []
-    no_leader = "an election is going on, or no quorum of coordinators runs"
+    no_leader = "an election is in progress, or no quorum of coordinators runs"
     if session.database is not None:
-        no_leader = "an election is going on" if session.stopped_local is None else "no worker runs"
-    alerts, recovery = alerts_line(field(document, "alerts")), _recovery_line(field(document, "recovery"))
-    problems, counts = items(document, "problems"), field(document, "participants")
+        no_leader = "an election is in progress" if session.stopped_local is None else "no worker runs"
+    alerts = alerts_line(field(document, "alerts"))
+    recovery = _recovery_line(field(document, "recovery"))
+    problems = items(document, "problems")
+    counts = field(document, "participants")
     if not field(document, "leader") and recovery == "running":
         recovery = "not known"
-    if any(field(each, "name") == "recovery" for each in problems):
-        # The cause stands above. Scripts look for STOPPED.
+    if any(field(problem, "name") == "recovery" for problem in problems):
+        # The cause is already printed among the problems. Keep STOPPED, which scripts look for.
         recovery = recovery.partition(":")[0]
     running = _participants_line(counts, field(document, "participants_expected"))
     if session.stopped_local is not None:
@@ -55,38 +57,46 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
         problems = []
         alerts = "not known; see `cleancut dead-letters list` and `cleancut steps list --in-doubt`"
         if field(document, "recovery", "state") != "stopped":
-            recovery = "does not run; it goes on when it is started"
-    for each in problems:
-        name, detail = field(each, "name"), runnable(field(each, "detail"))
-        # These say themselves what they are about.
-        named = name == "decisions" or (alone and field(document, "alerts", "totals", name))
-        pair = "WAITS" if name == "decisions" else "WRONG", detail if named else f"{name}: {detail}"
-        print_pairs([pair, ("", runnable(field(each, "hint") or "") or None)])
+            recovery = "not running; it resumes when started"
+    for problem in problems:
+        name = field(problem, "name")
+        detail = runnable(field(problem, "detail"))
+        # These details name their own subject, so they need no prefix.
+        named = name == "decisions" or (folder_mode and field(document, "alerts", "totals", name))
+        label = "WAITS" if name == "decisions" else "WRONG"
+        pair = label, detail if named else f"{name}: {detail}"
+        print_pairs([pair, ("", runnable(field(problem, "hint") or "") or None)])
     if problems:
         say()
-    print_pairs([
-        ("program" if alone else "cluster", field(document, "cluster")),
-        ("leader", field(document, "leader") or f"none: {no_leader}"),
-        ("term", field(document, "term")),
-        ("elections", field(document, "elections", "summary") or None),
-        ("fork of", _origin_line(field(document, "fork_of"))),
-        ("incarnation", field(document, "incarnation")),
-        ("state" if alone else "recovery", runnable(recovery)),
-        ("restart", next((in_words(each, alone=alone) for each in items(document, "restarts")), None)),
-        ("takeover", None if alone else _takeover_line(field(document, "takeover"))),
-        ("topology", field(document, "topology")),
-        ("participants", running),
-        ("replaced", listed([field(each, "id") for each in items(document, "participants_replaced")]) or None),
-        ("alerts", runnable(alerts)),
-        ("waiting", _waiting_line(field(document, "waiting"))),
-        ("newest epoch", epochs.get("newest") or "none yet"),
-        ("epochs committed", epochs.get("committed")),
-        ("epochs aborted", epochs.get("aborted")),
-        ("epochs open", listed(open_now) or "none"),
-        ("epochs stuck", "; ".join(f"{field(each, 'epoch')}: {field(each, 'why')}" for each in items(epochs, "stuck")) or None),
-        ("policy", policy_line(field(document, "policy"))),
-        ("version", field(document, "version")),
-    ], session.needless)  # fmt: skip
+    print_pairs(
+        [
+            ("program" if folder_mode else "cluster", field(document, "cluster")),
+            ("leader", field(document, "leader") or f"none: {no_leader}"),
+            ("term", field(document, "term")),
+            ("elections", field(document, "elections", "summary") or None),
+            ("fork of", _origin_line(field(document, "fork_of"))),
+            ("incarnation", field(document, "incarnation")),
+            ("state" if folder_mode else "recovery", runnable(recovery)),
+            ("restart", next((in_words(restart, alone=folder_mode) for restart in items(document, "restarts")), None)),
+            ("takeover", None if folder_mode else _takeover_line(field(document, "takeover"))),
+            ("topology", field(document, "topology")),
+            ("participants", running),
+            ("replaced", listed([field(row, "id") for row in items(document, "participants_replaced")]) or None),
+            ("alerts", runnable(alerts)),
+            ("waiting", _waiting_line(field(document, "waiting"))),
+            ("newest epoch", epochs.get("newest") or "none yet"),
+            ("epochs committed", epochs.get("committed")),
+            ("epochs aborted", epochs.get("aborted")),
+            ("epochs open", listed(open_now) or "none"),
+            (
+                "epochs stuck",
+                "; ".join(f"{field(row, 'epoch')}: {field(row, 'why')}" for row in items(epochs, "stuck")) or None,
+            ),
+            ("policy", policy_line(field(document, "policy"))),
+            ("version", field(document, "version")),
+        ],
+        session.needless,
+    )
     if field(document, "struggling"):
         say(f"WARNING: {plural(int(epochs.get('failures_in_a_row') or 0), 'epoch')} in a row aborted")
     print_alerts(field(document, "alerts"), session.needless)
@@ -97,13 +107,13 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
             ("COORDINATOR", "ADDRESS", "UP", "LEADER", "APPLIED"),
             [
                 (
-                    field(each, "id"),
-                    field(each, "address"),
-                    _yes(field(each, "up")),
-                    _yes(field(each, "leader")),
-                    field(each, "applied"),
+                    field(row, "id"),
+                    field(row, "address"),
+                    _yes(field(row, "up")),
+                    _yes(field(row, "leader")),
+                    field(row, "applied"),
                 )
-                for each in coordinators
+                for row in coordinators
             ],
             numbers=("APPLIED",),
         )
@@ -130,16 +140,16 @@ def participants(session: Session, *, fresh: bool) -> None:
         ("PARTICIPANT", "SESSION", "STATE", "HEARD", "ADDRESS", "AGENTS", "WAITING", "CAUSE"),
         [
             (
-                field(each, "id"),
-                field(each, "session"),
-                field(each, "state"),
-                _age(field(each, "heartbeat_age_ms")),
-                field(each, "address"),
-                _hosted(each),
-                _waiting_here(each),
-                field(each, "cause"),
+                field(row, "id"),
+                field(row, "session"),
+                field(row, "state"),
+                _age(field(row, "heartbeat_age_ms")),
+                field(row, "address"),
+                _hosted(row),
+                _waiting_here(row),
+                field(row, "cause"),
             )
-            for each in known
+            for row in known
         ],
         numbers=("SESSION",),
         spare=("ADDRESS", "SESSION"),
@@ -150,7 +160,7 @@ def participants(session: Session, *, fresh: bool) -> None:
 @click.argument("name")
 @looks_at_cluster
 def forget(session: Session, *, name: str) -> None:
-    """Take a participant off the lists that has left or was given up.
+    """Remove a participant that has left or was abandoned from the listings.
 
     No epoch and no file is deleted. It is listed again if it comes back.
     """
@@ -159,7 +169,7 @@ def forget(session: Session, *, name: str) -> None:
     if session.as_json:
         print_json(document)
     else:
-        say(f"{name} is off the lists")
+        say(f"{name} is no longer listed")
 
 
 @click.command()
@@ -191,13 +201,13 @@ def topology(session: Session, *, fresh: bool) -> None:
         ("MEMBER", "SESSION", "ADDRESS", "AGENTS", "CHANNELS TO"),
         [
             (
-                field(each, "id"),
-                field(each, "session"),
-                field(each, "address"),
-                _hosted(each),
-                listed(targets.get(str(field(each, "id")), []), 8),
+                field(member, "id"),
+                field(member, "session"),
+                field(member, "address"),
+                _hosted(member),
+                listed(targets.get(str(field(member, "id")), []), 8),
             )
-            for each in members
+            for member in members
         ],
         numbers=("SESSION",),
         spare=("ADDRESS", "SESSION"),
@@ -220,7 +230,7 @@ def _hosted(participant: object) -> str:
 
 
 def _waiting_here(participant: Any) -> str:  # noqa: ANN401 - JSON
-    named = [f"{field(each, 'agent')} ({field(each, 'cause')})" for each in items(participant, "waiting")]
+    named = [f"{field(row, 'agent')} ({field(row, 'cause')})" for row in items(participant, "waiting")]
     count = field(participant, "waiting_count")
     more = count - len(named) if isinstance(count, int) else 0
     return listed(named, 4) + (f" and {more} more" if named and more > 0 else "")
@@ -228,10 +238,11 @@ def _waiting_here(participant: Any) -> str:  # noqa: ANN401 - JSON
 
 def _waiting_line(waiting: Any) -> str | None:  # noqa: ANN401 - JSON
     """Agents that wait for a decision; None: there are none, or it is not known."""
-    count, questions = field(waiting, "count"), field(waiting, "questions")
+    count = field(waiting, "count")
+    questions = field(waiting, "questions")
     parts = []
     if count:
-        named = [f"{field(each, 'agent')} ({field(each, 'cause')})" for each in items(waiting, "agents")]
+        named = [f"{field(row, 'agent')} ({field(row, 'cause')})" for row in items(waiting, "agents")]
         more = count - len(named[:6])
         shown = listed(named[:6]) + (f" and {more} more" if more > 0 else "")
         parts.append(f"{plural(count, 'agent')} for a decision: {shown}; see `cleancut steps list --in-doubt`")
@@ -253,17 +264,17 @@ def _tell_incarnations(session: Session, *, fresh: bool) -> None:
         ("INCARNATION", "EPOCH", "STATE", "RESTORED", "WAITED", "FENCE", "TOOK", "LOAD", "CAUSE"),
         [
             (
-                field(each, "incarnation"),
-                field(each, "epoch") or "start",
-                field(each, "state"),
-                f"{field(each, 'restored_count')}/{field(each, 'members_count')}",
-                span(field(each, "waited_ms")),
-                span(field(each, "fence_ms")),
-                span(field(each, "took_ms")),
-                span(_slowest(field(each, "members"))),
-                _cause(each),
+                field(rollback, "incarnation"),
+                field(rollback, "epoch") or "start",
+                field(rollback, "state"),
+                f"{field(rollback, 'restored_count')}/{field(rollback, 'members_count')}",
+                span(field(rollback, "waited_ms")),
+                span(field(rollback, "fence_ms")),
+                span(field(rollback, "took_ms")),
+                span(_slowest(field(rollback, "members"))),
+                _cause(rollback),
             )
-            for each in known
+            for rollback in known
         ],
         numbers=("INCARNATION", "EPOCH", "RESTORED", "WAITED", "FENCE", "TOOK", "LOAD"),
         spare=("LOAD", "FENCE", "WAITED"),
@@ -271,7 +282,7 @@ def _tell_incarnations(session: Session, *, fresh: bool) -> None:
 
 
 def _slowest(members: Any) -> int | None:  # noqa: ANN401 - JSON
-    """Longest that a member took to load its part, ms."""
+    """Return the longest time that any member took to load its snapshot, in milliseconds."""
     if not isinstance(members, dict):
         return None
     return max((int(field(member, "load_ms") or 0) for member in members.values()), default=None)
@@ -286,7 +297,7 @@ def _cause(rollback: Any) -> str:  # noqa: ANN401 - JSON
 
 
 def _origin_line(origin: Any) -> str | None:  # noqa: ANN401 - JSON
-    """The origin of a fork, in words; None: the cluster is none."""
+    """Describe the origin of a fork, or return None if the cluster is not one."""
     if not isinstance(origin, dict):
         return None
     mode = "; dry-run: no effects, no outputs" if origin.get("dry_run") else ""
@@ -295,7 +306,8 @@ def _origin_line(origin: Any) -> str | None:  # noqa: ANN401 - JSON
 
 def _recovery_line(recovery: Any) -> str:  # noqa: ANN401 - JSON
     """What recovery is doing, and why."""
-    state, why = field(recovery, "state"), field(recovery, "why")
+    state = field(recovery, "state")
+    why = field(recovery, "why")
     if state == "stopped":
         return f"STOPPED: {why}; look into it, then `cleancut epoch restore latest`"
     return f"{state}: {why}" if why else str(state or "")
@@ -308,12 +320,14 @@ def policy_line(policy: Any) -> str:  # noqa: ANN401 - JSON
     if policy.get("kind") == "manual":
         return f"manual, deadline {span(policy.get('deadline_ms'))}"
     if policy.get("kind") == "event":
-        return f"event, within {span(policy.get('interval_ms'))} of a change, pause at least {span(policy.get('pause_ms'))}"
+        interval = span(policy.get("interval_ms"))
+        return f"event, within {interval} of a change, pause at least {span(policy.get('pause_ms'))}"
     if policy.get("kind") == "adaptive":
         bounds = f"{span(policy.get('min_interval_ms'))} to {span(policy.get('max_interval_ms'))}"
         return f"adaptive, overhead {policy.get('overhead_percent', 0):g} %, every {bounds}"
     return (
-        f"{policy.get('kind')}, every {span(policy.get('interval_ms'))}, pause at least {span(policy.get('pause_ms'))}, "
+        f"{policy.get('kind')}, every {span(policy.get('interval_ms'))}, "
+        f"pause at least {span(policy.get('pause_ms'))}, "
         f"deadline {span(policy.get('deadline_ms'))}"
     )
 
@@ -321,14 +335,17 @@ def policy_line(policy: Any) -> str:  # noqa: ANN401 - JSON
 def _participants_line(counts: Any, expected: int | None) -> str:  # noqa: ANN401 - JSON
     if not isinstance(counts, dict):
         return ""
-    up, expected = counts.get("up"), expected or counts.get("count")
+    up = counts.get("up")
+    expected = expected or counts.get("count")
     line = f"not known how many of {expected} are up" if up is None else f"{up} of {expected} up"
     members = counts.get("members")
     return line if members is None else f"{line}, {plural(int(members), 'member')} of the topology"
 
 
 def _yes(value: object) -> str:
-    return "" if value is None else "yes" if value else "no"
+    if value is None:
+        return ""
+    return "yes" if value else "no"
 
 
 def _age(milliseconds: object) -> str:

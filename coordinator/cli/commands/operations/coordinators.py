@@ -42,13 +42,13 @@ def coordinators(session: Session) -> None:
 
 @coordinators.command()
 @click.argument("newcomer", metavar="ID=HOST:RAFTPORT:HTTPPORT")
-@click.option("--wait", is_flag=True, help="Return only when it votes, which it does once it runs and has caught up.")
+@click.option("--wait", is_flag=True, help="Wait until it has started, caught up and become a voter.")
 @looks_at_cluster
 def add(session: Session, *, newcomer: str, wait: bool) -> None:
     """Add one coordinator. It counts for the quorum only when it has caught up.
 
-    With --dir, the folder of `keys init` gets the newcomer's settings, key and certificate. Start it with those. The others
-    need no restart. Running this again does no harm.
+    With --dir, its settings, key and certificate are written to the folder from `keys init`. Start it with those. The
+    other coordinators need no restart. The command is safe to repeat.
     """
     from coordinator.cli.commands.security.keys import parse_coordinators
 
@@ -57,7 +57,9 @@ def add(session: Session, *, newcomer: str, wait: bool) -> None:
         raise click.UsageError("add one coordinator at a time")
     _until(session, lambda now: now.get(name, {}).get("role") != "leaving")
     listed = session.client.read("coordinators", strict=True)
-    group, folder, settings = _group(listed), session.folder, None
+    group = _group(listed)
+    folder = session.folder
+    settings = None
     generation = listed.get("removals", {}).get(name, 0)
     if folder is not None and name not in group and session.one_folder is None:
         settings = _write_newcomer(folder, CoordinatorId(name), peer, group, generation)
@@ -83,23 +85,23 @@ def add(session: Session, *, newcomer: str, wait: bool) -> None:
 @click.argument("name", metavar="ID")
 @looks_at_cluster
 def remove(session: Session, *, name: str) -> None:
-    """Remove one coordinator, which may be down, or the leader. If it runs, it ends by itself.
+    """Remove one coordinator, even the leader or one that is down. If it is running, it exits.
 
-    The others refuse its certificate from then on. The order is refused if the others would have no quorum.
+    Its certificate is revoked. The command is refused if the remaining coordinators would have no quorum.
     """
     group = _group(session.client.read("coordinators", strict=True))
     if coordinator_id(name) not in group:
         raise Failure(Exit.NOT_FOUND, f"{name} is not in the group, which has {', '.join(group)}", code="not-found")
     address = group[name]["address"]
-    session.client.also_ask(each["address"] for each in group.values())
+    session.client.also_ask(member["address"] for member in group.values())
     session.client.call("DELETE", "coordinators", name)
-    _describe(session, remove=address, others=[each["address"] for each in group.values()])
+    _describe(session, remove=address, others=[member["address"] for member in group.values()])
     _show(session, _until(session, lambda now: now.get(name, {}).get("role") != "leaving"))
     note(f"{name} is out of the group, and its certificate is revoked; wipe the cluster's secret from its machine")
 
 
 def _group(document: object) -> Group:
-    return {each["id"]: each for each in items(document, "coordinators")}
+    return {member["id"]: member for member in items(document, "coordinators")}
 
 
 def _until(session: Session, done: Callable[[Group], bool]) -> Group:
@@ -114,8 +116,14 @@ def _show(session: Session, group: Group) -> None:
         return
     up = {True: "yes", False: "no", None: ""}
     rows = [
-        (name, "leader" if each["leader"] else each.get("role"), up[each["up"]], each["address"], each.get("raft"))
-        for name, each in group.items()
+        (
+            name,
+            "leader" if member["leader"] else member.get("role"),
+            up[member["up"]],
+            member["address"],
+            member.get("raft"),
+        )
+        for name, member in group.items()
     ]
     print_table(("COORDINATOR", "ROLE", "UP", "ADDRESS", "RAFT"), rows)
     if len(group) % 2 == 0:
@@ -131,40 +139,44 @@ def _describe(session: Session, *, add: str = "", remove: str = "", others: list
         described = json.loads(path.read_text(encoding="utf-8-sig"))
         scheme = "https://" if described["coordinators"][0].startswith("https://") else ""
         wanted = [*described["coordinators"], *([scheme + add] if add else [])]
-        kept = [each for each in dict.fromkeys(wanted) if each.rpartition("//")[2] != remove]
-        described["coordinators"] = kept or [scheme + each for each in others or () if each != remove]
+        kept = [address for address in dict.fromkeys(wanted) if address.rpartition("//")[2] != remove]
+        described["coordinators"] = kept or [scheme + address for address in others or () if address != remove]
         write_durably(path, (json.dumps(described, indent=2) + "\n").encode())
     except OSError as error:
         note(f"{path} cannot be written ({error.strerror}); change its list of coordinators yourself")
 
 
 def _write_newcomer(folder: Path, name: CoordinatorId, peer: PeerConfig, group: Group, generation: int) -> Path | None:
-    """Its certificate, and settings like those of a member. None: this is not the folder that `keys init` has made."""
+    """Write a new coordinator's certificate and settings, using a member's settings as the template.
+
+    Returns the settings file, or None if `keys init` did not create this folder.
+    """
     import tomllib
 
     from coordinator.certificates import add_certificate, generation_in, make_certificates
     from coordinator.config import load_config, parse_address
     from protocol.system.loopback import is_loopback
 
-    model = next((path for each in group if (path := folder / f"{each}.toml").is_file()), None)
+    template = next((path for member in group if (path := folder / f"{member}.toml").is_file()), None)
     tls = folder / "tls"
     has_authority = (tls / "ca.key").is_file()
-    if model is None or not (has_authority or (len(group) == 1 and not (tls / "ca.pem").exists())):
+    if template is None or not (has_authority or (len(group) == 1 and not (tls / "ca.pem").exists())):
         return None
-    known = load_config(model)
+    known = load_config(template)
     if known.http_tls is None and not known.allow_plain_http and not is_loopback(peer.http.host):
         raise ConfigError(name, f"{peer.http} is not on loopback, and this group speaks plain HTTP on loopback only")
     files = {"ca": "tls/ca.pem", "cert": f"tls/{name}.pem", "key": f"tls/{name}.key"}
-    settings = tomllib.loads(model.read_text(encoding="utf-8-sig"))
+    settings = tomllib.loads(template.read_text(encoding="utf-8-sig"))
     settings.pop("rejoin", None)
     settings |= {"id": name, "data_dir": f"data-{name}", "http": str(peer.http), "raft": str(peer.raft)}
     settings |= {"join": True, "tls": files, **({"http_tls": files} if known.http_tls else {})}
-    settings["peers"] = {other: {"raft": each["raft"], "http": each["address"]} for other, each in group.items()}
-    text, path = _toml(settings), folder / f"{name}.toml"
+    settings["peers"] = {other: {"raft": member["raft"], "http": member["address"]} for other, member in group.items()}
+    text = _toml(settings)
+    path = folder / f"{name}.toml"
     try:
         if path.is_file() and path.read_text(encoding="utf-8") == text and generation_in(tls, name) == generation:
             return path
-        if len(group) == 1:  # It may have had no use for a certificate so far.
+        if len(group) == 1:  # A single coordinator may not have a certificate yet.
             hosts = {parse_address(key, group[known.id][key]).host for key in ("raft", "address")}
             make_certificates(tls, {known.id: sorted(hosts)}, cluster=known.cluster)
         add_certificate(tls, name, sorted({peer.raft.host, peer.http.host}), replace=True, generation=generation)
@@ -175,8 +187,9 @@ def _write_newcomer(folder: Path, name: CoordinatorId, peer: PeerConfig, group: 
 
 
 def _toml(table: dict[str, Any], prefix: str = "") -> str:
-    """Settings hold only text, numbers, truth values and lists of text. JSON writes those as TOML does."""
-    text, tables = "", ""
+    """Serialize settings as TOML. Their strings, numbers, booleans and lists have the same syntax as in JSON."""
+    text = ""
+    tables = ""
     for name, value in table.items():
         key = name if name.replace("-", "_").isidentifier() else json.dumps(name)
         if isinstance(value, dict):

@@ -37,12 +37,12 @@ def _access(pool: Pool) -> str:
 
 
 def _failover(pool: Pool) -> str:
-    found = "promotions and point-in-time restores are noticed"
+    detail = "promotions and point-in-time restores are noticed"
     if Witness(pool).read().now.site.timeline is None:
-        found = (
+        detail = (
             "this role cannot use the pg_control_* functions, so a promotion or a point-in-time restore goes "
             "unnoticed unless a running worker misses a commit; run `cleancut recover` after one"
         )
     if pool.run(f"SELECT EXISTS ({ASYNC_REPLICAS})")[0][0]:
-        found += ". The server has an asynchronous replica: promoting it after a crash may lose acknowledged work"
-    return found
+        detail += ". The server has an asynchronous replica: promoting it after a crash may lose acknowledged work"
+    return detail

@@ -1,4 +1,4 @@
-"""``cleancut doctor``: checks what commonly goes wrong, from here and by the coordinators themselves.
+"""``cleancut doctor``: runs local diagnostics, and collects those of the coordinators.
 
 All checks run, also after one has failed. The exit code is that of the worst one.
 """
@@ -35,7 +35,7 @@ FREE_BYTES_MIN = 1_000_000_000
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Check:
-    """One thing that was looked at."""
+    """The result of one diagnostic check."""
 
     name: str
     ok: bool
@@ -46,12 +46,12 @@ class Check:
 @click.command()
 @looks_at_cluster
 def doctor(session: Session) -> None:
-    """Check what commonly goes wrong, and say what to do."""
+    """Diagnose common problems and suggest fixes."""
     checks = list(_checks(session))
     answering = [check for check in checks if check.name.startswith("coordinator ")]
-    wrong = [check for check in checks if not check.ok]
+    failed = [check for check in checks if not check.ok]
     if session.as_json:
-        print_json({"ok": not wrong, "checks": [asdict(check) for check in checks]})
+        print_json({"ok": not failed, "checks": [asdict(check) for check in checks]})
     else:
         checks = _for_people(session, checks)
         print_table(
@@ -59,7 +59,7 @@ def doctor(session: Session) -> None:
             [
                 (
                     check.name,
-                    "ok" if check.ok else "WAITS" if check.name == "decisions" else "WRONG",
+                    _status(check),
                     runnable(check.detail),
                 )
                 for check in checks
@@ -68,23 +68,30 @@ def doctor(session: Session) -> None:
         for check in checks:
             if check.hint and not check.ok:
                 say(f"{check.name}: {runnable(check.hint)}")
-    if wrong:
+    if failed:
         exit_code = Exit.UNREACHABLE if answering and not any(check.ok for check in answering) else Exit.FAILED
-        names = ", ".join(check.name for check in wrong)
+        names = ", ".join(check.name for check in failed)
         raise Failure(
-            exit_code, f"{plural(len(wrong), 'check')} of {len(checks)} failed: {names}", shown=session.as_json
+            exit_code, f"{plural(len(failed), 'check')} of {len(checks)} failed: {names}", shown=session.as_json
         )
 
 
+def _status(check: Check) -> str:
+    if check.ok:
+        return "ok"
+    return "WAITS" if check.name == "decisions" else "WRONG"
+
+
 def _for_people(session: Session, checks: list[Check]) -> list[Check]:
-    """A program with one folder is its own coordinator and its only participant."""
+    """In folder mode, hide passing cluster checks and label the embedded coordinator "program"."""
     try:
         needless = session.needless
     except SnapshotError:
-        return checks  # one of them has named this
-    kept = (each for each in checks if not (each.ok and each.name in needless))
+        return checks  # another check already reports this error
+    kept = (check for check in checks if not (check.ok and check.name in needless))
     return [
-        replace(each, name="program") if needless and each.name.startswith("coordinator ") else each for each in kept
+        replace(check, name="program") if needless and check.name.startswith("coordinator ") else check
+        for check in kept
     ]
 
 
@@ -105,29 +112,29 @@ def _checks(session: Session) -> Iterator[Check]:
     from coordinator.cli.sources.client import NoAnswer, folder_nearby
 
     if session.database is not None and session.home is not None:
-        # Its list may have workers that have just ended. The cluster itself says who is missed.
+        # The database may list workers that just exited, so let the cluster report which are missing.
         yield from _by_the_cluster(session)
         return
-    for place in places:
+    for address in places:
         try:
-            status, answer = session.client.ask_one(place, "/healthz")
+            status, answer = session.client.ask_one(address, "/healthz")
         except NoAnswer as error:
             yield Check(
-                name=f"coordinator {place}",
+                name=f"coordinator {address}",
                 ok=False,
                 detail=error.reason,
                 hint="it may be frozen or busy; try a longer --timeout"
                 if session.one_folder
-                else folder_nearby() or "see that it runs and that this address is its `http` setting",
+                else folder_nearby() or "check that it runs and that this address is its `http` setting",
             )
             continue
         reachable = True
         ready = status == 200
         yield Check(
-            name=f"coordinator {place}",
+            name=f"coordinator {address}",
             ok=ready,
             detail="ready" if ready else f"not ready: {_reason(answer)}",
-            hint="" if ready else "wait for an election to end; see that a majority of the coordinators runs",
+            hint="" if ready else "wait for an election to end; check that a majority of the coordinators runs",
         )
     if reachable:
         yield from _by_the_cluster(session)
@@ -155,8 +162,8 @@ def _settings(session: Session) -> Iterator[Check]:
     else:
         from protocol.keys import SAME_FILE
 
-        odd = "" if keys.advice == SAME_FILE else f"; {keys.advice}"
-        yield Check(name="secret", ok=True, detail=f"{named} can be used{odd}")
+        advice = "" if keys.advice == SAME_FILE else f"; {keys.advice}"
+        yield Check(name="secret", ok=True, detail=f"{named} can be used{advice}")
         if keys.separate:
             yield Check(name="keys", ok=True, detail="separate: each participant has a key of its own")
         elif not session.description.get("embedded"):
@@ -179,16 +186,16 @@ def _database(pool: Pool) -> Iterator[Check]:
 def _store_here(session: Session) -> Iterator[Check]:
     """The store, as this machine sees it."""
     try:
-        where = session.description.get("store") or session.env.get("CLEANCUT_STORE")
+        location = session.description.get("store") or session.env.get("CLEANCUT_STORE")
     except SnapshotError as error:
         yield Check(name="folder", ok=False, detail=str(error), hint=as_failure(error).hint)
         return
-    if not where:
+    if not location:
         return
-    if "://" in where.removeprefix("file://") or names_table(where):
-        yield _store_probe(session, where)
+    if "://" in location.removeprefix("file://") or names_table(location):
+        yield _store_probe(session, location)
         return
-    folder = Path(where.removeprefix("file://").removeprefix("file:"))
+    folder = Path(location.removeprefix("file://").removeprefix("file:"))
     if not folder.is_dir():
         yield Check(name="store from here", ok=False, detail=f"{folder} is not a folder", hint="mount or create it")
         return
@@ -202,9 +209,9 @@ def _store_here(session: Session) -> Iterator[Check]:
         name="store from here",
         ok=free >= FREE_BYTES_MIN,
         detail=f"{folder}, {size(free)} free",
-        hint="" if free >= FREE_BYTES_MIN else "free some space; epochs abort on a full disk and go on by themselves",
+        hint="" if free >= FREE_BYTES_MIN else "free some space; epochs abort on a full disk and resume automatically",
     )
-    yield _store_probe(session, where)
+    yield _store_probe(session, location)
 
 
 def _store_probe(session: Session, where: str) -> Check:
@@ -215,7 +222,7 @@ def _store_probe(session: Session, where: str) -> Check:
 
 
 def _certificates_here(session: Session) -> Iterator[Check]:
-    """Those in the cluster's folder. A coordinator whose certificate has expired cannot be asked."""
+    """Check the certificates in the folder, since a coordinator with an expired one cannot be queried."""
     from coordinator.certificate_ends import RENEW, judged, of_file
 
     folder = session.given.folder or session.env.get("CLEANCUT_DIR")
@@ -223,13 +230,14 @@ def _certificates_here(session: Session) -> Iterator[Check]:
     try:
         ok, detail = judged((of_file("tls", path, authorities=path.stem == "ca") for path in paths), time.time())
     except SnapshotError as error:
-        ok, detail = False, str(error)
+        ok = False
+        detail = str(error)
     if paths:
         yield Check(name="certificates here", ok=ok, detail=detail, hint="" if ok else RENEW)
 
 
 def _by_the_cluster(session: Session) -> Iterator[Check]:
-    """What the coordinators themselves found."""
+    """Fetch the results of the checks that the coordinators run."""
     try:
         document = session.client.get("doctor")
     except Failure as failure:
@@ -237,12 +245,12 @@ def _by_the_cluster(session: Session) -> Iterator[Check]:
         return
     except SnapshotError:
         return  # a wrong setting, which another check has named already
-    for each in items(document, "checks"):
+    for row in items(document, "checks"):
         yield Check(
-            name=str(field(each, "name")),
-            ok=bool(field(each, "ok")),
-            detail=str(field(each, "detail") or ""),
-            hint=str(field(each, "hint") or ""),
+            name=str(field(row, "name")),
+            ok=bool(field(row, "ok")),
+            detail=str(field(row, "detail") or ""),
+            hint=str(field(row, "hint") or ""),
         )
 
 

@@ -1,7 +1,7 @@
-"""``cleancut events``: what happens in the cluster, as it happens, from one coordinator's stream.
+"""``cleancut events``: follows one coordinator's event stream.
 
-When this coordinator ends, so does the command, with exit code 5. It does not continue with another coordinator: each numbers its own
-events, so nobody could say what was missed in between.
+If that coordinator stops, the command exits with code 5. Each coordinator numbers its own events, so switching to
+another could silently miss some. Database mode does switch, with a warning.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ EVENT_BYTES_MAX = 1 << 20
 
 
 @click.command()
-@click.option("--since", type=click.IntRange(min=0), help="Begin after this number; 0: with the oldest that is kept.")
-@click.option("--count", type=click.IntRange(min=1), help="End after so many events.")
+@click.option("--since", type=click.IntRange(min=0), help="Start after this number; 0: with the oldest that is kept.")
+@click.option("--count", type=click.IntRange(min=1), help="Exit after this many events.")
 @looks_at_cluster
 def events(session: Session, *, since: int | None, count: int | None) -> None:
-    """What happens in the cluster, as it happens, until Ctrl-C.
+    """Stream cluster events until Ctrl-C.
 
     With --json one document per line, as it comes.
     """
@@ -51,7 +51,7 @@ def events(session: Session, *, since: int | None, count: int | None) -> None:
 
 
 def _followed(session: Session, since: int | None) -> Iterator[dict[str, Any]]:
-    """The workers of a database come and go with each deploy, so there the next one is followed."""
+    """Yield events. In database mode, reconnect to another worker, because every deploy replaces them."""
     while True:
         with session.client.stream("events", query={"since": since}) as (place, lines):
             note(f"events of {place}")
@@ -73,7 +73,7 @@ def parsed(lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:
         if name == b"data":
             data += rest.removeprefix(b" ")
             if len(data) > EVENT_BYTES_MAX:
-                raise Failure(Exit.FAILED, "an event is larger than any event may be")
+                raise Failure(Exit.FAILED, "an event exceeds the size limit")
         elif not line.strip() and data:
             try:
                 event = json.loads(data)

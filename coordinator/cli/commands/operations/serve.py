@@ -17,20 +17,21 @@ import click
 @click.option("--config", "path", type=click.Path(path_type=Path), help="Settings file (TOML); flags win over it.")
 @click.option("--id", "name", help="This coordinator's name in the group.")
 @click.option("--cluster", help="The cluster's name.")
-@click.option("--data-dir", type=click.Path(path_type=Path), help="Folder of this coordinator alone.")
+@click.option("--data-dir", type=click.Path(path_type=Path), help="This coordinator's private data folder.")
 @click.option("--store", help="Object store of the cluster.")
 @click.option("--http", metavar="HOST:PORT", help="Where the API listens.")
 @click.option("--raft", metavar="HOST:PORT", help="Where the other coordinators reach it.")
 @click.option("--peers", metavar="ID=HOST:RAFTPORT:HTTPPORT,...", help="All coordinators of the group.")
 @click.option("--secret-file", type=click.Path(path_type=Path), help="The cluster's secret.")
 @click.option(
-    "--allow-plain-http", is_flag=True, default=None, help="Let the API speak HTTP beyond loopback: tokens can be read."
+    "--allow-plain-http", is_flag=True, default=None, help="Allow HTTP beyond loopback, which exposes tokens."
 )
 @click.option(
     "--rejoin",
     is_flag=True,
     default=None,
-    help="The data folder was lost, the others run: start empty and take everything from them. Needed only before the store has an epoch. Never for a new group.",
+    help="Start empty after losing the data folder, and catch up from the running coordinators. "
+    "Needed only before the store has an epoch. Never use it for a new group.",
 )
 @click.option("--timing", type=click.Choice(["normal", "slow"]), help="Raft's timeouts; slow for loaded machines.")
 @click.option("--log-json", is_flag=True, default=None, help="One JSON document per log line.")
@@ -56,7 +57,7 @@ def coordinator(
 ) -> None:
     """Run one coordinator, until SIGTERM or Ctrl-C.
 
-    `cleancut keys init` makes the settings file; a group of 3 or 5 goes on while more than half of them run. Logs go to
+    `cleancut keys init` makes the settings file; a group of 3 or 5 is available while a majority is running. Logs go to
     standard error. Every setting can also be a variable: CLEANCUT_HTTP is `http`, CLEANCUT_POLICY_INTERVAL_MS is
     `interval_ms` in the table `policy`.
     """
@@ -89,18 +90,19 @@ def coordinator(
         from coordinator.certificate_ends import RENEW, judged, of_coordinator
         from protocol.errors import ConfigError
 
-        certificates, now = of_coordinator(config), time.time()
-        fine, found = judged(certificates, now)
-        if not all(each.holds(now) for each in certificates):
-            raise ConfigError("certificates", f"{found}; {RENEW}")
-        if not fine:
-            click.echo(f"warning: {found}; {RENEW}", err=True)
-        click.echo(f"settings of coordinator {config.id} are complete and fit together")
+        certificates = of_coordinator(config)
+        now = time.time()
+        ok, detail = judged(certificates, now)
+        if not all(certificate.holds(now) for certificate in certificates):
+            raise ConfigError("certificates", f"{detail}; {RENEW}")
+        if not ok:
+            click.echo(f"warning: {detail}; {RENEW}", err=True)
+        click.echo(f"settings of coordinator {config.id} are valid")
         return
     from coordinator.runtime.service import run
 
     code = run(config)
     sys.stdout.flush()
     sys.stderr.flush()
-    # A thread that hangs in a dead store must not keep the process. Everything that matters is durable already.
+    # Skip joining threads, since one may hang on an unavailable store. All state is already durable.
     os._exit(code)

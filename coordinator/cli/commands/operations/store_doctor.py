@@ -1,4 +1,4 @@
-"""What ``cleancut doctor`` finds out about the store by probing it from this machine."""
+"""The store probe of ``cleancut doctor``, which runs from this machine."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from protocol.system.mounts import mount_of
 
 
 def probed(url: str, cluster: str | None) -> tuple[bool, str, str]:
-    """Whether the store is fit, what was found, and what to do."""
+    """Probe the store, and return whether it is usable, a description and a hint."""
     try:
         folder = folder_of(url)
         if folder is not None:
@@ -33,7 +33,8 @@ def probed(url: str, cluster: str | None) -> tuple[bool, str, str]:
 
 
 def _folder(path: str) -> tuple[bool, str, str]:
-    lacks, mount = probe_folder(path), mount_of(path)
+    lacks = probe_folder(path)
+    mount = mount_of(path)
     if lacks:
         shared = mount is not None and mount.is_network
         return not shared, f"{path} {lacks}: it is safe for one host only", "for several hosts take a bucket or NFS"

@@ -1,4 +1,4 @@
-"""``cleancut ui``: the page, on this machine."""
+"""``cleancut ui``: serves the web UI on this machine."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ PORT: Final = 7480
 @click.command()
 @click.option("--port", type=click.IntRange(0, 65_535), help=f"On 127.0.0.1 [{PORT}, or a free one if that is taken].")
 @click.option("--open/--no-open", "opens", default=True, help="Open a browser, or only print the link [open].")
-@click.option("--read-only", is_flag=True, help="Look, and change nothing, as with a viewer's token.")
+@click.option("--read-only", is_flag=True, help="Disable all changes, as with a viewer token.")
 @looks_at_cluster
 def ui(session: Session, *, port: int | None, opens: bool, read_only: bool) -> None:
-    """Open the page for a folder, a database or a cluster, until Ctrl-C.
+    """Serve the web UI for a folder, a database or a cluster, until Ctrl-C.
 
-    It prints a link that logs one browser in, and then the next link. The page has the rights of the command: an operator's with
-    the secret, or else those of the token. A folder or a database can be looked at while nothing runs.
+    Prints a single-use login link, and a new one after each login. The UI has operator rights with the secret, and
+    otherwise those of the token. A folder or database can be inspected while its program is stopped.
     """
     import asyncio
 

@@ -1,4 +1,4 @@
-"""``cleancut backup``."""
+"""``cleancut backup``: incrementally copies a store, the coordinators' ledger and a folder's files."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ if TYPE_CHECKING:
 EPOCH_SECONDS: Final = 60.0
 
 
-@click.command(short_help="Copy a folder or cluster, also while it runs.")
+@click.command(short_help="Back up a folder or cluster, even while it runs.")
 @click.argument("dest")
 @looks_at_cluster
 def backup(session: Session, *, dest: str) -> None:
-    """Copy what --dir names into the folder DEST: epochs, savepoints, settings, keys, and the participants' logs that lie there.
+    """Back up the epochs, savepoints, settings, keys and local participant logs of --dir to the folder DEST.
 
-    It may run meanwhile, and then takes an epoch first. The next backup to DEST copies only what has changed, and one that is
-    interrupted leaves the last one whole. `cleancut recover --from DEST` brings it back. Exit code 4: damaged epochs were left out.
+    A running cluster takes an epoch first. Later backups to DEST are incremental, and an interrupted one leaves the
+    previous backup intact. Restore with `cleancut recover --from DEST`. Exit code 4: damaged epochs were skipped.
     """
     from coordinator.runtime.disasters.backup_files import FileBackup, read_index
     from coordinator.runtime.disasters.copies import copy_of
@@ -52,8 +52,11 @@ def backup(session: Session, *, dest: str) -> None:
     from protocol.offline.verify import newest_epoch
     from protocol.storage.urls import folder_of
 
-    folder, store, keys = folder_of_session(session), session.open_store(None, None), session.keys
-    cluster, alone = session.description.get("cluster"), session.one_folder
+    folder = folder_of_session(session)
+    store = session.open_store(None, None)
+    keys = session.keys
+    cluster = session.description.get("cluster")
+    alone = session.one_folder
     if keys is None or not cluster:
         raise ConfigError("--dir", f"{folder / DESCRIPTION_NAME} must name the cluster and its secret")
     stored = [Path(root, cluster)] if (root := folder_of(store.url)) else []
@@ -62,13 +65,13 @@ def backup(session: Session, *, dest: str) -> None:
     if last is not None and last.cluster != cluster:
         raise Failure(Exit.REFUSED, f"{path} is a backup of cluster {last.cluster}", "name another folder")
     into = open_target(session, store, str(path.absolute() / STORE_NAME), cluster, repair=False)
-    held = ""
+    pin_name = ""
     warnings: list[str] = []
-    if alone.runs if alone is not None else first_listening((each.host, each.port) for each in session.places):
+    if alone.runs if alone is not None else first_listening((address.host, address.port) for address in session.places):
         warnings = _take_epoch(session)
-        # Else the collector might remove it, and the logs might forget what came after it, before their turn to be copied.
+        # Pin the epoch. Otherwise retention could remove it, and truncate the logs, before they are copied.
         if fresh := newest_epoch(store):
-            held = click.get_current_context().with_resource(holding(session, store, fresh, "backup"))
+            pin_name = click.get_current_context().with_resource(holding(session, store, fresh, "backup"))
     taken_at = time.time_ns() // 1_000_000
     copied = copy_epochs(store, into, keys, repair=False)
     epoch = max([0, *copied.epochs, *copied.already_there])
@@ -77,23 +80,24 @@ def backup(session: Session, *, dest: str) -> None:
     own = own_ledgers(cluster, None if alone is None else folder, configs)
     if (ledger := newest_ledger(cluster, own, read_copy(store, keys))) is not None:
         if not epoch and ledger.state.committed:
-            problem = f"{store.url} has no whole epoch, so {path} stays as it was"
+            problem = f"{store.url} has no intact epoch, so {path} stays as it was"
             raise Failure(Exit.INCONSISTENT, problem, "`cleancut store check` says what is wrong")
-        ledger.state.savepoints.pop(held, None)
+        ledger.state.savepoints.pop(pin_name, None)
         write_copy(into, keys, copy_of(ledger.state))
     without = [folder / LOCK_NAME, folder / COORDINATOR_NAME, *(config.data_dir for config in configs)]
     files = FileBackup(folder, path, last, [*without, *stored])
     files.copy()
-    if epoch and not held and is_removed(store, epoch):
+    if epoch and not pin_name and is_removed(store, epoch):
         raise Failure(Exit.FAILED, f"retention has removed epoch {epoch} while it was copied", "run the backup again")
     files.finish(cluster=cluster, epoch=epoch, taken_at=taken_at)
 
     local = local_root(folder / LOCAL_NAME, cluster)
     participants = () if ledger is None else ledger.participants.listed()
-    in_database = [each.id for each in participants if each.shared_log]
-    hosts = (each for each in participants if not (each.agentless or each.shared_log))
-    elsewhere = [each.id for each in hosts if not (local / each.id).is_dir()]
-    objects, written = copied.objects + files.copied, copied.bytes + files.bytes
+    in_database = [member.id for member in participants if member.shared_log]
+    hosts = (member for member in participants if not (member.agentless or member.shared_log))
+    elsewhere = [member.id for member in hosts if not (local / member.id).is_dir()]
+    objects = copied.objects + files.copied
+    written = copied.bytes + files.bytes
     if session.as_json:
         document = {"backup": str(path), "cluster": cluster, "epoch": epoch, "objects": objects, "bytes": written}
         print_json(
@@ -133,7 +137,7 @@ def copy_epochs(source: ObjectStore, target: ObjectStore, keys: ClusterKeys, *, 
     from protocol.offline.copy import Copier
     from protocol.storage.listing import list_sizes
 
-    # A backup follows the history's merges and purges. What is brought back from one deletes nothing.
+    # A backup mirrors the history's compactions and purges. Restoring from one never deletes anything.
     copier = Copier(source, target, keys, repair=repair, mirror=not repair)
     try:
         with epoch_progress("copying") as progress:
@@ -143,7 +147,7 @@ def copy_epochs(source: ObjectStore, target: ObjectStore, keys: ClusterKeys, *, 
 
 
 def _take(dest: str, copied: list[Path]) -> Path:
-    """Make the folder, and keep other backups out of it until the command ends."""
+    """Create the backup folder, and lock it until the command exits."""
     from protocol.settings import read_path
 
     if "://" in dest:
@@ -151,27 +155,28 @@ def _take(dest: str, copied: list[Path]) -> Path:
             "DEST", "must be a folder, because it gets the keys; `cleancut store copy` copies to a bucket"
         )
     path = read_path("DEST", dest)
-    if inside := next((each for each in copied if path.resolve().is_relative_to(each.resolve())), None):
+    if inside := next((source for source in copied if path.resolve().is_relative_to(source.resolve())), None):
         raise ConfigError("DEST", f"{path} is inside of {inside}, and would be lost with it")
-    names = {each.name for each in path.iterdir()} - {"lost+found"} if path.exists() else set()
+    names = {entry.name for entry in path.iterdir()} - {"lost+found"} if path.exists() else set()
     if names and (LOCK_NAME not in names or DESCRIPTION_NAME in names):
         raise Failure(Exit.REFUSED, f"{path} is neither empty nor a backup", "name a new folder", code="exists")
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     lock = FolderLock(path)
     if not lock.acquire():
-        raise Failure(Exit.REFUSED, f"{path} is in use by {lock.holder}", "wait for its end", code="in-use")
+        raise Failure(Exit.REFUSED, f"{path} is in use by {lock.holder}", "wait until it finishes", code="in-use")
     click.get_current_context().call_on_close(lock.release)
     return path
 
 
 def _take_epoch(session: Session) -> list[str]:
-    """Bring the newest work of other hosts, whose logs are not copied, into the backup. Returns what it lacks."""
+    """Take an epoch to capture recent work on hosts whose logs are not copied. Returns warnings."""
     try:
-        body, seconds = {"reason": "backup", "wait": True}, session.given.timeout or EPOCH_SECONDS
+        body = {"reason": "backup", "wait": True}
+        seconds = session.given.timeout or EPOCH_SECONDS
         taken = session.client.call("POST", "epochs", body=body, repeatable=False, timeout=seconds)
         if taken.get("state") == "committed":
             return list(taken.get("warnings", ()))
         why = f"epoch {taken.get('epoch')} was aborted"
     except Failure as failure:
         why = failure.message
-    return [f"no new epoch was taken, so the backup has the newest before: {why}"]
+    return [f"no new epoch was taken, so the backup has the previous one: {why}"]

@@ -1,4 +1,4 @@
-"""Copies the folder of a program that runs alone, as a crash could have left it. The program may be running."""
+"""Takes a crash-consistent copy of a program's folder for ``cleancut check``. The program may be running."""
 
 from __future__ import annotations
 
@@ -18,11 +18,13 @@ if TYPE_CHECKING:
 
 _COPIES_MAX: Final = 20
 _OWN: Final = {names.DESCRIPTION_NAME, names.SECRET_NAME, names.KEYRING_NAME, names.LOCAL_NAME, names.COORDINATOR_NAME}
-"""Beside the store. The folder may also have the program's own files."""
+"""Cleancut's entries other than the store. The rest are the user's files, which are not copied."""
 
 
 def copy_of(original: OneFolder) -> Path | None:
-    """A copy that lasts until the command ends. None: a part lies elsewhere, so a start on the copy would write there.
+    """Return a temporary copy that lasts until the command exits.
+
+    Returns None if the store or logs are outside the folder, because starting the copy would write to them.
 
     Raises:
         Failure: The program commits epochs faster than they are copied.
@@ -33,26 +35,32 @@ def copy_of(original: OneFolder) -> Path | None:
 
     folder = original.path
     root = Path(click.get_current_context().with_resource(tempfile.TemporaryDirectory(prefix="cleancut-check-")))
-    copy, store, ledger = files_of(root, 1), root / names.STORE_NAME, folder / names.COORDINATOR_NAME
-    others = [each for each in folder.iterdir() if each.name not in _OWN]
+    copy = files_of(root, 1)
+    store = root / names.STORE_NAME
+    ledger = folder / names.COORDINATOR_NAME
+    others = [path for path in folder.iterdir() if path.name not in _OWN]
 
     def written() -> set[tuple[str, int, int]]:
-        return {(each.name, each.inode(), each.stat().st_size) for each in os.scandir(ledger) if "journal" in each.name}
+        return {
+            (entry.name, entry.inode(), entry.stat().st_size) for entry in os.scandir(ledger) if "journal" in entry.name
+        }
 
-    def left_out(at: str, found: list[str]) -> list[str]:
-        return [name for name in found if Path(at, name) in others or Path(at, name).is_socket()]
+    def left_out(directory: str, entries: list[str]) -> list[str]:
+        return [name for name in entries if Path(directory, name) in others or Path(directory, name).is_socket()]
 
     if "local" in names.read_description("--dir", folder) or not (folder / names.STORE_NAME).is_dir():
         return None
-    # Store, logs and ledger belong together if the ledger has had no entry while they were copied.
+    # The copy is consistent if nothing was appended to the coordinator's ledger while it was taken.
     for _ in range(_COPIES_MAX):
         before = written()
         try:
             shutil.copytree(folder / names.STORE_NAME, store, copy_function=_copy_once, dirs_exist_ok=True)
         except shutil.Error as error:
             # A file that is missing in the copy could make an older epoch look like the newest.
-            for source, _, why in (each for each in error.args[0] if os.path.exists(each[0])):
-                raise Failure(Exit.FAILED, f"{source} cannot be copied: {why}", "TMPDIR names another place") from None
+            for source, _, why in (failure for failure in error.args[0] if os.path.exists(failure[0])):
+                raise Failure(
+                    Exit.FAILED, f"{source} cannot be copied: {why}", "set TMPDIR to copy elsewhere"
+                ) from None
         if original.runs:
             FileBackup(folder, root, None, others).copy()
         else:

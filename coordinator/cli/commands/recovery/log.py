@@ -1,4 +1,4 @@
-"""``cleancut log move``."""
+"""``cleancut log move``: migrates participants' logs from disk or Redis into PostgreSQL."""
 
 from __future__ import annotations
 
@@ -36,18 +36,18 @@ def log() -> None:
     help="The setting local=, or one participant's folder in it. Default: local in --dir.",
 )
 @click.option("--redis", metavar="URL", help="The setting effects=, if the steps are in Redis.")
-@click.option("--cluster", help="The cluster's name, if no folder says it.")
+@click.option("--cluster", help="The cluster's name, if --dir is not given.")
 @looks_at_cluster
 def move(session: Session, *, url: str, local: Path | None, redis: str | None, cluster: str | None) -> None:
-    """Copy input, turns, steps and questions into PostgreSQL, and close their old home.
+    """Copy input, turns, steps and questions into PostgreSQL, and fence the old logs.
 
-    End the participants first; one that still runs there acknowledges nothing more, and ends. Run this for each host's folder, and
-    then start all with log=URL and without effects=. If it is interrupted, run it again. Nothing is deleted.
+    Stop the participants first; one that is still running stops acknowledging work and exits. Run this for each host's
+    folder, then start all with log=URL and without effects=. If interrupted, run it again. Nothing is deleted.
     """
     if not (name := cluster or session.description.get("cluster") or session.env.get("CLEANCUT_CLUSTER")):
         raise click.UsageError("no cluster is named: use --dir or --cluster")
     if not names_postgres(url := bare(url)):
-        raise ConfigError("--to", "is no postgresql://user:password@host:port/database")
+        raise ConfigError("--to", "must be a URL like postgresql://user:password@host:port/database")
     if local is None and session.folder is not None and (session.folder / LOCAL_NAME).is_dir():
         local = session.folder / LOCAL_NAME
     paths = [] if local is None else reader().participants_in(local_root(local.resolve(), cluster_name(name)))
@@ -60,7 +60,8 @@ def move(session: Session, *, url: str, local: Path | None, redis: str | None, c
             raise ConfigError(
                 "--local", f"a program that runs alone keeps its log in its folder; {how_to_grow(folder)}"
             )
-    mover, moved = reader("log_move"), []
+    mover = reader("log_move")
+    moved = []
 
     def tell(done: dict[str, Any]) -> None:
         moved.append(done)

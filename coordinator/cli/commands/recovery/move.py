@@ -1,4 +1,4 @@
-"""``cleancut move``."""
+"""``cleancut move``: finds and locks a stopped deployment, and migrates it into PostgreSQL with `Move`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 @click.command(short_help="Move a folder or a cluster into a database.")
 @click.option("--dir", "folder", envvar="CLEANCUT_DIR", metavar="DIR", help="The folder of the program or cluster.")
-@click.option("--config", metavar="FILE", help="A coordinator's settings file, in place of --dir.")
+@click.option("--config", metavar="FILE", help="A coordinator's settings file, instead of --dir.")
 @click.option(
     "--to",
     "--database",
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 @click.option("--log", default="", metavar="URL", help="The setting log=, if it names another database or schema.")
 @click.option("--redis", default="", metavar="URL", help="The setting effects=, if the steps are in Redis.")
 @click.option("--without", multiple=True, metavar="NAME", help="Give up this participant's log; may be repeated.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON document on standard output, nothing else.")
+@click.option("--json", "as_json", is_flag=True, help="Print a single JSON document.")
 def move(
     *,
     folder: str | None,
@@ -55,30 +55,32 @@ def move(
     without: tuple[str, ...],
     as_json: bool,
 ) -> None:
-    """Copy epochs, history, logs, steps, questions, the secret and the tokens into PostgreSQL, and close their old place.
+    """Copy epochs, history, logs, steps, questions, the secret and tokens into PostgreSQL, and close the source.
 
-    End the program, or all participants and then all coordinators. Afterwards start the same program with database=URL, on any number
-    of machines. If the command is interrupted, run it again. Nothing is deleted.
+    First stop the program, or all participants and then all coordinators. Afterwards start the same program with
+    database=URL, on any number of machines. If interrupted, run the command again. Nothing is deleted.
     """
     from coordinator.cli.commands.recovery.moving import Move
     from protocol.storage.urls import store_beside
 
-    url, log = bare(url), bare(log)
+    url = bare(url)
+    log = bare(log)
     for option, given in (("--to", url), ("--log", log or url)):
         if not names_postgres(given):
-            raise ConfigError(option, "is no postgresql://user:password@host:port/database")
-    old = _stopped_place(folder, config, [read_path("--local", each) for each in local])
+            raise ConfigError(option, "must be a URL like postgresql://user:password@host:port/database")
+    old = _stopped_place(folder, config, [read_path("--local", path) for path in local])
     old = old._replace(database=log, redis=bare(redis), given_up=without)
     old = old._replace(logs=[path for path in old.logs if path.name not in without])
     moving = Move(old, url, store_beside(url, read_location("--store", store)) if store else "")
-    ledger, where = moving.run(), without_secrets(url)
+    ledger = moving.run()
+    where = without_secrets(url)
     warnings = [] if ledger is None else list(moving.warnings(ledger))
     if as_json:
         print_json({"cluster": old.cluster, "database": where, "already_there": ledger is None, "warnings": warnings})
     elif ledger is None:
         say(f"{old.cluster} is in {where} already")
     else:
-        logs = plural(sum(each.shared_log for each in ledger.participants.all()), "log")
+        logs = plural(sum(member.shared_log for member in ledger.participants.all()), "log")
         say(f"{old.cluster} is in {where}, with {plural(len(ledger.retirement.kept()), 'epoch')} and {logs}")
     settings = "folder=, or with CLEANCUT_DATABASE" if old.alone else "its cluster's settings, and of log= and effects="
     for line in (*warnings, f"start the program with database= in place of {settings}"):
@@ -86,12 +88,13 @@ def move(
 
 
 def _stopped_place(named: str | None, config: str | None, roots: Sequence[Path]) -> OldPlace:
-    """Its locks on this machine are held until the command ends."""
+    """Describe the source, check that it is stopped, and hold its local locks until the command exits."""
     from coordinator.cli.commands.recovery.moving import OldPlace
     from coordinator.config import load_config
     from coordinator.runtime.data_folder import DataDir
 
-    context, addresses = click.get_current_context(), set[tuple[str, int]]()
+    context = click.get_current_context()
+    addresses = set[tuple[str, int]]()
     if config:
         settings = load_config(read_path("--config", config), env=os.environ)
         old = OldPlace(
@@ -106,23 +109,26 @@ def _stopped_place(named: str | None, config: str | None, roots: Sequence[Path])
                 Exit.REFUSED, f"{folder} has grown into the cluster in {described['grown_into']}", "move that"
             )
         if not (lock := FolderLock(folder)).acquire():
-            raise Failure(Exit.REFUSED, f"{folder} is in use by {lock.holder}", "end the program first", code="in-use")
+            raise Failure(Exit.REFUSED, f"{folder} is in use by {lock.holder}", "stop the program first", code="in-use")
         context.call_on_close(lock.release)
-        name, secret_file = cluster_name(described["cluster"]), Path(described["secret_file"])
+        name = cluster_name(described["cluster"])
+        secret_file = Path(described["secret_file"])
         alone = bool(described.get("embedded"))
         old = OldPlace(name, described["store"], secret_file, folder, alone, coordinators_in(folder, name))
-        places = (place for each in described.get("coordinators", ()) for place in parse_places("coordinators", each))
+        places = (place for text in described.get("coordinators", ()) for place in parse_places("coordinators", text))
         addresses = {(place.host, place.port) for place in places}
         roots = [*filter(Path.is_dir, [folder / described.get("local", LOCAL_NAME)]), *roots]
     else:
         raise click.UsageError("name the folder of the program or cluster with --dir")
-    for each in old.coordinators:
-        addresses |= {(peer.http.host, peer.http.port) for peer in map(each.member, each.members)}
+    for coordinator in old.coordinators:
+        addresses |= {(peer.http.host, peer.http.port) for peer in map(coordinator.member, coordinator.members)}
     if address := first_listening(sorted(addresses)):
-        hint = "end all participants, and then all coordinators"
+        hint = "stop all participants, and then all coordinators"
         raise Failure(Exit.REFUSED, f"a coordinator runs at {address}", hint, code="in-use")
-    for each in old.coordinators:
-        if each.data_dir.is_dir():
-            context.with_resource(DataDir(each.data_dir, cluster=each.cluster, coordinator=each.id))
+    for coordinator in old.coordinators:
+        if coordinator.data_dir.is_dir():
+            context.with_resource(
+                DataDir(coordinator.data_dir, cluster=coordinator.cluster, coordinator=coordinator.id)
+            )
     logs = {path for root in roots for path in reader().participants_in(local_root(root.resolve(), old.cluster))}
     return old._replace(logs=sorted(logs))

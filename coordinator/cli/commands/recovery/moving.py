@@ -1,12 +1,12 @@
 """Moves a program's folder, or a cluster with Raft, into a database.
 
-1. The database gets the name of the move. From then on no worker founds a cluster there.
-2. The store is copied. Up to here the old place can go on as if nothing had happened.
-3. The old store is closed, with that name. From then on nothing starts there, and only this database can take the cluster.
-4. The logs are fenced and copied. Then nothing is acknowledged any more, so the store and the ledger are read for the last time.
-5. The cluster's row is made, with the secret and the ledger. From then on workers start, and a move changes nothing.
+1. Record a move id in the database. This stops workers from initializing a cluster there.
+2. Copy the store. Up to here, the source can still resume unaffected.
+3. Close the old store with the move id. The source can no longer start, and can move only to this database.
+4. Fence and copy the logs. Nothing more is acknowledged, so the store and the ledger get their final copy.
+5. Insert the cluster's row, with the secret and the ledger. Workers can now start, and a rerun does nothing.
 
-Each step can be repeated, and at no time can both places run. Nothing is deleted in the old one.
+Every step is idempotent, and source and target can never both run. Nothing is deleted from the source.
 """
 
 from __future__ import annotations
@@ -57,17 +57,17 @@ if TYPE_CHECKING:
 
 
 class OldPlace(NamedTuple):
-    """What is to move. The caller has seen to it that none of its coordinators runs."""
+    """The deployment to migrate. The caller has checked that none of its coordinators is running."""
 
     cluster: ClusterName
     store: str
     secret_file: Path
     folder: Path | None
-    """The one with its description."""
+    """The folder that contains ``cleancut.json``."""
     alone: bool
     coordinators: Sequence[CoordinatorConfig]
     logs: Sequence[Path] = ()
-    """The participants' folders that are at hand."""
+    """The participants' folders on this machine."""
     database: str = ""
     redis: str = ""
     given_up: Collection[str] = ()
@@ -75,10 +75,12 @@ class OldPlace(NamedTuple):
 
 
 class Move:
-    """See the module. `store` is that of the fleet; "": a table in the database. All methods block, and raise `SnapshotError`."""
+    """One migration. `store` is the target store, or "" for a table. Methods block, and raise `SnapshotError`."""
 
     def __init__(self, old: OldPlace, url: str, store: str) -> None:
-        self._old, self._url, self._store = old, url, store
+        self._old = old
+        self._url = url
+        self._store = store
         self._stays = is_same_store(store or url, old.store)
         self._secret = read_secret(old.secret_file)
         self._keys = ClusterKeys.from_secret(self._secret)
@@ -88,16 +90,20 @@ class Move:
         self._logs = reader("fleet_move")
 
     def run(self) -> Ledger | None:
-        """Returns the ledger that the database has got; None: the move was finished before."""
-        old, url, before = self._old, self._url, moving.described(self._source)
+        """Migrate, and return the ledger written to the database, or None if the move was already complete."""
+        old = self._old
+        url = self._url
+        before = moving.described(self._source)
         if "move" in before and before["move"] != self._logs.name_of_move(url, old.cluster):
-            raise Failure(Exit.REFUSED, f"{old.cluster} has moved to {before['ledger_in']}", "name that", code="moved")
+            raise Failure(
+                Exit.REFUSED, f"{old.cluster} has moved to {before['ledger_in']}", "use that instead", code="moved"
+            )
         with closing(Pool(url, setting="--to", tables=TABLES)) as pool:
             if "move" in before and read_cluster(pool) is not None:
                 return None
             _demand_no_cluster(pool)
             if "move" in before and not is_same_store(chosen := before.get("store_in", url), self._store or url):
-                raise ConfigError("--store", f"this move has begun with the store {shown(chosen)}: go on with that")
+                raise ConfigError("--store", f"this move started with the store {shown(chosen)}; use it")
             ledger = self._ledger()
             identity = ledger.state.identity or old.cluster
             self._demand_all_logs(ledger, identity)
@@ -126,7 +132,8 @@ class Move:
             return ledger
 
     def _ledger(self) -> Ledger:
-        old, store = self._old, self._readable
+        old = self._old
+        store = self._readable
         traces = read_traces(store, self._keys, self._fork)
         if old.alone and old.folder is not None:
             with closing(LedgerJournal(old.folder, old.cluster, writable=False)) as journal:
@@ -134,11 +141,18 @@ class Move:
         else:
             ledger = None if traces.copy and traces.copy.recovered_at else agreed_ledger(old.coordinators)
         if ledger is None:
-            # A coordinator that is behind may lack a revocation, which the store's copy has got before it was confirmed.
+            # A lagging coordinator may lack a revocation. The store's copy has every confirmed one.
             own = own_ledgers(old.cluster, None, old.coordinators)
-            ahead = [each for each in own if not traces.copy or each.state.key_changes >= _key_changes(traces.copy)]
-            made = make_anew(store, self._keys, old.cluster, ahead, lambda *_: None, at=time.time_ns())
-            ledger, lacks = made.ledger, "epochs are damaged or missing" if made.damaged or made.lost_epochs else ""
+            ahead = [
+                candidate
+                for candidate in own
+                if not traces.copy or candidate.state.key_changes >= _key_changes(traces.copy)
+            ]
+            rebuilt = make_anew(store, self._keys, old.cluster, ahead, lambda *_: None, at=time.time_ns())
+            ledger, lacks = (
+                rebuilt.ledger,
+                "epochs are damaged or missing" if rebuilt.damaged or rebuilt.lost_epochs else "",
+            )
         elif (epoch := ledger.lineage.recovery_epoch) and not exists(store, manifest_key(epoch)):
             lacks = f"the store lacks epoch {epoch}"
         else:
@@ -149,28 +163,29 @@ class Move:
         return ledger
 
     def _demand_all_logs(self, ledger: Ledger, identity: str) -> None:
-        """A log that was left behind would look like a lost disk, when the old place is closed already."""
+        """Check for missing logs before the source is closed. Afterwards they would look like lost disks."""
         old = self._old
-        at_hand = {*old.given_up, *self._logs.at_hand(old.logs, old.cluster, identity, self._url, old.database)}
+        available = {*old.given_up, *self._logs.at_hand(old.logs, old.cluster, identity, self._url, old.database)}
         if old.redis:
-            at_hand |= self._logs.held_in_redis(old.redis, old.cluster, identity)
-        if missing := sorted(logs_needed(ledger.state) - at_hand):
+            available |= self._logs.held_in_redis(old.redis, old.cluster, identity)
+        if missing := sorted(logs_needed(ledger.state) - available):
             raise Failure(
                 Exit.REFUSED,
-                f"the logs of {listed(missing)} are not at hand",
+                f"the logs of {listed(missing)} are not available",
                 "name their folders with --local, or their database with --log, or run `cleancut log move` on their "
                 f"machines first. If one is lost, or there was none: --without {missing[0]}",
                 code="incomplete",
             )
         if number := ledger.lineage.recovery_epoch:
             epoch = StoredEpoch(self._readable, read_outline(self._readable, number), sleepers=False)
-            for name in {epoch.without_sleepers(each).ledger or "" for each in epoch.rows} - at_hand:
+            for name in {epoch.without_sleepers(member).ledger or "" for member in epoch.rows} - available:
                 if option := self._logs.option_for(name):
-                    hint = f"name it with {option}. If it is lost, or the workers go on with it: --without {name}"
-                    raise Failure(Exit.REFUSED, f"the effect ledger {name} is not at hand", hint, code="incomplete")
+                    hint = f"name it with {option}. If it is lost, or the workers keep using it: --without {name}"
+                    raise Failure(Exit.REFUSED, f"the effect ledger {name} is not available", hint, code="incomplete")
 
     def _close_old_place(self, name: str) -> None:
-        where, folder = shown(self._url), self._old.folder
+        where = shown(self._url)
+        folder = self._old.folder
         closed = "" if self._stays else f"has moved to {where}: go on with database="
         moving.mark(self._source, move=name, ledger_in=where, store_in=self._store, closed=closed)
         if folder is not None:
@@ -179,7 +194,9 @@ class Move:
             write_durably(folder / DESCRIPTION_NAME, json.dumps(marked, indent=2).encode())
 
     def _move_logs(self, identity: str) -> None:
-        old, fork, mover = self._old, self._fork, reader("log_move")
+        old = self._old
+        fork = self._fork
+        mover = reader("log_move")
         if old.database:
             origin = [] if fork is None else [fork.origin_identity or fork.origin_cluster]  # a dry run reads its steps
             self._logs.move_rows(old.database, self._url, old.cluster, [identity, *origin])
@@ -190,28 +207,36 @@ class Move:
         self._logs.leave_to_stand_ins(self._url, old.cluster)
 
     def _policy(self, policy: PolicySettings) -> PolicySettings:
-        """Nobody comes back under an old id, so nobody is waited for, and without recovery the agents would begin anew."""
+        """Adapt the policy. Workers never reuse an id, so takeover and recovery must be on to keep agents' state."""
         kept = carried_over(policy, FOLDER_POLICY if self._old.alone else PolicySettings(), POLICY)
         recovery = "auto" if kept.recovery == "off" else kept.recovery
         return replace(kept, takeover_after_ns=POLICY.takeover_after_ns, recovery=recovery)
 
     def warnings(self, ledger: Ledger) -> Iterator[str]:
-        """What people must know before they start workers."""
+        """Yield the warnings that an operator should read before starting workers."""
         old = self._old
         if getattr(self._readable, "encrypted", False):
-            yield f"the store is encrypted: give each worker a copy of {keyring_path(old.secret_file)}, named by {VARIABLE}"
+            yield (
+                "the store is encrypted: give each worker a copy of "
+                f"{keyring_path(old.secret_file)}, named by {VARIABLE}"
+            )
         if self._keys.separate:
             yield "the participants' own keys are no longer used: whoever can read the database can speak for all"
-        if fences := sorted({name for each in old.coordinators for name in each.fences}):
+        if fences := sorted({name for config in old.coordinators for name in config.fences}):
             yield f"no coordinator raises the fences {listed(fences)} any more; the workers' sinks raise their own"
         if not old.alone and ledger.state.just_recovered:
-            yield "the ledger was made from the store, for want of the coordinators' journals, so the numbers of epochs leap"
+            yield "the ledger was rebuilt from the store without the coordinators' journals, so epoch numbers jump"
         if ledger.policy.durability != POLICY.durability:
             yield f"the durability stays {ledger.policy.durability!r}, so all go back to an epoch when a worker is lost"
-        if left := [each.id for each in ledger.participants.listed() if not (each.shared_log or each.agentless)]:
-            yield f"the logs of {listed(left)} have not come along, so the steps that only they had are not known"
+        if left := [
+            member.id for member in ledger.participants.listed() if not (member.shared_log or member.agentless)
+        ]:
+            yield f"the logs of {listed(left)} were not moved, so the steps that only they had are not known"
         if copies := [str(path) for path in old.logs if is_known_copy(path)]:
-            yield f"{listed(copies)}: this is a copy. Whatever the original has done since may be done again. Never start the original"
+            yield (
+                f"{listed(copies)}: this is a copy. "
+                "Whatever the original has done since may be done again. Never start the original"
+            )
 
 
 def _key_changes(copy: LedgerCopy) -> int:
@@ -219,6 +244,6 @@ def _key_changes(copy: LedgerCopy) -> int:
 
 
 def _demand_no_cluster(pool: Pool) -> None:
-    if (there := read_cluster(pool)) is not None:
+    if (existing := read_cluster(pool)) is not None:
         hint = "name a schema of its own: CREATE SCHEMA other, and ?schema=other in the URL"
-        raise Failure(Exit.REFUSED, f"{pool.where} has the cluster {there.name} already", hint, code="exists")
+        raise Failure(Exit.REFUSED, f"{pool.where} has the cluster {existing.name} already", hint, code="exists")

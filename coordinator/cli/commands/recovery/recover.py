@@ -1,8 +1,8 @@
-"""``cleancut recover``.
+"""``cleancut recover``: rebuilds the coordinators' ledger (their replicated metadata) after data loss.
 
-The ledger of a program that runs alone is written into its folder. That of a cluster goes into the store, where each
-coordinator finds it at its next start (`coordinator.runtime.disasters.admission`). So the command runs once, on any machine.
-That of a cluster in a database goes into its rows (`coordinator.runtime.database.recovery`).
+In folder mode, the new ledger is written into the folder. For a Raft cluster it is written to the store, where each
+coordinator finds it at its next start (`coordinator.runtime.disasters.admission`), so the command runs once, on any
+machine. In database mode it is written to the tables (`coordinator.runtime.database.recovery`).
 """
 
 from __future__ import annotations
@@ -44,16 +44,16 @@ if TYPE_CHECKING:
     from protocol.keys import ClusterKeys
 
 
-@click.command(short_help="Go on after data was lost, or from a backup.")
+@click.command(short_help="Recover after data loss, or from a backup.")
 @click.option(
     "--from",
     "backup",
     type=click.Path(path_type=Path),
-    help="A folder of `cleancut backup`. What is missing in --dir and in the store comes back from it first.",
+    help="A folder from `cleancut backup`. Data missing from --dir and the store is restored from it first.",
 )
-@click.option("--config", type=click.Path(path_type=Path), help="A coordinator's settings file, in place of --dir.")
+@click.option("--config", type=click.Path(path_type=Path), help="A coordinator's settings file, instead of --dir.")
 @click.option(
-    "--copy", is_flag=True, help="With --database: its original lives on. It will do no steps and deliver no outputs."
+    "--copy", is_flag=True, help="With --database: this is a copy, which must run no steps and deliver no outputs."
 )
 @click.option(
     "--epochs-from", metavar="STORE", help="With --copy: the original's bucket, or a copy of it. It is only read."
@@ -81,33 +81,35 @@ def recover(
     roll_back: bool,
     lossless: bool,
 ) -> None:
-    """Make the coordinators' ledger anew from the store, with its savepoints, and go on from the newest whole epoch.
+    """Rebuild the coordinators' ledger and savepoints from the store, and resume from the newest intact epoch.
 
-    This is for coordinators that have lost their data or have an older copy of it, and for a store that was lost or put back.
-    Stop the program, or all coordinators, and run it once. Participants go on from their logs of turns if these are whole. Otherwise
-    everybody goes back to that epoch, and handles the logged input again. Nothing is deleted, and what is left counts before a backup.
+    Use this when the coordinators' data is lost or outdated, or the store was lost or restored. Stop the program, or
+    all coordinators, and run it once. Participants resume from their turn logs if these are intact. Otherwise all roll
+    back to that epoch and replay the logged input. Nothing is deleted, and surviving data takes precedence over a
+    backup.
 
-    Unless it sees that no step is forgotten, it opens a gap: unknown steps are resolved or in doubt until `cleancut steps close-gap`.
+    Unless it can prove that no step record was lost, it opens a gap: unknown steps are resolved or in doubt until
+    `cleancut steps close-gap`.
 
     \b
     The coordinators' data is lost:
       cleancut recover --dir ./shop
     The store is lost, or everything:
       cleancut recover --from /backup/shop --dir ./shop
-    A cluster's database was put back from a dump:
+    A cluster's database was restored from a dump:
       cleancut recover --database postgresql://team@db/team
     Its server was upgraded with pg_upgrade:
       cleancut recover --database postgresql://team@db/team --lossless
     It was copied for staging:
       cleancut recover --database postgresql://team@db/staging --copy
-    """  # noqa: D301 - click wants the character itself
+    """  # noqa: D301 - click needs a literal backspace
     if (epochs_from or force) and not copy:
         raise click.UsageError("--epochs-from and --force go with --copy")
     if lossless and (copy or roll_back or config or not session.database_url):
         raise click.UsageError("--lossless needs --database, and cannot be combined with --copy or --roll-back")
     if session.database_url and config is None:
         if backup is not None:
-            raise click.UsageError("--from is for folders: put a database back with pg_restore, then leave --from out")
+            raise click.UsageError("--from is for folders: restore a database with pg_restore, then leave --from out")
         _recover_database(
             session, copy=copy, epochs_from=epochs_from, force=force, roll_back=roll_back, lossless=lossless
         )
@@ -141,11 +143,11 @@ def _recover_database(
         raise Failure(Exit.REFUSED, problem, hint)
     demand_whole(pool)
     if (cluster := read_unchecked(pool)) is None:
-        raise Failure(Exit.NOT_FOUND, f"{pool.where} has no cluster", "put its dump back first, with pg_restore")
+        raise Failure(Exit.NOT_FOUND, f"{pool.where} has no cluster", "restore its dump first, with pg_restore")
     read = Witness(pool).read()
-    found = verdict(read.now, None)
+    status = verdict(read.now, None)
     in_use = Failure(Exit.REFUSED, f"workers run on {pool.where}", "check the URL, or stop them first", code="in-use")
-    if found is Verdict.SAME and cluster.leader:
+    if status is Verdict.SAME and cluster.leader:
         raise in_use
     if lossless:
         if read.now.mark.older:
@@ -158,31 +160,32 @@ def _recover_database(
         else:
             say(f"cluster {cluster.name} continues in {pool.where} without a gap. Start the workers")
         return
-    if copy and found in {Verdict.SAME, Verdict.OLDER} and not (force or read.now.mark.dry_run):
-        problem = f"{pool.where} looks like the original, and --copy would put it in dry-run for good"
-        raise Failure(Exit.REFUSED, problem, "check the URL. If it is a copy all the same, add --force")
+    if copy and status in {Verdict.SAME, Verdict.OLDER} and not (force or read.now.mark.dry_run):
+        problem = f"{pool.where} looks like the original, and --copy would put it in dry-run permanently"
+        raise Failure(Exit.REFUSED, problem, "check the URL. If it really is a copy, add --force")
     if copy and cluster.store:
         if not epochs_from:
             problem = f"the original keeps its epochs in {shown(cluster.store)}, which its copy must not share"
-            raise Failure(Exit.REFUSED, problem, "name that with --epochs-from: they are then copied into the database")
+            raise Failure(Exit.REFUSED, problem, "pass that store as --epochs-from to copy them into the database")
         source = open_store(epochs_from, cluster.name, writable=False)
         copy_epochs(source, open_target(session, source, url, cluster.name, repair=True), cluster.keys, repair=True)
         cluster = replace(cluster, store="")
     store = open_store(cluster.store or url, cluster.name)
     with epoch_progress("reading") as progress:
-        made = recover_rows(
+        recovered = recover_rows(
             pool, cluster, store, read, at=time.time_ns(), copy=copy, roll_back=roll_back, progress=progress
         )
-    if made is None:
+    if recovered is None:
         raise in_use
-    _tell(session, made, None, [])
-    if (origin := made.ledger.state.origin) is not None and origin.dry_run:
+    _tell(session, recovered, None, [])
+    if (origin := recovered.ledger.state.origin) is not None and origin.dry_run:
         note("it is a copy in dry-run: it does no steps, and delivers no outputs. Start its workers")
     else:
         note(
-            "input since the database's last commit is lost, and outputs since then may leave again. Start the workers"
+            "input since the database's last commit is lost, "
+            "and outputs since then may be delivered again. Start the workers"
         )
-        if made.ledger.state.leap is not None:
+        if recovered.ledger.state.leap is not None:
             note("if a sink refuses their incarnation, the lost time had a rollback: run this again with --roll-back")
 
 
@@ -197,11 +200,14 @@ def _recover_files(session: Session, backup: Path | None, config: Path | None) -
     from protocol.ids import cluster_name
 
     index = None if backup is None else _index_of(backup)
-    alone, brought = None, []
+    alone = None
+    brought = []
     if config is not None:
         configs = [settings := load_config(config, env=os.environ)]
         session = Session(given=dataclasses.replace(session.given, secret_file=settings.secret_file, folder=None))
-        cluster, url, folder = settings.cluster, settings.store, config.parent
+        cluster = settings.cluster
+        url = settings.store
+        folder = config.parent
         _demand_stopped((peer.http.host, peer.http.port) for peer in map(settings.member, settings.members))
     else:
         folder = folder_of_session(session)
@@ -209,8 +215,10 @@ def _recover_files(session: Session, backup: Path | None, config: Path | None) -
         described = _take(folder, files)
         if backup is not None and index is not None:
             brought = bring_back(backup, index, folder)
-        cluster, url = cluster_name(session.description.get("cluster", "")), session.description.get("store", "")
-        alone, configs = folder if described.get("embedded") else None, coordinators_in(folder, cluster)
+        cluster = cluster_name(session.description.get("cluster", ""))
+        url = session.description.get("store", "")
+        alone = folder if described.get("embedded") else None
+        configs = coordinators_in(folder, cluster)
     if (keys := session.keys) is None or not url:
         raise ConfigError("--dir", f"its {DESCRIPTION_NAME} must name the store and the secret")
     put_back = backup is not None and (_fill_store(session, backup, url, cluster, keys) or bool(_logs_among(brought)))
@@ -218,7 +226,7 @@ def _recover_files(session: Session, backup: Path | None, config: Path | None) -
     store = session.open_store(url, cluster)
     with epoch_progress("reading") as progress:
         try:
-            made = make_anew(
+            recovered = make_anew(
                 store,
                 keys,
                 cluster,
@@ -229,17 +237,15 @@ def _recover_files(session: Session, backup: Path | None, config: Path | None) -
             )
         except ObjectMissing as error:
             hint = "mount the store, or bring it back from a backup with --from"
-            raise Failure(Exit.NOT_FOUND, f"nothing to go on from: {error.key}: {error.reason}", hint) from None
-    found = _evidence(made, local_root(folder / LOCAL_NAME, cluster), index, brought)
-    mark_gap(made.ledger.state, found, at=time.time_ns())
+            raise Failure(Exit.NOT_FOUND, f"nothing to recover from: {error.key}: {error.reason}", hint) from None
+    evidence = _evidence(recovered, local_root(folder / LOCAL_NAME, cluster), index, brought)
+    mark_gap(recovered.ledger.state, evidence, at=time.time_ns())
     if alone is not None:
-        write_anew(alone, made.ledger)
-    write_copy(store, keys, copy_of(made.ledger.state, recovered_at=0 if alone else time.time_ns()))
-    _tell(session, made, index, brought)
+        write_anew(alone, recovered.ledger)
+    write_copy(store, keys, copy_of(recovered.ledger.state, recovered_at=0 if alone else time.time_ns()))
+    _tell(session, recovered, index, brought)
     note(
-        "start the program"
-        if alone
-        else "start all coordinators; participants that still run end, and must start again"
+        "start the program" if alone else "start all coordinators; running participants will exit and must be restarted"
     )
 
 
@@ -254,13 +260,15 @@ def _index_of(backup: Path) -> Index:
 
 
 def _take(folder: Path, files: Path) -> dict[str, Any]:
-    """Make sure that nothing runs on the folder, and that it is of the cluster whose files these are. Returns its description."""
+    """Check that `folder` is not in use and belongs to the same cluster as `files`. Returns its description."""
     is_there = (folder / DESCRIPTION_NAME).exists()
     described = read_description("--dir", folder if is_there else files)
     if "grown_into" in described:
-        raise Failure(Exit.REFUSED, f"{folder} has grown into the cluster in {described['grown_into']}", "name that")
-    if len({each.read_bytes().strip() for each in (folder / SECRET_NAME, files / SECRET_NAME) if each.exists()}) > 1:
-        problem = f"{folder} has another secret than the backup, so it is of another cluster"
+        raise Failure(
+            Exit.REFUSED, f"{folder} has grown into the cluster in {described['grown_into']}", "use that instead"
+        )
+    if len({path.read_bytes().strip() for path in (folder / SECRET_NAME, files / SECRET_NAME) if path.exists()}) > 1:
+        problem = f"{folder} has a different secret from the backup, so it belongs to another cluster"
         raise Failure(Exit.REFUSED, problem, "move it away, or name a new folder", code="exists")
     if not described.get("embedded"):
         places = (
@@ -271,7 +279,7 @@ def _take(folder: Path, files: Path) -> dict[str, Any]:
     if described.get("embedded"):
         lock = FolderLock(folder)
         if not lock.acquire():
-            raise Failure(Exit.REFUSED, f"{folder} is in use by {lock.holder}", "end the program first", code="in-use")
+            raise Failure(Exit.REFUSED, f"{folder} is in use by {lock.holder}", "stop the program first", code="in-use")
         click.get_current_context().call_on_close(lock.release)
     return described
 
@@ -282,7 +290,7 @@ def _demand_stopped(addresses: Iterable[tuple[str, int]]) -> None:
 
 
 def _fill_store(session: Session, backup: Path, url: str, cluster: ClusterName, keys: ClusterKeys) -> bool:
-    """Copy the backup's epochs into the store, and mend what is damaged there. Returns whether it had lost its newest epoch."""
+    """Copy the backup's epochs into the store, repairing damage. Returns whether its newest epoch was missing."""
     from protocol.epochs.digests import EPOCHS_PREFIX, FORMAT_KEY
     from protocol.offline.verify import newest_epoch
     from protocol.storage import connect
@@ -302,18 +310,18 @@ def _fill_store(session: Session, backup: Path, url: str, cluster: ClusterName, 
     return newest is None or newest != newest_epoch(target)
 
 
-def _evidence(made: Recovered, local: Path, index: Index | None, brought: list[str]) -> Evidence:
-    """Only a folder that is at hand can show that it is no copy. One whose log has moved to a database shows nothing."""
+def _evidence(recovered: Recovered, local: Path, index: Index | None, brought: list[str]) -> Evidence:
+    """Collect evidence of whether step records were lost. Only a local log can prove that it is not a copy."""
     from coordinator.ledger.recovery import Evidence
     from protocol.system.original import is_original
 
-    folders = (local / name for name in made.ledger.state.participants)
+    folders = (local / name for name in recovered.ledger.state.participants)
     return Evidence(
-        originals=[each.name for each in folders if (each / LOG_NAME).is_dir() and is_original(each)],
+        originals=[folder.name for folder in folders if (folder / LOG_NAME).is_dir() and is_original(folder)],
         brought_back=_logs_among(brought),
         backup="" if index is None else moment(index.taken_at),
         promises_steps=index is not None and index.format == 1,
-        horizon=made.horizon,
+        horizon=recovered.horizon,
     )
 
 
@@ -321,45 +329,53 @@ def _logs_among(brought: list[str]) -> list[str]:
     return [Path(name).name for name in brought if Path(name).parts[0] == LOCAL_NAME]
 
 
-def _tell(session: Session, made: Recovered, index: Index | None, brought: list[str]) -> None:
-    state, epoch, logs = made.ledger.state, made.ledger.lineage.recovery_epoch, _logs_among(brought)
-    warnings = [f"epoch {number} is damaged, and was passed over: {why}" for number, why in made.damaged.items()]
-    if made.lost_epochs:
-        warnings.append(f"lost with the store: {plural(len(made.lost_epochs), 'epoch')}, up to {made.lost_epochs[-1]}")
-    if made.lost_savepoints:
-        warnings.append(f"savepoints whose epochs are lost: {', '.join(made.lost_savepoints)}")
-    if not made.knows_savepoints:
+def _tell(session: Session, recovered: Recovered, index: Index | None, brought: list[str]) -> None:
+    state = recovered.ledger.state
+    epoch = recovered.ledger.lineage.recovery_epoch
+    logs = _logs_among(brought)
+    warnings = [f"epoch {number} is damaged, and was skipped: {why}" for number, why in recovered.damaged.items()]
+    if recovered.lost_epochs:
         warnings.append(
-            "the store has no copy of the ledger, so savepoints may be missing, and all epochs are kept: pin them again, "
+            f"lost with the store: {plural(len(recovered.lost_epochs), 'epoch')}, up to {recovered.lost_epochs[-1]}"
+        )
+    if recovered.lost_savepoints:
+        warnings.append(f"savepoints whose epochs are lost: {', '.join(recovered.lost_savepoints)}")
+    if not recovered.knows_savepoints:
+        warnings.append(
+            "the store has no copy of the ledger, so savepoints may be missing, "
+            "and all epochs are kept: pin them again, "
             "then set the rules with `cleancut policy set`"
         )
-    if made.horizon:
+    if recovered.horizon:
         warnings.append(
-            f"outputs between epochs {epoch} and {made.horizon} are forgotten by retention: they may leave again"
+            f"outputs between epochs {epoch} and {recovered.horizon} "
+            "are forgotten by retention: they may be delivered again"
         )
     if index is not None and (logs or epoch <= index.epoch):
         theirs = f"the logs of {listed(logs)} are the backup's: later input is lost, and " if logs else ""
         warnings.append(
-            f"the backup is of {moment(index.taken_at)}; {theirs}outputs since then may leave again"
+            f"the backup is of {moment(index.taken_at)}; {theirs}outputs since then may be delivered again"
             + ("" if logs else " where a sink has forgotten them")
         )
     if (gap := state.gaps.open) is not None:
         fate = "are resolved or in doubt" if gap.holds else "are resolved, or done again if they have no resolver"
         warnings.append(
-            f"{gap.why}. So steps that are not known {fate}, also those of new orders. "
-            "A step without key= is found only in the turn of the same message, so send that time's input in its old order. "
+            f"{gap.why}. So steps that are not known {fate}, including those of new input. "
+            "A step without key= is found only in the turn of the same message, "
+            "so send that time's input in its old order. "
             f"When you have checked that time: `cleancut steps close-gap {gap.name}`"
         )
-    savepoints = {name: each.epoch for name, each in sorted(state.savepoints.items())}
+    savepoints = {name: savepoint.epoch for name, savepoint in sorted(state.savepoints.items())}
     if session.as_json:
         document = {"cluster": state.cluster, "epoch": epoch, "savepoints": savepoints, "gap": gap and gap.name}
         print_json({**document, "brought_back": brought, "warnings": warnings})
     else:
         base = state.epochs.get(epoch)
         place = "the start" if base is None else f"epoch {base.epoch} of {moment(base.started_at // 1_000_000)}"
-        say(f"{state.cluster} goes on from {place}" + ("" if state.leap is None else ", and from the logs of turns"))
+        say(f"{state.cluster} resumes from {place}" + ("" if state.leap is None else ", and from the turn logs"))
         say(
-            f"kept: {plural(len(made.ledger.retirement.kept()), 'epoch')}; savepoints: {', '.join(savepoints) or 'none'}"
+            f"kept: {plural(len(recovered.ledger.retirement.kept()), 'epoch')}; "
+            f"savepoints: {', '.join(savepoints) or 'none'}"
         )
     for warning in warnings:
         note(warning)

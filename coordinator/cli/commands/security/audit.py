@@ -1,4 +1,4 @@
-"""``cleancut audit``: who has ordered what, and who was refused."""
+"""``cleancut audit``: the audit log of commands ("orders" in the API) and refused requests."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ if TYPE_CHECKING:
 @click.option(
     "--kind",
     type=click.Choice(["order", "refusal", "stranger"]),
-    help="Only orders, refusals of those who have a token, or refusals of strangers.",
+    help="Only commands (order), refused authenticated requests (refusal), or unauthenticated ones (stranger).",
 )
 @click.option("--who", metavar="NAME", help="Only those of the token with this name, or of this role.")
 @click.option(
     "--since", type=SINCE, help='Only those of the last 2h or 7d, or since a time such as "2026-03-01 14:01".'
 )
 @click.option("--before", type=click.IntRange(min=0), metavar="MS", help="Only older ones: where the last page ended.")
-@click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="So many of each kind.")
+@click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="Rows per kind.")
 @looks_at_cluster
 def audit(
     session: Session, *, kind: str | None, who: str | None, since: int | None, before: int | None, limit: int
 ) -> None:
-    """Orders and refusals of the last 90 days, newest first: when, who, from where, and how they ended.
+    """Show the commands and refused requests of the last 90 days, newest first.
 
     \b
     What one token has done this week:
       cleancut audit --who deploy --since 7d
-    """  # noqa: D301 - click wants the character itself
+    """  # noqa: D301 - click needs a literal backspace
     query: dict[str, object] = {"kind": kind, "who": who, "since": since, "before": before, "limit": limit}
     document = session.client.get("audit", query=query)
     if session.as_json:
@@ -47,16 +47,19 @@ def audit(
         print_table(columns, map(_row, entries), spare=("at",))
     else:
         say("no entries")
-    for each, cursor in (field(document, "before") or {}).items():
-        note(f"older ones: {again(kind=each, before=cursor)}")
+    for entry_kind, cursor in (field(document, "before") or {}).items():
+        note(f"older ones: {again(kind=entry_kind, before=cursor)}")
     if unverified := items(document, "unverified"):
         note(
-            f"left out: {plural(len(unverified), 'object')}, damaged or signed with another secret: {listed(unverified, 2)}"
+            f"left out: {plural(len(unverified), 'object')}, "
+            f"damaged or signed with another secret: {listed(unverified, 2)}"
         )
 
 
 def _row(entry: dict[str, Any]) -> tuple[object, ...]:
-    name, role, count = entry["name"], entry["role"], entry["count"]
+    name = entry["name"]
+    role = entry["role"]
+    count = entry["count"]
     who = f"{name} ({role})" if name else role or ("stranger" if entry["kind"] == "stranger" else "")
     outcome = entry["outcome"] if count == 1 else f"{count} times {entry['outcome']}"
     return moment(entry["at_ms"]), who, entry["source"], entry["server"], entry["what"], outcome

@@ -9,7 +9,7 @@ import click
 from coordinator.cli.display.output import note, print_json, say
 
 _FOLDER = click.argument("folder", type=click.Path(path_type=Path))
-_JSON = click.option("--json", "as_json", is_flag=True, help="One JSON document on standard output, nothing else.")
+_JSON = click.option("--json", "as_json", is_flag=True, help="Print a single JSON document.")
 
 
 def renew_folder(folder: Path, *, as_json: bool) -> None:
@@ -27,14 +27,15 @@ def renew_folder(folder: Path, *, as_json: bool) -> None:
 @click.option("--replace", is_flag=True, help="Replace the key and certificate that ID has. They are not revoked.")
 @_JSON
 def add_coordinator(folder: Path, name: str, hosts: tuple[str, ...], *, replace: bool, as_json: bool) -> None:
-    """Make key and certificate for a coordinator on a new machine. It needs FOLDER/tls/ca.key.
+    """Create a key and certificate for a coordinator on a new machine. It needs FOLDER/tls/ca.key.
 
-    `cleancut coordinators add --dir FOLDER` does this by itself. Use this if a machine takes the id of the one that it replaces.
+    `cleancut coordinators add --dir FOLDER` does this by itself. Use this if a machine takes the id of the one that it
+    replaces.
     """
     from coordinator.certificates import add_certificate
     from protocol.settings import read_host
 
-    files = add_certificate(folder / "tls", name, [read_host("HOST", each) for each in hosts], replace=replace)
+    files = add_certificate(folder / "tls", name, [read_host("HOST", host) for host in hosts], replace=replace)
     advice = f"put its address into {name}.toml, the others' [peers.{name}] and cleancut.json; " + (
         "if its data folder is lost, start it with --rejoin"
         if replace

@@ -24,14 +24,14 @@ if TYPE_CHECKING:
 _OBJECTS_PER_NOTE: Final = 1_000
 
 
-@click.command(short_help="Encrypt the store, and all that comes into it.")
+@click.command(short_help="Encrypt the store, including future writes.")
 @reads_a_store
 @looks_at_cluster
 def encrypt(session: Session, *, store: str | None, cluster: str | None) -> None:
-    """Encrypt the store with the newest key of the keyring, and all that comes into it.
+    """Encrypt the store and all future writes with the keyring's newest key.
 
-    The first time, end all processes of the cluster. The keyring is then made beside the secret, or where CLEANCUT_KEYRING_FILE says.
-    If the command is interrupted, run it again.
+    The first time, stop all processes of the cluster. The keyring is created next to the secret, or at
+    CLEANCUT_KEYRING_FILE. If interrupted, run the command again.
     """
     from protocol.storage import connect, ensure_format
 
@@ -39,7 +39,8 @@ def encrypt(session: Session, *, store: str | None, cluster: str | None) -> None
     if not store and not cluster and {"store", "cluster"} <= described.keys():
         # A cluster that has not run yet has nothing in its store.
         ensure_format(connect(described["store"], described["cluster"], writable=True), described["cluster"])
-    opened, keyring = session.open_store(store, cluster), _keyring(session)
+    opened = session.open_store(store, cluster)
+    keyring = _keyring(session)
     first = not getattr(opened, "encrypted", False)
     if first:
         demand_stopped(session, "turn encryption on")
@@ -48,17 +49,18 @@ def encrypt(session: Session, *, store: str | None, cluster: str | None) -> None
         note(f"copy {keyring} to each machine, and keep a backup: without it no epoch can be read")
 
 
-@click.command(short_help="Encrypt the store anew with a new key.")
+@click.command(short_help="Re-encrypt the store with a new key.")
 @click.option(
     "--prepare", is_flag=True, help="Only add the key. Copy the keyring to each machine, then run `keys encrypt`."
 )
 @reads_a_store
 @looks_at_cluster
 def rotate(session: Session, *, prepare: bool, store: str | None, cluster: str | None) -> None:
-    """Add a key to the keyring, and encrypt the store anew with it. The cluster may run."""
+    """Add a key to the keyring, and re-encrypt the store with it. The cluster can keep running."""
     from protocol.storage.keyring import add_key
 
-    opened, keyring = session.open_store(store, cluster), _keyring(session)
+    opened = session.open_store(store, cluster)
+    keyring = _keyring(session)
     if not getattr(opened, "encrypted", False):
         raise Failure(
             Exit.REFUSED, f"{opened.url} is not encrypted", "run `cleancut keys encrypt`", code="not-encrypted"
@@ -78,12 +80,12 @@ def _keyring(session: Session) -> Path:
 
     path = keyring_path(session.secret_file)
     if path is None:
-        raise click.UsageError(f"the keyring has no place: use --dir, --secret-file or {VARIABLE}")
+        raise click.UsageError(f"cannot locate the keyring: use --dir, --secret-file or {VARIABLE}")
     return path
 
 
 def demand_stopped(session: Session, purpose: str) -> None:
-    """Refuse while the cluster runs: its processes would go on with the keys that they have read."""
+    """Refuse if the cluster is running, because its processes would keep using the old keys."""
     if session.one_folder is not None:
         lock = FolderLock(session.one_folder.path)
         if lock.acquire():
@@ -102,7 +104,7 @@ def demand_stopped(session: Session, purpose: str) -> None:
             if failure.exit is not Exit.UNREACHABLE:
                 raise
             return
-    raise Failure(Exit.REFUSED, "the cluster runs", f"end all its processes before you {purpose}", code="in-use")
+    raise Failure(Exit.REFUSED, "the cluster runs", f"stop all its processes before you {purpose}", code="in-use")
 
 
 def _encrypt(session: Session, opened: ObjectStore, keyring: Path) -> None:
@@ -117,10 +119,11 @@ def _encrypt(session: Session, opened: ObjectStore, keyring: Path) -> None:
         print_json({"keyring": str(keyring), **dataclasses.asdict(done)})
     else:
         say(
-            f"the store has key {done.key}: {plural(done.rewritten, 'object')} encrypted, {done.unchanged} had it already"
+            f"the store has key {done.key}: {plural(done.rewritten, 'object')} encrypted, "
+            f"{done.unchanged} had it already"
         )
     if done.rewritten:
         note_earlier_versions(opened.url, "the objects as they were before")
     if done.damaged:
-        what = f"these objects are damaged, and stay as they were: {listed(done.damaged)}"
-        raise Failure(Exit.INCONSISTENT, what, "`cleancut store check` names their epochs", shown=session.as_json)
+        problem = f"these objects are damaged, and stay as they were: {listed(done.damaged)}"
+        raise Failure(Exit.INCONSISTENT, problem, "`cleancut store check` names their epochs", shown=session.as_json)

@@ -1,8 +1,8 @@
 """``cleancut keys init``: everything that a new cluster needs before its first coordinator starts.
 
 `init` makes one folder with the cluster's secret, a certificate for each coordinator, a settings file for each, and the
-description (``cleancut.json``) that ``--dir`` reads. Paths in it are relative, so the folder can be copied. Nothing is ever
-overwritten: a second secret for a running cluster would lock everybody out.
+description (``cleancut.json``) that ``--dir`` reads. Paths in it are relative, so the folder can be copied. Nothing is
+ever overwritten: a second secret for a running cluster would lock everybody out.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ TLS_NAME: Final = "tls"
 
 @click.group()
 def keys() -> None:
-    """Make a cluster's secret, certificates and tokens; revoke tokens."""
+    """Create and manage a cluster's secret, certificates and access tokens."""
 
 
 keys.add_command(encrypt)
@@ -68,14 +68,14 @@ keys.add_command(add_coordinator)
     "--from",
     "source",
     type=click.Path(path_type=Path),
-    help="Go on from the folder of a program that ran alone, with all its epochs, steps and questions. End it first.",
+    help="Migrate a stopped program's folder, with all its epochs, steps and questions.",
 )
 @click.option("--cluster", "name", default="cleancut", show_default=True, help="The cluster's name.")
 @click.option(
     "--store",
     default="store",
     show_default=True,
-    help="Where epochs are kept: s3://bucket/prefix, another store's URL, or a folder that all see, relative to FOLDER.",
+    help="Where epochs are stored: s3://bucket/prefix, another URL, or a shared folder relative to FOLDER.",
 )
 @click.option(
     "--store-mode",
@@ -87,7 +87,7 @@ keys.add_command(add_coordinator)
 @click.option(
     "--durability",
     type=click.Choice(["epoch", "turn"]),
-    help="What a crash costs. With turn, a crashed participant goes on from its log, and replies need no epoch [epoch].",
+    help="With turn, a crashed participant resumes from its log, and replies need no epoch [epoch].",
 )
 @click.option(
     "--https/--http",
@@ -95,7 +95,7 @@ keys.add_command(add_coordinator)
     default=None,
     help="Whether the API speaks HTTPS; without it: HTTP if all hosts are loopback, else HTTPS.",
 )
-@click.option("--json", "as_json", is_flag=True, help="One JSON document on standard output, nothing else.")
+@click.option("--json", "as_json", is_flag=True, help="Print a single JSON document.")
 def init(
     folder: Path,
     *,
@@ -108,7 +108,7 @@ def init(
     https: bool | None,
     as_json: bool,
 ) -> None:
-    """Make a new cluster's secret, certificates and settings in FOLDER.
+    """Create a new cluster's secret, certificates and settings in FOLDER.
 
     Every coordinator then starts with `cleancut coordinator --config FOLDER/ID.toml`. On several machines, copy the
     secret, tls/ca.pem, and that coordinator's own settings, certificate and key to each; tls/ca.key stays where it was
@@ -122,7 +122,7 @@ def init(
         c1=127.0.0.1:7501:7401,c2=127.0.0.1:7502:7402,c3=127.0.0.1:7503:7403
     A program with folder="./shop" grows into a cluster:
       cleancut keys init ./shop-cluster --from ./shop
-    """  # noqa: D301 - click wants the character itself
+    """  # noqa: D301 - click needs a literal backspace
     from protocol.ids import CoordinatorId, cluster_name
     from protocol.storage.urls import folder_of
     from protocol.system.loopback import is_loopback
@@ -149,11 +149,11 @@ def init(
             f"{len(peers)} coordinators survive no more failures than {len(peers) - 1}: take 1, 3 or 5"
         )
     _refuse_taken(folder)
-    beyond = sorted(each for each, peer in peers.items() if not is_loopback(peer.http.host))
-    tls = bool(beyond) if https is None else https
+    remote = sorted(peer_id for peer_id, peer in peers.items() if not is_loopback(peer.http.host))
+    tls = bool(remote) if https is None else https
     description = {
         "cluster": cluster,
-        "coordinators": [f"{'https://' if tls else ''}{peers[each].http}" for each in sorted(peers)],
+        "coordinators": [f"{'https://' if tls else ''}{peers[peer_id].http}" for peer_id in sorted(peers)],
         "secret_file": SECRET_NAME,
         "store": store,
         **({"ca": f"{TLS_NAME}/ca.pem"} if tls else {}),
@@ -161,7 +161,7 @@ def init(
         **({} if growth is None else growth.description),
     }
     policy = f'\n[policy]\ndurability = "{durability}"\n' if durability else ""
-    # All files or none: half of them would be in the way of a second attempt.
+    # Build in a temporary folder and rename it, because a partial result would block a second attempt.
     folder.parent.mkdir(parents=True, exist_ok=True)
     building = Path(tempfile.mkdtemp(prefix=f".{folder.name}.", dir=folder.parent))
     try:
@@ -172,11 +172,11 @@ def init(
 
             make_certificates(
                 building / TLS_NAME,
-                {CoordinatorId(each): sorted({peer.raft.host, peer.http.host}) for each, peer in peers.items()},
+                {CoordinatorId(peer_id): sorted({peer.raft.host, peer.http.host}) for peer_id, peer in peers.items()},
                 cluster=cluster,
             )
-        for each in sorted(peers):
-            _write(building / f"{each}.toml", settings_text(each, cluster, store, peers, https=tls) + policy)
+        for peer_id in sorted(peers):
+            _write(building / f"{peer_id}.toml", settings_text(peer_id, cluster, store, peers, https=tls) + policy)
         _write(building / DESCRIPTION_NAME, json.dumps(description, indent=2) + "\n")
         if ":" not in store:
             (building / store).mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -187,7 +187,7 @@ def init(
         if growth is None:
             building.rename(folder)
         else:
-            growth.finish(building, store, {CoordinatorId(each): building / f"data-{each}" for each in peers})
+            growth.finish(building, store, {CoordinatorId(peer_id): building / f"data-{peer_id}" for peer_id in peers})
     except BaseException:
         shutil.rmtree(building, ignore_errors=True)
         raise
@@ -197,13 +197,13 @@ def init(
         return
     for path in files:
         say(path)
-    for each in sorted(peers):
-        note(f"start with: cleancut coordinator --config {shlex.quote(f'{folder / each}.toml')}")
+    for peer_id in sorted(peers):
+        note(f"start with: cleancut coordinator --config {shlex.quote(f'{folder / peer_id}.toml')}")
     if growth is not None:
         note(f"then start the program with folder={str(folder)!r}; {source} does not start any more")
         if growth.other_files:
             note(f"your own files stay in {source}: {', '.join(growth.other_files[:10])}")
-    if beyond and not tls:
+    if remote and not tls:
         note("the API speaks plain HTTP beyond loopback: whoever sees the network sees tokens and state")
     note("whoever has the secret can read and stop the cluster: keep it and every .key to yourself")
 
@@ -220,7 +220,7 @@ def parse_coordinators(listed: str) -> dict[str, PeerConfig]:
     """``c1=host:raftport:httpport,...``, as the setting `peers` has it.
 
     Raises:
-        ConfigError: One of them is not that, has port 0, or comes twice.
+        ConfigError: An entry is malformed, has port 0, or is a duplicate.
     """
     from coordinator.config import PeerConfig, parse_address
     from protocol.ids import coordinator_id
@@ -268,10 +268,10 @@ def _refuse_taken(folder: Path) -> None:
     """Refuse a folder that is not empty.
 
     Raises:
-        Failure: Something is there already.
+        Failure: Something already exists.
     """
     try:
-        taken = sorted(each.name for each in folder.iterdir())
+        taken = sorted(entry.name for entry in folder.iterdir())
     except FileNotFoundError:
         return
     except NotADirectoryError:
@@ -285,17 +285,17 @@ def _refuse_taken(folder: Path) -> None:
         )
 
 
-def settings_text(each: str, cluster: str, store: str, peers: dict[str, PeerConfig], *, https: bool) -> str:
+def settings_text(own_id: str, cluster: str, store: str, peers: dict[str, PeerConfig], *, https: bool) -> str:
     """One coordinator's settings file."""
     # A JSON string of ASCII is a TOML string too.
     from protocol.system.loopback import is_loopback
 
     quoted = json.dumps
-    me = peers[each]
+    me = peers[own_id]
     lines = [
-        f"id = {quoted(each)}",
+        f"id = {quoted(own_id)}",
         f"cluster = {quoted(cluster)}",
-        f"data_dir = {quoted(f'data-{each}')}",
+        f"data_dir = {quoted(f'data-{own_id}')}",
         f"store = {quoted(store)}",
         f"http = {quoted(str(me.http))}",
         f"raft = {quoted(str(me.raft))}",
@@ -308,19 +308,19 @@ def settings_text(each: str, cluster: str, store: str, peers: dict[str, PeerConf
             "",
             "[http_tls]",
             f"ca = {quoted(f'{TLS_NAME}/ca.pem')}",
-            f"cert = {quoted(f'{TLS_NAME}/{each}.pem')}",
-            f"key = {quoted(f'{TLS_NAME}/{each}.key')}",
+            f"cert = {quoted(f'{TLS_NAME}/{own_id}.pem')}",
+            f"key = {quoted(f'{TLS_NAME}/{own_id}.key')}",
         ]
     if len(peers) > 1:
         lines += [
             "",
             "[tls]",
             f"ca = {quoted(f'{TLS_NAME}/ca.pem')}",
-            f"cert = {quoted(f'{TLS_NAME}/{each}.pem')}",
-            f"key = {quoted(f'{TLS_NAME}/{each}.key')}",
+            f"cert = {quoted(f'{TLS_NAME}/{own_id}.pem')}",
+            f"key = {quoted(f'{TLS_NAME}/{own_id}.key')}",
         ]
         for name in sorted(peers):
-            if name != each:
+            if name != own_id:
                 peer = peers[name]
                 lines += ["", f"[peers.{name}]", f"raft = {quoted(str(peer.raft))}", f"http = {quoted(str(peer.http))}"]
     return "\n".join(lines) + "\n"

@@ -21,19 +21,20 @@ def mqtt() -> None:
 
 
 @mqtt.command()
-@click.option("--cluster", help="The cluster's name, if no folder says it.")
+@click.option("--cluster", help="The cluster's name, if --dir is not given.")
 @click.option(
     "--login",
     "logins",
     multiple=True,
     metavar="USER=ID,...",
-    help="A login of the broker that is not called as its participant, or that several share. USER=* is for any id.",
+    help="A broker login that differs from the participant id, or is shared. USER=* allows any id.",
 )
 @looks_at_cluster
 def acl(session: Session, *, cluster: str | None, logins: tuple[str, ...]) -> None:
     """Rules for mosquitto's acl_file: a participant writes only as itself, and reads only what is meant for it.
 
-    Each participant logs in at the broker with its id as the user name. Then the rules need no change when one is added.
+    Each participant logs in at the broker with its id as the user name. Then the rules need no change when one is
+    added.
     """
     if not (name := cluster or session.description.get("cluster") or session.env.get("CLEANCUT_CLUSTER")):
         raise click.UsageError("no cluster is named: use --dir or --cluster")
@@ -48,8 +49,8 @@ def acl(session: Session, *, cluster: str | None, logins: tuple[str, ...]) -> No
                 "--login", f"a broker's rules cannot match {ids[:200]!a}: list the ids, or give * for any"
             )
         rules.append(f"user {user}")
-        for each in ["+"] if ids == "*" else map(participant_id, ids.split(",")):
-            rules += [f"topic write {root}/{each}/+", f"topic read {root}/+/{each}"]
+        for participant in ["+"] if ids == "*" else map(participant_id, ids.split(",")):
+            rules += [f"topic write {root}/{participant}/+", f"topic read {root}/+/{participant}"]
     if session.as_json:
         print_json({"cluster": name, "rules": rules})
         return

@@ -1,4 +1,4 @@
-"""``cleancut keys token | list | renew | revoke``."""
+"""``cleancut keys token | ca | list | renew | revoke``: access tokens. Named ones expire and can be revoked."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ _OUT = click.option(
 def issue(
     session: Session, name: str, role: str, life_ms: int | None = None, *, kinds: Sequence[str] = (), agent: str = ""
 ) -> str:
-    """A named token from the cluster. While that stands still, the secret is enough.
+    """Request a named token from the cluster, or sign one locally with the secret if the cluster is stopped.
 
     Raises:
         ConfigError: There can be no such token.
-        Failure: The cluster refuses; or it does not answer, and no secret is at hand.
+        Failure: The cluster refused, or it is unreachable and no secret is available.
     """
     from protocol.tokens import LIFE_MS, new_grant, token_of
 
@@ -54,11 +54,11 @@ def issue(
 
 @contextmanager
 def _delivery(session: Session, out: Path | None) -> Iterator[Callable[[str, dict[str, Any]], None]]:
-    """Gives a function that hands a token over. The file is made first, so that no token is issued in vain."""
+    """Yield a function that outputs a token. The file is created first, so that a bad path wastes no token."""
     try:
         descriptor = None if out is None else os.open(out, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     except FileExistsError:
-        raise Failure(Exit.REFUSED, f"{out} is there already", "name a new file", code="exists") from None
+        raise Failure(Exit.REFUSED, f"{out} already exists", "name a new file", code="exists") from None
 
     def deliver(text: str, about: dict[str, Any]) -> None:
         if descriptor is not None:
@@ -81,8 +81,8 @@ def _delivery(session: Session, out: Path | None) -> Iterator[Callable[[str, dic
 
 @click.command()
 @click.argument("role", type=click.Choice(["participant", "viewer", "operator", "client", "metrics"]))
-@click.option("--name", help="Who or what holds it. A token with a name has an end, and can be revoked.")
-@click.option("--for", "life", type=DURATION, help="With --name: it ends after so long [90d].")
+@click.option("--name", help="Its holder. A named token expires and can be revoked.")
+@click.option("--for", "life", type=DURATION, help="With --name: it expires after this long [90d].")
 @click.option("--kind", "kinds", multiple=True, help="A client reaches only agents of this kind. May be repeated.")
 @click.option("--agent", metavar="KIND/NAME", help="A client reaches only this agent.")
 @click.option("--id", "participant", help="The participant that it is for; without it, any may register with it.")
@@ -99,19 +99,20 @@ def token(
     participant: str | None,
     out: Path | None,
 ) -> None:
-    """Make a bearer token.
+    """Create an access token.
 
-    A viewer reads, and an operator reads and writes. A client calls agents and answers their questions. The role metrics reads
-    /metrics, and a participant takes part. Without --name the token is derived from the secret, and lasts as long as that.
+    A viewer reads, and an operator reads and writes. A client calls agents and answers their questions. The role
+    metrics reads /metrics, and a participant takes part. Without --name the token is derived from the secret, and lasts
+    as long as that.
 
     \b
     For a web server, and for the page at http://127.0.0.1:7400/:
       cleancut keys token client --name web --kind chat --for 30d --dir ./shop
       cleancut keys token viewer --name ann --dir ./shop
-    """  # noqa: D301 - click wants the character itself
+    """  # noqa: D301 - click needs a literal backspace
     if name is None and (role in {"client", "metrics"} or life is not None or kinds or agent is not None):
         raise click.UsageError(
-            "give --name: only a named token has an end, a kind, an agent, or the role client or metrics"
+            "give --name: only a named token has an expiry, a kind, an agent, or the role client or metrics"
         )
     if agent == "":
         raise click.UsageError("--agent is empty; leave it out for a token that reaches all agents")
@@ -151,7 +152,7 @@ def ca(session: Session) -> None:
 @click.command("list")
 @looks_at_cluster
 def list_keys(session: Session) -> None:
-    """The named tokens and keys: their rights, their ends, and whether they are revoked."""
+    """List named tokens and keys, with their rights, expiry and revocation state."""
     document = session.client.read("keys")
     if session.as_json:
         print_json(document)
@@ -168,17 +169,17 @@ def _row(key: dict[str, Any]) -> tuple[object, ...]:
 
 @click.command()
 @click.argument("what", metavar="NAME|FOLDER")
-@click.option("--for", "life", type=DURATION, help="The new token ends after so long [as long as the one before].")
+@click.option("--for", "life", type=DURATION, help="The new token expires after this long [as long as the one before].")
 @click.option("--revoke-old", is_flag=True, help="Revoke the earlier tokens of the name at once.")
 @_OUT
 @looks_at_cluster
 def renew(session: Session, what: str, *, life: int | None, revoke_old: bool, out: Path | None) -> None:
-    """Make a new token for NAME, or renew the certificates in FOLDER/tls.
+    """Create a new token for NAME, or renew the certificates in FOLDER/tls.
 
-    The token has the same rights as the earlier ones, which are good until their end.
+    The new token has the same rights. Earlier ones stay valid until they expire.
 
-    Certificates become valid for ten more years, also if they have expired. That needs tls/ca.key. Keys, names and hosts stay,
-    so old and new certificates accept each other and the cluster goes on.
+    Certificates are extended by ten years, even if expired. This needs tls/ca.key. Keys, names and hosts are unchanged,
+    so old and new certificates accept each other and the cluster keeps running.
     """
     for_token = life is not None or revoke_old or out is not None
     if not for_token and (Path(what, "tls").is_dir() or not re.fullmatch(r"[a-z0-9*][a-z0-9._*-]*", what)):
@@ -195,9 +196,7 @@ def renew(session: Session, what: str, *, life: int | None, revoke_old: bool, ou
 
 @click.command()
 @click.argument("name")
-@click.option(
-    "--unlisted", is_flag=True, help="Also if `keys list` lacks the name: it was made while the cluster stood still."
-)
+@click.option("--unlisted", is_flag=True, help="Accept a name missing from `keys list`, such as one issued offline.")
 @looks_at_cluster
 def revoke(session: Session, name: str, *, unlisted: bool) -> None:
     """Revoke all tokens or keys of NAME. Its open requests and connections end within seconds."""
@@ -212,6 +211,6 @@ def revoke(session: Session, name: str, *, unlisted: bool) -> None:
 def _warn_unless_in_store(document: dict[str, Any]) -> None:
     if not document.get("in_store", True):
         note(
-            "the store has not taken the revocation yet. Until it has, a host that reaches the store and no leader "
-            "takes the revoked tokens: mend the store, or stop such hosts"
+            "the store has not recorded the revocation yet. Until it has, a host that reaches the store and no leader "
+            "accepts the revoked tokens: fix the store, or stop such hosts"
         )

@@ -33,10 +33,10 @@ FORMER_SUFFIX: Final = ".former"
 @click.command()
 @looks_at_cluster
 def separate(session: Session) -> None:
-    """Move a cluster from the secret that all share to a key for each participant. End all its processes first.
+    """Switch a cluster from a shared secret to one key per participant. Stop all its processes first.
 
-    The cluster gets a new secret, for coordinators and operators alone. Its epochs stay readable. The old secret and all
-    tokens stop working. Then make each participant's key with `cleancut keys participant`.
+    The cluster gets a new secret, for coordinators and operators alone. Its epochs stay readable. The old secret and
+    all tokens stop working. Then make each participant's key with `cleancut keys participant`.
     """
     keys, path = _secret(session)
     kept, doubted = (0, []) if keys.separate else _separate(session, keys, path)
@@ -59,8 +59,8 @@ def separate(session: Session) -> None:
 def participant(session: Session, name: str, *, into: Path, days: int) -> None:
     """Write all that one participant needs, for Participant(folder=DIR). Its key lets it be NAME, and nothing more.
 
-    NAME is an id, or for pods a pattern such as 'worker-*'. Run it again to renew the key. A cluster that has never run gets
-    separate keys with this; another one needs `cleancut keys separate` first.
+    NAME is an id, or for pods a pattern such as 'worker-*'. Run it again to renew the key. A cluster that has never run
+    gets separate keys with this; another one needs `cleancut keys separate` first.
     """
     from protocol.separate_keys import KEY_NAME, SeparateKeys
     from protocol.storage.keyring import keyring_path
@@ -71,8 +71,8 @@ def participant(session: Session, name: str, *, into: Path, days: int) -> None:
     description = _description(session, name, into)
     if not keys.separate:
         if _has_run(session):
-            way = "end its processes, and move it with `cleancut keys separate`"
-            raise Failure(Exit.REFUSED, "the processes of this cluster share one secret", way, code="shared-secret")
+            hint = "end its processes, and move it with `cleancut keys separate`"
+            raise Failure(Exit.REFUSED, "the processes of this cluster share one secret", hint, code="shared-secret")
         _separate(session, keys, path)
         del session.keys
     assert isinstance(session.keys, SeparateKeys), "the cluster has moved"
@@ -95,7 +95,7 @@ def participant(session: Session, name: str, *, into: Path, days: int) -> None:
         return
     for file in files:
         say(into / file)
-    note(f"start it with folder={str(into)!r}" + (", and an id= or a host name that fits" if "*" in name else ""))
+    note(f"start it with folder={str(into)!r}" + (", and an id= or a host name that matches" if "*" in name else ""))
     if "local" in description:
         note(f"its logs stay in {description['local']}")
 
@@ -104,25 +104,26 @@ def _secret(session: Session) -> tuple[ClusterKeys, Path]:
     """The operator's keys, and their file."""
     if session.one_folder is not None:
         raise ConfigError("--dir", f"this program runs alone; {how_to_grow(session.one_folder.path)}")
-    keys, path = session.keys, session.secret_file
+    keys = session.keys
+    path = session.secret_file
     if keys is None or path is None or not all(map(session.description.get, ("cluster", "coordinators", "store"))):
         raise click.UsageError(
             f"use --dir with a {DESCRIPTION_NAME} that names cluster, coordinators, store and secret"
         )
-    keys.token("operator")  # a participant's key refuses
+    keys.token("operator")  # raises if this is only a participant's key
     return keys, path
 
 
 def _listens(session: Session) -> bool:
-    """A request would wait for its whole time limit for a cluster that stands still."""
-    return bool(first_listening((each.host, each.port) for each in session.places))
+    """Probe the coordinators' ports, because a request to a stopped cluster would wait for its full timeout."""
+    return bool(first_listening((address.host, address.port) for address in session.places))
 
 
 def _check_name(name: str) -> None:
     try:
         participant_id(name.removesuffix("*"))
     except IllegalName as error:
-        raise ConfigError("NAME", f"{error}; give an id, or the beginning of ids and a *, such as 'worker-*'") from None
+        raise ConfigError("NAME", f"{error}; give an id, or an id prefix and a *, such as 'worker-*'") from None
 
 
 def _description(session: Session, name: str, into: Path) -> dict[str, Any]:
@@ -131,13 +132,15 @@ def _description(session: Session, name: str, into: Path) -> dict[str, Any]:
     from protocol.separate_keys import KEY_NAME
 
     ours = session.description
-    made: dict[str, Any] = {key: ours[key] for key in ("cluster", "coordinators", "store", "durability") if key in ours}
-    made |= {"participant": name, "secret_file": KEY_NAME, **({"ca": "ca.pem"} if ours.get("ca") else {})}
-    if ":" not in made["store"]:
-        made["store"] = os.path.abspath(made["store"])
+    description: dict[str, Any] = {
+        key: ours[key] for key in ("cluster", "coordinators", "store", "durability") if key in ours
+    }
+    description |= {"participant": name, "secret_file": KEY_NAME, **({"ca": "ca.pem"} if ours.get("ca") else {})}
+    if ":" not in description["store"]:
+        description["store"] = os.path.abspath(description["store"])
     if (into / DESCRIPTION_NAME).exists():
-        there = read_description("--into", into)
-        if (there.get("cluster"), there.get("participant")) != (ours["cluster"], name) or not (
+        existing = read_description("--into", into)
+        if (existing.get("cluster"), existing.get("participant")) != (ours["cluster"], name) or not (
             into / KEY_NAME
         ).exists():
             problem = (
@@ -146,20 +149,21 @@ def _description(session: Session, name: str, into: Path) -> dict[str, Any]:
             raise Failure(Exit.REFUSED, problem, "name a new folder", code="exists")
     # A participant that has run with the cluster's folder must find its logs again.
     local = (session.given.folder or Path(session.env["CLEANCUT_DIR"])).absolute() / LOCAL_NAME
-    if not (into / LOCAL_NAME).exists() and any(is_named(each.name, name) for each in local.glob("*")):
-        made["local"] = str(local)
-    return made
+    if not (into / LOCAL_NAME).exists() and any(is_named(path.name, name) for path in local.glob("*")):
+        description["local"] = str(local)
+    return description
 
 
 def _store(session: Session) -> ObjectStore | None:
-    """None: no process has used it yet."""
+    """Open the store, or return None if it was never initialized."""
     from protocol.epochs.digests import FORMAT_KEY
     from protocol.ids import cluster_name
     from protocol.storage import connect
     from protocol.storage.listing import exists
     from protocol.storage.urls import folder_of
 
-    url, cluster = session.description["store"], cluster_name(session.description["cluster"])
+    url = session.description["store"]
+    cluster = cluster_name(session.description["cluster"])
     if (root := folder_of(url)) and os.path.isdir(root) and cluster not in os.listdir(root):
         return None
     bare = connect(url, cluster, writable=False)
@@ -184,10 +188,11 @@ def _separate(session: Session, keys: ClusterKeys, path: Path) -> tuple[int, lis
     epochs, doubted = ([], []) if store is None else _signed_epochs(store, keys)
     records = [] if store is None else _signed_records(store, keys)
     path = path.resolve()
+    # Save the old secret durably before it is overwritten.
     write_durably(path.with_name(path.name + FORMER_SUFFIX), path.read_bytes())
     write_durably(path, secret_file(os.urandom(32), [*epochs, *records]))
     if doubted:
-        note(f"{plural(len(doubted), 'epoch')} had no right signature and still have none, such as {doubted[-1]}")
+        note(f"{plural(len(doubted), 'epoch')} had no valid signature and still have none, such as {doubted[-1]}")
     note(f"{path} has a new secret: copy it to each coordinator's machine, and never to a participant")
     return len(epochs), doubted
 
@@ -229,4 +234,4 @@ def _signed_records(store: ObjectStore, keys: ClusterKeys) -> list[bytes]:
         signed.append(ledger_copy.signed_bytes(copy))
     if (fork := forks.read_fork(store, keys)) is not None:
         signed.append(forks.signed_bytes(fork))
-    return [former_digest(each) for each in chain(signed, genuine_documents(store, keys))]
+    return [former_digest(record) for record in chain(signed, genuine_documents(store, keys))]

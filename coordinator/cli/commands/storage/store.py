@@ -14,4 +14,4 @@ from coordinator.cli.commands.storage.store_usage import usage
 
 @click.group(commands=[check, conformance, copy, gc, move, usage])
 def store() -> None:
-    """The store of epochs: check it, see what fills it, clean it, copy it."""
+    """Check, measure, clean up or copy the epoch store."""

@@ -1,4 +1,4 @@
-"""``cleancut store check``."""
+"""``cleancut store check``: verifies all retained epochs, and counts unreferenced objects (orphans)."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ _FINDINGS_SHOWN: Final = 30
 
 @click.command(short_help="Check every kept epoch, byte for byte.")
 @click.option(
-    "--deep/--shallow", default=True, show_default=True, help="Read every pack, or only see that it is there."
+    "--deep/--shallow", default=True, show_default=True, help="Read every pack, or only check that it is there."
 )
 @on_a_store
 @looks_at_cluster
 def check(session: Session, *, deep: bool, store: str | None, cluster: str | None, offline: bool) -> None:
-    """Check every kept epoch, and count the objects that none names. Exit code 4: something is damaged.
+    """Verify every retained epoch, and count unreferenced objects. Exit code 4: something is damaged.
 
-    It only reads, and the cluster may run or not. If the coordinators of --dir answer, it also finds epochs that they keep
-    and the store has lost.
+    It only reads, and the cluster may run or not. If the coordinators of --dir answer, it also finds epochs that they
+    keep and the store has lost.
     """
     import msgspec
 
@@ -41,7 +41,8 @@ def check(session: Session, *, deep: bool, store: str | None, cluster: str | Non
     from protocol.offline.kept import is_removed
     from protocol.storage.listing import list_sizes
 
-    opened, keys = session.open_store(store, cluster), session.keys_of_store(store)
+    opened = session.open_store(store, cluster)
+    keys = session.keys_of_store(store)
     sealed = None if store or cluster or offline else _kept_by_ledger(session)
     if sealed is None:
         note_old_listings(opened)
@@ -50,13 +51,16 @@ def check(session: Session, *, deep: bool, store: str | None, cluster: str | Non
     sizes = dict(list_sizes(opened, ""))
     with epoch_progress("checking") as progress:
         result = check_store(opened, sizes, keys, deep=deep, sealed=sealed or {}, progress=progress)
+    # Epochs that retention removed during the check are not damage.
     retired: set[int] = set()
     if sealed and result.findings and (still := _kept_by_ledger(session)) is not None:
         retired = {epoch for epoch in sealed.keys() - still.keys() if is_removed(opened, epoch)}
     findings = {
-        each: left for each, epochs in result.findings.items() if (left := sorted({*epochs} - retired)) or not epochs
+        finding: left
+        for finding, epochs in result.findings.items()
+        if (left := sorted({*epochs} - retired)) or not epochs
     }
-    findings.update({each: [] for each in _check_records(opened, sizes, keys)})
+    findings.update({finding: [] for finding in _check_records(opened, sizes, keys)})
     leftovers: dict[str, int] = dict(getattr(opened, "leftovers", tuple)())
     document = {
         "store": opened.url,
@@ -68,21 +72,22 @@ def check(session: Session, *, deep: bool, store: str | None, cluster: str | Non
         "bytes": sum(sizes.values()),
         "whole": result.whole,
         "damaged": sorted({epoch for epochs in findings.values() for epoch in epochs}),
-        "findings": [{**msgspec.to_builtins(each), "epochs": epochs} for each, epochs in findings.items()],
+        "findings": [{**msgspec.to_builtins(finding), "epochs": epochs} for finding, epochs in findings.items()],
         "orphans": None if result.orphans is None else result.orphans | leftovers,
     }
     (print_json if session.as_json else _tell)(document)
     if not findings:
         return
-    if all(each.kind == "unreadable" and not each.detail.startswith("EIO") for each in findings):
+    if all(finding.kind == "unreadable" and not finding.detail.startswith("EIO") for finding in findings):
         raise Failure(Exit.FAILED, "not everything could be read", "remove the cause, and check again", shown=True)
-    hint = "`cleancut store copy BACKUP STORE --repair` mends it from a copy; a rollback passes over damaged epochs"
-    if all(each.key.startswith("history/") for each in findings):
+    hint = "`cleancut store copy BACKUP STORE --repair` repairs it from a copy; a rollback skips damaged epochs"
+    if all(finding.key.startswith("history/") for finding in findings):
         hint = (
-            "no epoch needs the history: mend it with `cleancut store copy BACKUP STORE --repair`, or delete the object"
+            "no epoch needs the history: "
+            "repair it with `cleancut store copy BACKUP STORE --repair`, or delete the object"
         )
-    if not result.whole and all(each.kind == "signature" for each in findings):
-        hint = "no signature fits: is the secret file this cluster's?"
+    if not result.whole and all(finding.kind == "signature" for finding in findings):
+        hint = "no signature is valid: is the secret file this cluster's?"
     raise Failure(Exit.INCONSISTENT, f"{opened.url} is damaged", hint, shown=True)
 
 
@@ -90,17 +95,18 @@ def _kept_by_ledger(session: Session) -> dict[int, str] | None:
     """Epoch -> digest of its manifest. None: no coordinator is named, or none answers."""
     if not (session.description or session.given.coordinators or session.env.get("CLEANCUT_COORDINATORS")):
         return None
-    kept, before = {}, 0
+    kept = {}
+    before = 0
     while True:
         try:
             page = session.client.get("epochs", query={"limit": 1000, "before": before, "fresh": 1})
         except Failure as failure:
             note(f"not compared with the coordinators' list of epochs: {failure.message}")
             return None
-        for each in items(page, "epochs"):
-            before = each["epoch"]
-            if each["state"] == "committed" and not each.get("retired"):
-                kept[before] = each["manifest"]
+        for row in items(page, "epochs"):
+            before = row["epoch"]
+            if row["state"] == "committed" and not row.get("retired"):
+                kept[before] = row["manifest"]
         if not page.get("more"):
             return kept
 
@@ -119,13 +125,16 @@ def _check_records(store: ObjectStore, sizes: Mapping[str, int], keys: ClusterKe
 def _tell(document: dict[str, Any]) -> None:
     whole, damaged, findings, orphans = (document[name] for name in ("whole", "damaged", "findings", "orphans"))
     say(f"{document['store']}: {plural(document['objects'], 'object')}, {size(document['bytes'])}")
-    for each in findings[:_FINDINGS_SHOWN]:
-        say(f"{each['kind']}: {' of '.join(filter(None, (each['key'], each['channel'] or each['participant'])))}")
-        say(f"  {each['detail']}")
-        if each["expected"] or each["found"]:
-            say(f"  expected {each['expected']}, found {each['found']}")
-        if each["epochs"]:
-            say(f"  in {plural(len(each['epochs']), 'epoch')}: {listed(each['epochs'])}")
+    for finding in findings[:_FINDINGS_SHOWN]:
+        say(
+            f"{finding['kind']}: "
+            f"{' of '.join(filter(None, (finding['key'], finding['channel'] or finding['participant'])))}"
+        )
+        say(f"  {finding['detail']}")
+        if finding["expected"] or finding["found"]:
+            say(f"  expected {finding['expected']}, found {finding['found']}")
+        if finding["epochs"]:
+            say(f"  in {plural(len(finding['epochs']), 'epoch')}: {listed(finding['epochs'])}")
     if len(findings) > _FINDINGS_SHOWN:
         say(f"and {len(findings) - _FINDINGS_SHOWN} more; --json has all")
     unread = "" if document["deep"] else " (packs were not read)"
@@ -136,7 +145,8 @@ def _tell(document: dict[str, Any]) -> None:
         say("orphans: not counted, since an epoch could not be read to its end")
     elif orphans:
         say(
-            f"orphans: {plural(len(orphans), 'object')}, {size(sum(orphans.values()))}; the collector removes those that no open epoch needs"
+            f"orphans: {plural(len(orphans), 'object')}, {size(sum(orphans.values()))}; "
+            "the collector removes those that no open epoch needs"
         )
     else:
         say("orphans: none")

@@ -1,4 +1,4 @@
-"""``cleancut store test``."""
+"""``cleancut store test``: runs the conformance suite against a store."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from coordinator.cli.exits import Exit, Failure
 from protocol.settings import read_location
 
 
-@click.command("test", short_help="Try whether a store keeps the promises that epochs need.")
+@click.command("test", short_help="Test whether a store provides the required guarantees.")
 @click.argument("url")
-@click.option("--json", "as_json", is_flag=True, help="One JSON document on standard output, nothing else.")
+@click.option("--json", "as_json", is_flag=True, help="Print a single JSON document.")
 def conformance(*, url: str, as_json: bool) -> None:
     """Run the conformance suite on a folder, a bucket, a database or a store of another package.
 

@@ -1,4 +1,4 @@
-"""``cleancut store copy``."""
+"""``cleancut store copy``: an incremental, verified copy between stores."""
 
 from __future__ import annotations
 
@@ -23,15 +23,13 @@ if TYPE_CHECKING:
 @click.argument("source")
 @click.argument("target")
 @click.option("--cluster", help="Cluster in SOURCE; not needed where it holds only one.")
-@click.option(
-    "--repair", is_flag=True, help="Also read what TARGET has already, and write anew what is damaged or missing."
-)
+@click.option("--repair", is_flag=True, help="Also verify TARGET, and rewrite damaged or missing objects.")
 @looks_at_cluster
 def copy(session: Session, *, source: str, target: str, cluster: str | None, repair: bool) -> None:
     """Copy a cluster's epochs and history from the store SOURCE to the store TARGET: for a backup, or to move.
 
-    Every object is checked on its way. The cluster may run. A second run copies only what is new, and nothing is ever deleted.
-    Exit code 4: damaged epochs were left out.
+    Every object is checked on its way. The cluster may run. A second run copies only what is new, and nothing is ever
+    deleted. Exit code 4: damaged epochs were left out.
     """
     import msgspec
 
@@ -40,11 +38,13 @@ def copy(session: Session, *, source: str, target: str, cluster: str | None, rep
     from protocol.offline.copy import Copier
     from protocol.storage.listing import list_sizes
 
-    source, target = read_location("SOURCE", source), read_location("TARGET", target)
+    source = read_location("SOURCE", source)
+    target = read_location("TARGET", target)
     name = cluster_name(
         cluster or session.description.get("cluster") or session.env.get("CLEANCUT_CLUSTER") or only_cluster(source)
     )
-    opened, keys = session.open_store(source, name), session.keys_of_store(source) or session.keys_of_store(target)
+    opened = session.open_store(source, name)
+    keys = session.keys_of_store(source) or session.keys_of_store(target)
     note_old_listings(opened)
     if keys is None:
         note("signatures not checked: no secret was given (--secret-file)")
@@ -58,7 +58,8 @@ def copy(session: Session, *, source: str, target: str, cluster: str | None, rep
         print_json({"source": opened.url, "target": into.url, "cluster": name, **msgspec.to_builtins(done)})
     else:
         say(
-            f"copied {plural(len(done.epochs), 'epoch')} of {name} to {into.url}: {plural(done.objects, 'object')}, {size(done.bytes)}"
+            f"copied {plural(len(done.epochs), 'epoch')} of {name} to {into.url}: "
+            f"{plural(done.objects, 'object')}, {size(done.bytes)}"
         )
         if done.already_there:
             say(f"there already: {plural(len(done.already_there), 'epoch')}")
@@ -97,7 +98,7 @@ def open_target(session: Session, source: ObjectStore, url: str, name: ClusterNa
                 raise Failure(
                     Exit.REFUSED, f"{shown(url)} holds another cluster named {name}", "copy to another place"
                 ) from None
-            # A backup follows a new key. A store that is mended from an older backup keeps its own.
+            # A backup adopts the source's rotated key. A store that is repaired from an older backup keeps its own.
             renew = getattr(source, "encrypted", False) and not repair
         except ObjectCorrupt:
             if not repair:

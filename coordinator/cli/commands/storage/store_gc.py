@@ -1,4 +1,4 @@
-"""``cleancut store gc``: a round of the collector, now."""
+"""``cleancut store gc``: runs one garbage collection pass."""
 
 from __future__ import annotations
 
@@ -48,7 +48,9 @@ def gc(session: Session, *, dry_run: bool, thorough: bool, give_up: tuple[int, .
 
 
 def _print(report: dict[str, Any]) -> None:
-    epochs, objects, repacked = report["epochs"], report["objects"], report["repacked"]
+    epochs = report["epochs"]
+    objects = report["objects"]
+    repacked = report["repacked"]
     if report["dry_run"]:
         for key, count in objects.items():
             say(f"delete {key}  {size(count)}")
@@ -64,10 +66,10 @@ def _print(report: dict[str, Any]) -> None:
         say("nothing to remove")
     say(f"kept: {plural(report['kept'], 'epoch')}")
     for why, held in groupby(sorted(report["held"], key=int), report["held"].get):
-        say(f"epoch {_runs([int(each) for each in held])} stays: {why}")
+        say(f"epoch {_runs([int(epoch) for epoch in held])} stays: {why}")
 
 
 def _runs(numbers: list[int]) -> str:
-    """``1-4, 7``."""
-    runs = [[number for _, number in run] for _, run in groupby(enumerate(numbers), lambda each: each[1] - each[0])]
+    """Format sorted numbers as ranges, such as ``1-4, 7``."""
+    runs = [[number for _, number in run] for _, run in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0])]
     return listed([f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs], most=12)

@@ -1,7 +1,7 @@
-"""``cleancut store move``.
+"""``cleancut store move``: moves a database-mode cluster's store between its table and a bucket.
 
-The cluster's row says which store counts. It changes only if nobody has led since before the last copy began, and a worker that
-still knows the old store ends at its next look at the row.
+The cluster's row names the active store. It is switched only if the leader's heartbeat counter (``beat``) has not
+changed since before the final copy. A worker that still uses the old store exits when it next polls the row.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ if TYPE_CHECKING:
     from protocol.ports import ObjectStore
     from protocol.postgres.pool import Pool
 
-_SWITCH: Final = "UPDATE cleancut_cluster SET store = %(store)s, holder = '', url = '', beat = beat + 1 WHERE beat = %(beat)s RETURNING one"
+_SWITCH: Final = (
+    "UPDATE cleancut_cluster SET store = %(store)s, holder = '', "
+    "url = '', beat = beat + 1 WHERE beat = %(beat)s RETURNING one"
+)
 
 
 @click.command(short_help="Move a fleet's store from its table to a bucket.")
@@ -33,12 +36,12 @@ _SWITCH: Final = "UPDATE cleancut_cluster SET store = %(store)s, holder = '', ur
     metavar="URL",
     help="The fleet's setting database=. Default: CLEANCUT_DATABASE.",
 )
-@click.option("--json", "as_json", is_flag=True, help="One JSON document on standard output, nothing else.")
+@click.option("--json", "as_json", is_flag=True, help="Print a single JSON document.")
 def move(*, target: str, url: str, as_json: bool) -> None:
-    """Move the store of a fleet with database= to the bucket TARGET. If TARGET is the database's URL, it moves back into the table.
+    """Move the store of a cluster with database= to the bucket TARGET, or back if TARGET is the database's URL.
 
-    While workers run, this only copies, and is refused in the end. Then end them all, and run it again: it copies the rest, tells the
-    fleet, and empties the table. If it is interrupted, run it again. Nothing is deleted in a bucket that the store leaves.
+    While workers are running, this copies the data but refuses to switch. Stop them and run it again: it copies the
+    rest, switches, and empties the table. If interrupted, run it again. Nothing is deleted from a source bucket.
     """
     from protocol.epochs.digests import FORMAT_KEY
     from protocol.postgres.cluster import TABLES, has_table, read_cluster
@@ -74,7 +77,7 @@ def _switch(pool: Pool, old: ObjectStore, new: ObjectStore, setting: str) -> Non
     from protocol.postgres.cluster import read_cluster
     from protocol.storage import moving
 
-    hint = "end them all, and run this again for the rest"
+    hint = "stop all workers, and run this again to finish"
     in_use = Failure(Exit.REFUSED, f"{new.url} has a copy, but workers run, or did a moment ago", hint, code="in-use")
     with epoch_progress("copying", unit="objects") as progress:
         moving.mirror(old, new, progress)

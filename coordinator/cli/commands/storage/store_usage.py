@@ -1,4 +1,4 @@
-"""``cleancut store usage``."""
+"""``cleancut store usage``: stored bytes by epoch, participant and agent."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def usage(
 ) -> None:
     """Stored bytes by epoch (newest first), by participant and by agent (largest first).
 
-    OWN bytes are named by this row alone: removing an epoch frees them. SHARED bytes are named by other rows, too.
+    OWN bytes are referenced only by this row: removing an epoch frees them. SHARED bytes have other references.
     """
     import msgspec
 
@@ -49,38 +49,39 @@ def usage(
     from protocol.offline.usage import measure_usage
     from protocol.storage.listing import list_sizes
 
-    opened, only = session.open_store(store, cluster), None
+    opened = session.open_store(store, cluster)
+    only = None
     if number is None:
         note_old_listings(opened)
     else:
         only = present(opened, number_of(session, number) if named(number) and not (store or offline) else number)
     with epoch_progress("counting") as progress:
-        found = measure_usage(opened, dict(list_sizes(opened, "")), only=only, progress=progress)
+        report = measure_usage(opened, dict(list_sizes(opened, "")), only=only, progress=progress)
     if only is not None:
-        found.epochs = [each for each in found.epochs if each.name == only]
+        report.epochs = [share for share in report.epochs if share.name == only]
     if session.as_json:
-        print_json({"store": opened.url, **msgspec.to_builtins(found)})
+        print_json({"store": opened.url, **msgspec.to_builtins(report)})
     else:
-        say(f"{opened.url}: {plural(found.objects, 'object')}, {size(found.bytes)}")
+        say(f"{opened.url}: {plural(report.objects, 'object')}, {size(report.bytes)}")
         parts = {
-            "in epochs": found.named_bytes,
-            "orphans": found.orphan_bytes,
-            "history": found.history_bytes,
-            "indexes, unused chunks": found.other_bytes,
+            "in epochs": report.named_bytes,
+            "orphans": report.orphan_bytes,
+            "history": report.history_bytes,
+            "indexes, unused chunks": report.other_bytes,
         }
         print_pairs((name, size(count)) for name, count in parts.items())
         for kind in (by,) if by else _KINDS:
-            shares = getattr(found, f"{kind}s")
+            shares = getattr(report, f"{kind}s")
             rows = [
-                (each.name, size(each.bytes), size(each.own_bytes), size(each.shared_bytes))
-                for each in shares[: limit or None]
+                (share.name, size(share.bytes), size(share.own_bytes), size(share.shared_bytes))
+                for share in shares[: limit or None]
             ]
             say()
             print_table((kind.upper(), "SIZE", "OWN", "SHARED"), rows, numbers=("SIZE", "OWN", "SHARED"))
             if len(rows) < len(shares):
                 say(f"and {len(shares) - len(rows)} more; --limit 0 shows all")
-    if found.damaged:
-        problem = f"damaged epochs are counted as orphans: {listed([*found.damaged])}"
+    if report.damaged:
+        problem = f"damaged epochs are counted as orphans: {listed([*report.damaged])}"
         raise Failure(Exit.INCONSISTENT, problem, "`cleancut store check` says what is wrong", shown=True)
 
 

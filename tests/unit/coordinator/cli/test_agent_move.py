@@ -32,7 +32,7 @@ def changes(api: FakeApi) -> list[str]:
 def test_takes_an_epoch_and_goes_on_from_it(ask: Cli, world: FakeApi) -> None:
     ended = ask(*MOVE)
     assert ended.code == 0, ended.err
-    assert "worker/a is on p2; the cluster stood still for 1.2 s" in ended.out
+    assert "worker/a is on p2; the cluster was paused for 1.2 s" in ended.out
     assert changes(world) == ["/v1/epochs", "/v1/epochs/7/restore"]
     assert world.asked[-1].body["moves"] == {"worker/a": "p2"}
 
@@ -40,8 +40,8 @@ def test_takes_an_epoch_and_goes_on_from_it(ask: Cli, world: FakeApi) -> None:
 @pytest.mark.parametrize(
     ("agent", "target", "code", "words"),
     [
-        ("worker/a", "p9", 3, "p9 is not there"),
-        ("worker/a", "p4", 3, "p4 is not there"),
+        ("worker/a", "p9", 3, "p9 is not in the cluster"),
+        ("worker/a", "p4", 3, "p4 is not in the cluster"),
         ("worker/z", "p2", 3, "nobody hosts worker/z"),
         ("worker/lost", "p2", 3, "nobody hosts worker/lost"),
         ("worker/a", "p3", 6, "p3 does not take agents of kind worker"),

@@ -379,7 +379,7 @@ def test_epoch_why_names_agents_that_wait_for_a_decision_with_both_versions(ask:
     api.on("GET", "/v1/effects", {"effects": rows})
     lines = ask("epoch", "why", "13").out.splitlines()
     assert lines[0] == "Epoch 13 was committed."
-    assert lines[1].startswith("No epoch waits for agents that wait for a decision; now these do")
+    assert lines[1].startswith("These agents need a decision, but do not block epochs")
     assert lines[2:] == [f"  {why}"]
     api.on("GET", "/v1/status", {"waiting": {"count": 0, "questions": 0, "agents": []}})
     assert ask("epoch", "why", "13").out.splitlines() == ["Epoch 13 was committed."]

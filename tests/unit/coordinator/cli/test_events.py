@@ -55,5 +55,5 @@ def test_what_is_not_an_event_ends_in_a_sentence(stream: bytes) -> None:
 
 
 def test_an_event_without_end_is_refused() -> None:
-    with pytest.raises(Failure, match="larger"):
+    with pytest.raises(Failure, match="exceeds the size limit"):
         list(parsed([b"data: " + b"x" * 600_000 + b"\n"] * 2))

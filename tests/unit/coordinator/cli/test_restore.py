@@ -48,7 +48,7 @@ def restores(api: FakeApi) -> list[object]:
 def test_says_what_is_given_up_and_what_stays_and_how_long_it_took(ask: Cli, world: FakeApi) -> None:
     ended = ask(*RESTORE, "--yes")
     assert ended.code == 0, ended.err
-    assert "2 newer epochs (4, 5); what happened in them is given up" in ended.err
+    assert "2 newer epochs (4, 5); their work is discarded" in ended.err
     assert "1 output after the epoch: they stay" in ended.err
     assert "receipts of buyer/main" in ended.err
     assert "2 participants back at epoch 3 in 1.5 s" in ended.out
@@ -123,7 +123,7 @@ def test_the_start_has_no_agents_to_rename(ask: Cli, world: FakeApi) -> None:
     assert ask("epoch", "restore", "start", "--yes", "--map", "buyer/a=buyer/b").code == 2
     ended = ask("epoch", "restore", "start", "--yes")
     assert ended.code == 0, ended.err
-    assert "every agent begins anew" in ended.err
+    assert "every agent restarts from its initial state" in ended.err
 
 
 @pytest.mark.parametrize(("kind", "exit_code"), [("unfit", 1), ("corrupt", 4)])
@@ -143,7 +143,7 @@ def test_one_that_does_not_end_in_time_says_that_it_goes_on(ask: Cli, world: Fak
     world.on("GET", "/v1/incarnations", {"incarnation": 2, "rollbacks": [BEGUN]})
     ended = ask(*RESTORE, "--yes", "--timeout", "0.5")
     assert ended.code == 1
-    assert "it goes on" in ended.err
+    assert "the restore continues" in ended.err
     at_once = ask(*RESTORE, "--yes", "--no-wait")
     assert at_once.code == 0
     assert "restoring" in at_once.out

@@ -116,7 +116,7 @@ def test_code_that_does_not_fit_is_exit_6_and_named(
     ("suffix", "problem"),
     [
         (":nothing", "holds no agents"),
-        (":wrong", "'text' is no agent"),
+        (":wrong", "'text' is not an agent"),
         (":absent", "AttributeError"),
         ("x", "No module"),
     ],

@@ -39,7 +39,7 @@ def test_a_program_that_is_silent_in_its_folder_is_not_called_a_coordinator() ->
     ours, theirs = socket.socketpair()
     with ours, theirs, pytest.raises(Failure) as raised:
         Client((ApiAddress(host="shop", port=0, connect=ours.dup),), lambda _writes: None, timeout=0.1).get("status")
-    assert raised.value.message == "the program does not answer (shop: no whole answer in time)"
+    assert raised.value.message == "the program does not answer (shop: timed out before a complete response)"
     assert "--timeout" in raised.value.hint
 
 
@@ -162,7 +162,7 @@ def test_an_answer_nested_too_deeply_is_not_a_crash(api: FakeApi) -> None:
 def test_an_answer_without_end_is_refused(api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_module, "MANIFEST_BYTES_MAX", 1000)
     api.on("GET", "/v1/status", Answer(raw=b"[" + b" " * 2000 + b"]"))
-    with pytest.raises(Failure, match="larger than any answer") as raised:
+    with pytest.raises(Failure, match="exceeds the size limit") as raised:
         client(api.address).get("status")
     assert raised.value.exit is Exit.UNREACHABLE
 
