@@ -1,7 +1,7 @@
-"""The leader's notes of when things happened (`coordinator.leader.ages`), for the next process on this machine.
+"""Persists the leader's event timestamps (`coordinator.leader.ages`) for the next process on this machine.
 
-They hold the machine's uptime. So they are worth nothing once it was started again, and nothing has to be synced to the disk. If the
-file is lost or damaged, there are no notes.
+The timestamps are machine uptimes. A reboot invalidates them, so the file needs no fsync. A missing or corrupt file
+counts as empty.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ AGES_NAME: Final = "ages.json"
 
 class _Kept(msgspec.Struct, kw_only=True):
     boot: str
-    """Of the machine (`protocol.system.uptime`)."""
+    """The machine's boot id (`protocol.system.uptime`)."""
     since: dict[str, int]
 
 
@@ -37,9 +37,9 @@ class AgesFile:
         self._path = folder / AGES_NAME
 
     def read(self) -> dict[str, int]:
-        """The notes of earlier processes since the machine's last start. Blocks."""
+        """Return the timestamps that earlier processes saved since the last reboot. Blocks."""
         try:
-            kept = msgspec.json.decode(read_small(self._path), type=_Kept)
+            saved = msgspec.json.decode(read_small(self._path), type=_Kept)
         except FileNotFoundError:
             return {}
         except (OSError, msgspec.MsgspecError, UnicodeError, RecursionError) as error:
@@ -49,13 +49,13 @@ class AgesFile:
                 error,
             )
             return {}
-        return kept.since if kept.boot and kept.boot == boot_id() else {}
+        return saved.since if saved.boot and saved.boot == boot_id() else {}
 
     def write(self, since: Mapping[str, int]) -> None:
-        """Keep these in place of what is there. Blocks."""
+        """Replace the saved timestamps. Blocks."""
         data = msgspec.json.encode(_Kept(boot=boot_id(), since=dict(since)))
         try:
-            # One write in place. A rename or a truncation makes ext4 flush the file, in the way of the epoch's own writes.
+            # Overwrite in place: a rename or truncation makes ext4 flush the file, which delays the epoch's writes.
             with open(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o666), "wb", buffering=0) as file:
                 size = os.fstat(file.fileno()).st_size
                 data = data.ljust(size if size <= SMALL_BYTES_MAX else file.truncate(0))

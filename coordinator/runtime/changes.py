@@ -10,14 +10,15 @@ if TYPE_CHECKING:
 
 
 class Changes:
-    """Wakes all that wait, after each applied entry. Runs on one loop."""
+    """Wakes all waiters after each applied log entry. Not thread-safe."""
 
     def __init__(self) -> None:
         self._next = asyncio.Event()
 
     def changed(self) -> None:
-        """Something may be different now."""
-        current, self._next = self._next, asyncio.Event()
+        """Make all waiters re-evaluate their conditions."""
+        current = self._next
+        self._next = asyncio.Event()
         current.set()
 
     async def wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:

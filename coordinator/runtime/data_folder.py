@@ -1,7 +1,7 @@
-"""The coordinator's data folder: one process at a time, and one coordinator for ever.
+"""Locks a coordinator's data folder and checks whom it belongs to.
 
-Two processes with one journal would vote twice. A folder of another coordinator or cluster has a foreign log. Both are refused before
-anything in the folder is read.
+Two processes sharing a journal could vote twice, and another coordinator's or cluster's folder holds the wrong log.
+Both cases are rejected before the journal is read.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 LOCK_NAME: Final = "lock"
 IDENTITY_NAME: Final = "identity.json"
 _LATER: Final = " (written by a later version of Cleancut: go on with that one)"
-"""Ends the id in that file. Earlier versions quote the id when they refuse the folder."""
+"""Suffix of the id in the identity file. Older versions reject the folder and quote the id, which shows this hint."""
 
 
 class DataDir:
@@ -64,10 +64,10 @@ class DataDir:
             os.close(self._lock)
             raise
 
-    def _check_identity(self, mine: dict[str, str]) -> None:
+    def _check_identity(self, expected: dict[str, str]) -> None:
         file = self.path / IDENTITY_NAME
         try:
-            found = json.loads(read_small(file))
+            stored = json.loads(read_small(file))
         except FileNotFoundError:
             self.raise_format()
             return
@@ -75,21 +75,23 @@ class DataDir:
             raise _unusable(self.path, error) from None
         except (ValueError, RecursionError):
             raise ConfigError("data_dir", f"{file} is damaged; was this folder made by a coordinator?") from None
-        if isinstance(found, dict) and isinstance(found.get("format"), int):
-            self._format = found.pop("format")
-            found["id"] = str(found.get("id")).removesuffix(_LATER)
+        if isinstance(stored, dict) and isinstance(stored.get("format"), int):
+            self._format = stored.pop("format")
+            stored["id"] = str(stored.get("id")).removesuffix(_LATER)
         if self._format > DATA_FORMAT:
             raise ConfigError("data_dir", too_new(self.path, self._format))
-        if found != mine:
-            was = (
-                f"coordinator {found.get('id')!a} of cluster {found.get('cluster')!a}"
-                if isinstance(found, dict)
+        if stored != expected:
+            owner = (
+                f"coordinator {stored.get('id')!a} of cluster {stored.get('cluster')!a}"
+                if isinstance(stored, dict)
                 else "?"
             )
-            raise ConfigError("data_dir", f"{self.path} belongs to {was}, not to {mine['id']!a} of {mine['cluster']!a}")
+            raise ConfigError(
+                "data_dir", f"{self.path} belongs to {owner}, not to {expected['id']!a} of {expected['cluster']!a}"
+            )
 
     def raise_format(self) -> None:
-        """Keep earlier versions of Cleancut out of the folder. Raises `ConfigError`."""
+        """Upgrade the folder's format number, so that older versions reject it. Raises `ConfigError`."""
         if self._format < DATA_FORMAT:
             written = {**self._mine, "id": self._mine["id"] + _LATER, "format": DATA_FORMAT}
             try:

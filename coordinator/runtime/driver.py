@@ -1,11 +1,11 @@
-"""Drives the leader's machine: feeds it one event at a time, and carries out its effects.
+"""Drives the leader's state machine: feeds it one event at a time, and executes the effects that it returns.
 
-Everything here runs on the service's loop. `feed` is synchronous. An event that arises while another one is handled waits in a queue, so
-the machine never sees one event inside another, and its effects begin in its order. Work that takes time, with the log or the store, runs
-in the background, and its end comes back as an event.
+Everything runs on the service's event loop. `feed` is synchronous and queues any event raised while another is being
+handled, so the machine is never re-entered and its effects start in order. Log and store I/O runs in the background,
+and reports its outcome as an event.
 
-An exception here, or in the machine, is a bug. It ends the process with a clear message, and another coordinator takes over. A coordinator
-that answers but starts no epoch would be worse.
+An exception here or in the machine is a bug. It terminates the process so that another coordinator takes over, which is
+better than a leader that responds but starts no epochs.
 """
 
 from __future__ import annotations
@@ -101,18 +101,18 @@ log = logging.getLogger("cleancut.driver")
 T = TypeVar("T")
 
 SUBMIT_SECONDS_MAX: Final = 5.0
-"""One attempt to get a command into the log. If its fate is unclear then, the machine tries again with the same id."""
+"""Timeout for one proposal. If the outcome is unknown, the machine retries with the same command id."""
 BARRIER_SECONDS_MAX: Final = 5.0
 STORE_SECONDS_MAX: Final = 60.0
 """One attempt at the store. After that it counts as failed, and the machine decides what follows."""
 STORE_THREADS: Final = 4
 """Threads for requests of the API, which clients can make in any number."""
 OWN_STORE_THREADS: Final = 2 * CONCURRENT_EPOCHS_MAX
-"""Threads for the machine's orders. An attempt that hangs keeps its thread, and other epochs need one, too."""
+"""Threads for the machine's effects. There are spares, because a hanging attempt keeps its thread."""
 EVENTS_IN_A_ROW_MAX: Final = 100_000
-"""Events that one `feed` may cause. More means that they cause each other without end."""
+"""Maximum number of events per `feed`. More indicates an infinite loop."""
 REQUEST_SECONDS_MAX: Final = 15.0
-"""A request of the API, through the log and back."""
+"""Timeout for an API request that goes through the log."""
 REQUESTS_MAX: Final = 256
 """Requests of the API that wait for the machine's answer."""
 
@@ -145,19 +145,19 @@ class Group(Protocol):
     """Commits commands: with Raft, or in a database."""
 
     async def submit(self, command: str, /, timeout: float) -> object:
-        """Return once it is applied. Raises `Refused` if it does not count, and `Unreachable` if it may."""
+        """Return once the command is applied. Raises `Refused` if it did not commit, `Unreachable` if unknown."""
         ...
 
 
 class Clock:
-    """The machine's uptime, and the time of day."""
+    """System uptime and wall-clock time."""
 
     def now(self) -> Instant:
         """Nanoseconds for which the machine has been up: the same for all of its processes."""
         return Instant(uptime_ns())
 
     def wall(self) -> int:
-        """Nanoseconds since 1970: for people, never for decisions."""
+        """Nanoseconds since 1970: for display, never for decisions."""
         return time.time_ns()
 
 
@@ -169,18 +169,18 @@ class Driver:
         group: This coordinator's part of the replicated log; None in a subclass that has another `_submit`.
         store: Object store of the cluster.
         keys: Sign manifests.
-        clock: Instants.
+        clock: The time source.
         leader_url: Where the leader is, "" if unknown or if it is this coordinator.
         crashed: Called once, with the cause, when the process must end.
-        fences: Stores and sinks by the names that the machine has for them.
-        threads: Makes a pool of so many threads of a name, for blocking work on the store.
-        probe: Whether anybody listens at an address.
-        request_liveness: Whether a participant answers at an address.
-        keep_ages: Keeps the machine's notes of when things happened. Blocks.
+        fences: The stores and sinks to fence before a rollback, by name.
+        threads: Creates a pool for blocking store I/O, given its size and name.
+        probe: Checks whether an address accepts connections.
+        request_liveness: Checks whether a participant responds at an address.
+        keep_ages: Persists the state machine's event timestamps. Blocks.
     """
 
     defers_restores = False
-    """A command leads in place of a program that does not run, so a restore waits for that program's start."""
+    """Set when a CLI command leads for a stopped program. A restore then waits for the program to start."""
 
     def __init__(
         self,
@@ -230,7 +230,7 @@ class Driver:
         self._probes = asyncio.Semaphore(PROBES_MAX)
         self._keep_ages = keep_ages
         self._ages: dict[str, int] | None = None
-        """Notes that are to be kept next."""
+        """The timestamps to persist; None while no write is in progress."""
         self.remember: Callable[[], Awaitable[bool]] | None = None
         """Brings the store's copy of the ledger up to date; None: nobody keeps one."""
         self.store_threads_busy = 0
@@ -251,8 +251,8 @@ class Driver:
                 self.counts["events"] += 1
                 for effect in self.leader.step(self._events.popleft(), self._clock.now()):
                     self._carry_out(effect)
-            self._crash(AssertionError("events bring forth events without end"))
-        except Exception as error:  # noqa: BLE001 - a driver's edge: any bug here ends the process
+            self._crash(AssertionError("the leader's state machine is in an endless loop of events"))
+        except Exception as error:  # noqa: BLE001 - top-level handler: any bug here ends the process
             self._crash(error)
         finally:
             self._running = False
@@ -275,7 +275,7 @@ class Driver:
     # --- what happens outside ---
 
     def pass_applied(self, command_json: str) -> None:
-        """Failpoints of a leader behind an entry; called only while points are armed."""
+        """Trigger the leader's failpoints for an applied entry. Called only while failpoints are armed."""
         if self.leader.leading:
             command = json.loads(command_json)
             if command.get("kind") == "seal" and "reports" in command:
@@ -283,11 +283,11 @@ class Driver:
             fp(_APPLIED.get(command.get("kind"), ""))
 
     def command_applied(self, command: CommandId, result: Result, *, old: bool = False) -> None:
-        """This coordinator's ledger applied an entry; `old`: of the log that it found when it started."""
+        """Report an applied entry. `old` marks one that is replayed from the existing log."""
         self.feed(CommandApplied(id=command, result=result, wall=self._clock.wall(), old=old))
 
     def leadership_changed(self, leads: bool, term: int) -> None:  # noqa: FBT001 (the shape of the group's callback)
-        """This coordinator leads from now on, and has all entries of earlier terms; or it does not lead any more."""
+        """Report that leadership was lost, or was gained with all entries of earlier terms applied."""
         if self._leading_term is not None and (not leads or term != self._leading_term):
             log.info("leadership of term %d is over", self._leading_term)
             self._leading_term = None
@@ -300,22 +300,22 @@ class Driver:
             self.leader_known()
 
     def leader_known(self) -> None:
-        """Where the leader is may have changed."""
+        """Give a follower's machine the current leader URL."""
         if self._leading_term is None:
             self.feed(LeaderKnown(leader=self._leader_url()))
 
     def connection_opened(self, connection: int) -> None:
-        """From the hub."""
+        """Report a new control connection."""
         self.feed(ParticipantConnected(connection=connection))
 
     def message_arrived(self, connection: int, message: ToCoordinator) -> None:
-        """From the hub."""
+        """Report a message from a participant."""
         if isinstance(message, Register):
-            self.leader_known()  # A participant that registers with the wrong coordinator is told the leader's address.
+            self.leader_known()  # so that a follower redirects the participant to the current leader
         self.feed(MessageArrived(connection=connection, message=message))
 
     def connection_lost(self, connection: int, reason: str) -> None:
-        """From the hub."""
+        """Report a closed control connection."""
         self.feed(Disconnected(connection=connection, reason=reason))
 
     # --- effects ---
@@ -358,7 +358,7 @@ class Driver:
                 assert_never(effect)
 
     async def _write_ages(self) -> None:
-        """Write the newest notes, until there are no newer ones."""
+        """Persist the timestamps, repeating while newer ones arrive."""
         written: dict[str, int] | None = None
         while written is not self._ages:
             written = self._ages
@@ -370,17 +370,17 @@ class Driver:
         self._spawn(self._propose(order))
 
     def _entry(self, order: Propose) -> str:
-        """The command as it goes into the log now."""
+        """Encode a proposed command as a timestamped log entry."""
         if isinstance(order.command, SealCommand) and order.command.reports:
             fp(_BEFORE_PROPOSE["reports"])
         fp(_BEFORE_PROPOSE.get(order.command.kind, ""))
         return encode_command(order.command, at=order.at(self._clock.wall()))
 
-    async def _propose(self, order: Propose) -> None:
+    async def _propose(self, effect: Propose) -> None:
         assert self._group is not None
-        command = order.command
+        command = effect.command
         try:
-            await self._group.submit(self._entry(order), timeout=SUBMIT_SECONDS_MAX)
+            await self._group.submit(self._entry(effect), timeout=SUBMIT_SECONDS_MAX)
         except (Refused, LimitExceeded) as error:
             self.counts["refused"] += 1
             self.feed(CommandRefused(id=command.id, reason=str(error)))
@@ -388,44 +388,44 @@ class Driver:
             self.counts["ambiguous"] += 1
             self.feed(CommandAmbiguous(id=command.id, reason=str(error)))
 
-    async def _run_job(self, order: RunJob) -> None:
-        self.feed(JobEnded(number=order.number, outcome=await self.collecting.run(order.job)))
+    async def _run_job(self, effect: RunJob) -> None:
+        self.feed(JobEnded(number=effect.number, outcome=await self.collecting.run(effect.job)))
 
-    async def _probe(self, order: Probe) -> None:
-        ask = self._request_liveness if order.request else self._probe_address
+    async def _probe(self, effect: Probe) -> None:
+        ask = self._request_liveness if effect.request else self._probe_address
         async with self._probes:
-            found = await ask(order.address)
-        self.feed(Probed(session=order.session, address=order.address, found=found, request=order.request))
+            found = await ask(effect.address)
+        self.feed(Probed(session=effect.session, address=effect.address, found=found, request=effect.request))
 
-    async def _assemble(self, order: AssembleCut) -> None:
+    async def _assemble(self, effect: AssembleCut) -> None:
         begun = self._clock.now()
         try:
-            event = await self.in_thread(lambda: self._assemble_now(order), threads=self._own_threads)
+            event = await self.in_thread(lambda: self._assemble_now(effect), threads=self._own_threads)
         except TimeoutError:
             cause = f"the store did not answer within {STORE_SECONDS_MAX:.0f} s"
-            event = SnapshotsUnreadable(epoch=order.epoch, participant="", cause=cause)
+            event = SnapshotsUnreadable(epoch=effect.epoch, participant="", cause=cause)
         except Exception as error:
-            # The cause lies in what participants wrote. If it ended the process, every later leader would end by it, too.
-            log.exception("epoch %d: its objects cannot be checked", order.epoch)
-            event = CutRefused(epoch=order.epoch, participant="", cause=f"the objects cannot be checked: {error!a}")
+            # The cause is in the stored data, so crashing here would crash every later leader too.
+            log.exception("epoch %d: its objects cannot be checked", effect.epoch)
+            event = CutRefused(epoch=effect.epoch, participant="", cause=f"the objects cannot be checked: {error!a}")
         if isinstance(event, CutAssembled):
             fp("cut.assembled")
             event = replace(event, took_ns=self._clock.now() - begun)
         elif isinstance(event, SnapshotsUnreadable):
             self.counts["store_failures"] += 1
-            log.warning("epoch %d: snapshots unreadable: %s", order.epoch, event.cause)
+            log.warning("epoch %d: snapshots unreadable: %s", effect.epoch, event.cause)
         else:
-            log.warning("epoch %d: cut refused: %s", order.epoch, event.cause)
+            log.warning("epoch %d: cut refused: %s", effect.epoch, event.cause)
         self.feed(event)
 
-    async def _store_manifest(self, order: StoreManifest) -> None:
+    async def _store_manifest(self, effect: StoreManifest) -> None:
         begun = self._clock.now()
         try:
-            await self.in_thread(lambda: self._store_now(order), threads=self._own_threads)
+            await self.in_thread(lambda: self._store_now(effect), threads=self._own_threads)
         except ObjectConflict as error:
             self.counts["store_failures"] += 1
-            log.warning("epoch %d: manifest refused: %s", order.epoch, error)
-            self.feed(ManifestRefused(epoch=order.epoch, cause=str(error)))
+            log.warning("epoch %d: manifest refused: %s", effect.epoch, error)
+            self.feed(ManifestRefused(epoch=effect.epoch, cause=str(error)))
             return
         except SnapshotError as error:
             cause = str(error)
@@ -433,42 +433,44 @@ class Driver:
             cause = f"the store did not answer within {STORE_SECONDS_MAX:.0f} s"
         else:
             took = self._clock.now() - begun
-            self.feed(ManifestStored(epoch=order.epoch, digest=order.digest, took_ns=took))
+            self.feed(ManifestStored(epoch=effect.epoch, digest=effect.digest, took_ns=took))
             return
         self.counts["store_failures"] += 1
-        log.warning("epoch %d: manifest not stored: %s", order.epoch, cause)
-        self.feed(ManifestFailed(epoch=order.epoch, cause=cause))
+        log.warning("epoch %d: manifest not stored: %s", effect.epoch, cause)
+        self.feed(ManifestFailed(epoch=effect.epoch, cause=cause))
 
-    async def _forsake_manifest(self, order: ForsakeManifest) -> None:
+    async def _forsake_manifest(self, effect: ForsakeManifest) -> None:
         begun = self._clock.now()
         try:
-            taken = await self.in_thread(lambda: self._take_key_now(order), threads=self._own_threads)
+            taken = await self.in_thread(lambda: self._take_key_now(effect), threads=self._own_threads)
         except SnapshotError as error:
             cause = str(error)
         except TimeoutError:
             cause = f"the store did not answer within {STORE_SECONDS_MAX:.0f} s"
         else:
             if taken:
-                log.warning("epoch %d: was sealed and gets no manifest any more: forsaken", order.epoch)
-                self.feed(ManifestForsaken(epoch=order.epoch, digest=order.digest))
+                log.warning(
+                    "epoch %d: abandoned after sealing, because its manifest can no longer be written", effect.epoch
+                )
+                self.feed(ManifestForsaken(epoch=effect.epoch, digest=effect.digest))
             else:
                 took = self._clock.now() - begun
-                self.feed(ManifestStored(epoch=order.epoch, digest=order.digest, took_ns=took))
+                self.feed(ManifestStored(epoch=effect.epoch, digest=effect.digest, took_ns=took))
             return
         self.counts["store_failures"] += 1
-        log.warning("epoch %d: not forsaken: %s", order.epoch, cause)
-        self.feed(ManifestFailed(epoch=order.epoch, cause=cause))
+        log.warning("epoch %d: could not be abandoned: %s", effect.epoch, cause)
+        self.feed(ManifestFailed(epoch=effect.epoch, cause=cause))
 
-    async def _raise_fence(self, order: RaiseFence) -> None:
-        fence = self._fences.get(order.fence)
+    async def _raise_fence(self, effect: RaiseFence) -> None:
+        fence = self._fences.get(effect.fence)
 
         def raise_now() -> None:
-            fp_store("fence.before_raise", order.fence)
+            fp_store("fence.before_raise", effect.fence)
             if fence is None:
                 # Another leader, with other settings, began this incarnation.
-                raise ConfigError(f"fences.{order.fence}", "is not in this coordinator's settings")
-            fence.raise_to(order.incarnation, order.epoch)
-            fp_store("fence.after_raise", order.fence)
+                raise ConfigError(f"fences.{effect.fence}", "is not in this coordinator's settings")
+            fence.raise_to(effect.incarnation, effect.epoch)
+            fp_store("fence.after_raise", effect.fence)
 
         try:
             await self.in_thread(raise_now, threads=self._own_threads)
@@ -477,50 +479,50 @@ class Driver:
         except TimeoutError:
             cause = f"no answer within {STORE_SECONDS_MAX:.0f} s"
         else:
-            self.feed(FenceRaised(fence=order.fence, incarnation=order.incarnation))
+            self.feed(FenceRaised(fence=effect.fence, incarnation=effect.incarnation))
             return
         self.counts["store_failures"] += 1
-        log.warning("fence %s is not raised to incarnation %d: %s", order.fence, order.incarnation, cause)
-        self.feed(FenceFailed(fence=order.fence, incarnation=order.incarnation, cause=cause))
+        log.warning("fence %s is not raised to incarnation %d: %s", effect.fence, effect.incarnation, cause)
+        self.feed(FenceFailed(fence=effect.fence, incarnation=effect.incarnation, cause=cause))
 
-    async def _read_epoch(self, order: ReadEpoch) -> None:
+    async def _read_epoch(self, effect: ReadEpoch) -> None:
         try:
             event: Event = await self.in_thread(
-                lambda: read_epoch_from_store(order.epoch, order.manifest, self._store, order.members),
+                lambda: read_epoch_from_store(effect.epoch, effect.manifest, self._store, effect.members),
                 threads=self._own_threads,
             )
         except TimeoutError:
             cause = f"the store did not answer within {STORE_SECONDS_MAX:.0f} s"
-            event = EpochUnreadable(epoch=order.epoch, final=False, cause=cause)
+            event = EpochUnreadable(epoch=effect.epoch, final=False, cause=cause)
         if isinstance(event, EpochUnreadable):
             self.counts["store_failures"] += 1
-            log.warning("epoch %d: manifest unreadable: %s", order.epoch, event.cause)
+            log.warning("epoch %d: manifest unreadable: %s", effect.epoch, event.cause)
         self.feed(event)
 
-    def _assemble_now(self, order: AssembleCut) -> CutAssembled | CutRefused | SnapshotsUnreadable:
-        """In a thread."""
+    def _assemble_now(self, effect: AssembleCut) -> CutAssembled | CutRefused | SnapshotsUnreadable:
+        """Validate the local snapshots and build the manifest. Runs in a thread."""
         fp("cut.before_assemble")
-        return assemble_from_store(order.request, self._store, self._keys, order.at_hand)
+        return assemble_from_store(effect.request, self._store, self._keys, effect.at_hand)
 
-    def _store_now(self, order: StoreManifest) -> None:
-        """In a thread."""
-        key = manifest_key(Epoch(order.epoch))
+    def _store_now(self, effect: StoreManifest) -> None:
+        """Write the manifest, after the member table that it refers to. Runs in a thread."""
+        key = manifest_key(Epoch(effect.epoch))
         fp_store("manifest.before_put", key)
-        if order.table:
-            put_content(self._store, snapshot_key(digest(order.table)), order.table)
-        put_manifest(self._store, key, order.manifest)
+        if effect.table:
+            put_content(self._store, snapshot_key(digest(effect.table)), effect.table)
+        put_manifest(self._store, key, effect.manifest)
         fp_store("manifest.after_put", key)
 
-    def _take_key_now(self, order: ForsakeManifest) -> bool:
-        """Whether a tombstone lies there now. In a thread."""
-        key = manifest_key(Epoch(order.epoch))
+    def _take_key_now(self, effect: ForsakeManifest) -> bool:
+        """Try to put a tombstone at the manifest's key, and return whether one is there. Runs in a thread."""
+        key = manifest_key(Epoch(effect.epoch))
         fp_store("tombstone.before_put", key)
         taken = take_manifest_key(
             self._store,
-            order.epoch,
-            cluster=order.request.cluster,
-            sealed=order.digest,
-            snapshots=dict(order.request.snapshots),
+            effect.epoch,
+            cluster=effect.request.cluster,
+            sealed=effect.digest,
+            snapshots=dict(effect.request.snapshots),
         )
         fp_store("tombstone.after_put", key)
         return taken
@@ -532,26 +534,26 @@ class Driver:
         *,
         threads: concurrent.futures.Executor | None = None,
     ) -> T:
-        """Blocking work on the store, on one of a few threads.
+        """Run blocking store I/O in a thread pool.
 
         Raises:
-            TimeoutError: It takes longer than `seconds` (None: `STORE_SECONDS_MAX`). A thread that has begun goes on. Work that
-                has no thread yet is dropped; otherwise a store that hangs would gather work without end.
+            TimeoutError: It took longer than `seconds` (default: `STORE_SECONDS_MAX`). Running work continues. Queued
+                work is dropped, so that a hanging store cannot build an unbounded backlog.
         """
         self.store_threads_busy += 1
-        begun = (threads or self._threads).submit(work)
-        future = asyncio.wrap_future(begun)
+        submitted = (threads or self._threads).submit(work)
+        future = asyncio.wrap_future(submitted)
         future.add_done_callback(self._thread_free)
         try:
             async with asyncio.timeout(STORE_SECONDS_MAX if seconds is None else seconds):
                 return await asyncio.shield(future)
         finally:
-            begun.cancel()  # Has an effect only on work that has not begun.
+            submitted.cancel()  # Has an effect only on work that has not begun.
 
     def _thread_free(self, future: asyncio.Future[T]) -> None:
         self.store_threads_busy -= 1
         if not future.cancelled():
-            future.exception()  # After a timeout nobody takes it; asyncio would complain.
+            future.exception()  # Avoid asyncio's "never retrieved" warning after a timeout.
 
     def _set_timer(self, at: Instant) -> None:
         if self._timer is not None:
@@ -589,7 +591,7 @@ class Driver:
             self._requests.pop(request, None)
 
     async def _set(self, make: Callable[[str], Event]) -> Result:
-        """`ask` for a change that must outlive the coordinators' data."""
+        """Like `ask`, but also update the store's copy of the ledger, so that the change survives a disaster."""
         result = await self.ask(make, REQUEST_SECONDS_MAX)
         if result["ok"] and self.remember is not None:
             await self.remember()
@@ -623,7 +625,7 @@ class Driver:
         allow_unclaimed: bool = False,
         leave_out: tuple[str, ...] | None = None,
     ) -> Result:
-        """Take the cluster back to an epoch; the result names the incarnation that began."""
+        """Roll the cluster back to an epoch. The result has the new incarnation."""
         return await self.ask(
             lambda request: RestoreRequested(
                 request=request,
@@ -639,7 +641,7 @@ class Driver:
         )
 
     async def readmit(self, command: ReadmitCommand) -> Result:
-        """Keep an epoch of a backup again."""
+        """Add an epoch from a backup to the ledger again."""
         return await self.ask(lambda request: ReadmitRequested(request=request, command=command), REQUEST_SECONDS_MAX)
 
     async def pin_epoch(self, epoch: int, name: str) -> Result:
@@ -651,7 +653,7 @@ class Driver:
         return await self.ask(lambda request: ForgetRequested(request=request, participant=name), REQUEST_SECONDS_MAX)
 
     async def unpin_epoch(self, name: str) -> Result:
-        """Take a savepoint's name back; the result names its epoch."""
+        """Remove a savepoint. The result has its epoch."""
         return await self._set(lambda request: UnpinRequested(request=request, name=name))
 
     async def change_policy(self, policy: PolicySettings) -> Result:

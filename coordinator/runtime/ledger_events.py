@@ -1,8 +1,8 @@
-"""Turns applied ledger entries into events for people: for `/v1/events`, and for the log.
+"""Turns applied ledger entries into operator-facing events, for `/v1/events` and the log.
 
-Every coordinator applies every entry. So all of them have the same events in the same order, whoever leads. After a start the entries of
-the journal become events again, with their own times. A log line has the time at which it is written, so old entries are logged at level
-debug only. A command that comes twice makes one event.
+Every coordinator applies every entry. So all of them have the same events in the same order, whoever leads. After a
+start the entries of the journal become events again, with their own times. A log line has the time at which it is
+written, so old entries are logged at level debug only. A command that comes twice makes one event.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.ledger")
 
 REMEMBERED_MAX: Final = 4_096
-"""Ids of the newest commands. A command that comes again does so within seconds."""
+"""Number of recent command ids kept for deduplication. Retries arrive within seconds."""
 
 _LEVELS: Final = {
     **dict.fromkeys(("epoch-started", "epoch-reported", "epoch-sealed"), logging.DEBUG),
@@ -80,7 +80,7 @@ class LedgerEvents:
 
     def __init__(self, ledger: Ledger, events: EventLog, *, level_max: int = logging.INFO) -> None:
         self._level_max = level_max
-        """Within a user's program nothing is a warning: its participant says what matters."""
+        """Caps the log level. Inside a user's program, warnings are left to the participant."""
         self._ledger = ledger
         self._events = events
         self._told: dict[CommandId, None] = {}
@@ -115,7 +115,7 @@ class LedgerEvents:
         return command.id
 
     def _was_for_caller(self, epoch: int) -> bool:
-        """Such epochs come by the dozen each second, and would fill the log."""
+        """Whether the epoch was taken for a waiting caller. Dozens of those a second would flood the log."""
         record = self._ledger.epochs.get(epoch)
         return record is not None and record.reason.endswith(CALLER_WAITS)
 
@@ -129,18 +129,18 @@ class LedgerEvents:
                 yield "retention-changed", {"rules": command.rules.document()}
             case RetireCommand():
                 if result["count"]:
-                    yield "epochs-retired", {"count": result["count"], "spans": [list(each) for each in command.epochs]}
+                    yield "epochs-retired", {"count": result["count"], "spans": [list(span) for span in command.epochs]}
             case ReadmitCommand():
                 yield "epoch-readmitted", {key: result[key] for key in ("epoch", "lost", "steps_forgotten_until")}
             case FoundCommand():
                 if result.get("outcome") == "founded":
                     yield "fork-founded", {"epoch": command.epoch, "origin": command.origin_cluster}
             case IdentifyCommand():
-                pass  # of every new cluster, and nothing that anybody would do something about
+                pass  # routine for every new cluster
             case AnnounceCommand():
                 pass  # a part of a registration, which makes an event when it is complete
             case RegisterCommand() if "unfit" in result:
-                pass  # nobody has registered; the state of recovery says what is waited for
+                pass  # rejected as incompatible; the recovery status explains why
             case RegisterCommand():
                 yield "participant-registered", {"participant": command.participant, "session": result.get("session")}
             case MarkLostCommand():
@@ -249,14 +249,14 @@ class LedgerEvents:
 
 def _by_epoch(outcomes: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """One event for each epoch in an entry, not for each report: an entry of a large cluster has a hundred of them."""
-    told: dict[int, dict[str, Any]] = {}
-    for each in outcomes:
-        details = told.setdefault(each["epoch"], {"epoch": each["epoch"], "participants": []})
-        if each["outcome"] == "accepted":
-            details["participants"].append(each["participant"])
+    events: dict[int, dict[str, Any]] = {}
+    for report in outcomes:
+        details = events.setdefault(report["epoch"], {"epoch": report["epoch"], "participants": []})
+        if report["outcome"] == "accepted":
+            details["participants"].append(report["participant"])
         else:
-            details[each["outcome"]] = details.get(each["outcome"], 0) + 1
-    return [details for _, details in sorted(told.items())]
+            details[report["outcome"]] = details.get(report["outcome"], 0) + 1
+    return [details for _, details in sorted(events.items())]
 
 
 def _shown(value: object) -> str:

@@ -1,7 +1,7 @@
 """Log lines of the service: one line each, on standard error, as text or as JSON.
 
-Names, causes and reasons come from outside. So control characters are escaped: nobody can write to an operator's terminal through the
-log (T17). Tokens are never logged, because requests are logged without their headers.
+Names, causes and reasons come from outside. So control characters are escaped: nobody can write to an operator's
+terminal through the log. Tokens are never logged, because requests are logged without their headers.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ REFUSALS_A_MINUTE_MAX = 60
 
 
 class Throttle(logging.Filter):
-    """Lets so many lines a minute through, and says so in the last one."""
+    """Limits the number of log lines per minute. The last line allowed mentions the limit."""
 
     def __init__(self, lines: int = REFUSALS_A_MINUTE_MAX) -> None:
         super().__init__()
@@ -26,17 +26,21 @@ class Throttle(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         """Whether the line is written."""
         minute = record.created // 60
-        self._minute, self._count = minute, self._count + 1 if minute == self._minute else 1
+        self._count = self._count + 1 if minute == self._minute else 1
+        self._minute = minute
         if self._count == self._lines:
             record.msg = f"{record.msg} (further refusals of this minute are not logged)"
         return self._count <= self._lines
 
 
 refusals = logging.getLogger("cleancut.refusals")
-"""For what strangers and programs can cause at any rate: they must not fill the disk."""
+"""Throttled, because unauthenticated clients can cause refusals at any rate and must not fill the disk."""
 refusals.addFilter(Throttle())
 overloads = logging.getLogger("cleancut.refusals.overload")
-"""For input that is refused because something is full. It comes in thousands, and must not use up the lines of other refusals."""
+"""For input that is refused because something is full.
+
+It comes in thousands, and must not use up the lines of other refusals.
+"""
 overloads.addFilter(Throttle(1))
 outages = logging.getLogger("cleancut.refusals.outage")
 """For input that fails during a deploy or an election. Clients retry it, so one line a minute says enough."""
@@ -80,7 +84,7 @@ def printable(text: str) -> str:
     """`text` with everything that is not printable escaped."""
     if text.isprintable():
         return text
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
 
 
 def set_up_logs(*, as_json: bool, coordinator: str, level: int | str = logging.INFO) -> None:

@@ -1,4 +1,4 @@
-"""Python's garbage collector in a process that serves requests. A coordinator within a user's program leaves it as it is."""
+"""Tunes Python's garbage collector for serving requests. An embedded coordinator leaves it unchanged."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import gc
 from typing import Final
 
 YOUNG_OBJECTS: Final = 10_000
-"""New objects before a collection. Most objects of an epoch are gone by then, and a look at so many takes about a millisecond."""
+"""Allocations between collections. Most of an epoch's objects are freed by then, and a scan takes about 1 ms."""
 _DEFAULTS: Final = frozenset({700, 2_000})
-"""Of Python up to 3.12, and from 3.13 on."""
+"""The default thresholds of Python up to 3.12, and from 3.13."""
 _MANY_CLIENTS: Final = 16
 
 
 def collect_less() -> None:
-    """Call this once after the start. A collection holds all threads, Raft's too, so it should not look at imported modules."""
+    """Call once after startup. A collection pauses all threads, including Raft's, so imported modules are excluded."""
     gc.freeze()
     gc.set_threshold(YOUNG_OBJECTS)
 

@@ -1,7 +1,7 @@
-"""Finds out at its start whether a coordinator has the secret of the others.
+"""Checks at startup that a coordinator has the same cluster secret as its peers.
 
-Raft needs only certificates. So a coordinator with another secret could lead, and would then refuse every participant. It asks the
-API of each other one with a request that is signed with its own viewer's token.
+Raft needs only certificates, so a coordinator with a different secret could become the leader and then reject every
+participant. The check sends each peer an API request signed with the local viewer token.
 """
 
 from __future__ import annotations
@@ -39,7 +39,10 @@ class SecretComparison:
         self._differ: list[str] = []
 
     async def until_undisputed(self) -> None:
-        """Wait until nobody who answers has another secret, or a quorum has this one. Raises `ConfigError` if no quorum can."""
+        """Wait until nobody who answers has another secret, or a quorum has this one.
+
+        Raises `ConfigError` if no quorum can.
+        """
         while not await self._compare() and self._differ:  # noqa: ASYNC110 - nobody says when another one starts
             await asyncio.sleep(AGAIN_SECONDS)
 
@@ -64,17 +67,15 @@ class SecretComparison:
         return self._confirmed
 
     async def _same(self, session: aiohttp.ClientSession, url: str) -> bool | None:
-        """None: it does not say."""
+        """Whether the peer accepts our signature; None if inconclusive."""
         sign = signer(self._keys.token("viewer"))
         try:
             async with session.get(
                 f"{url}/v1/policy", middlewares=(sign,), ssl=self._tls or True, allow_redirects=False
             ) as answer:
-                # 503: it has taken the token, and has not caught up yet.
-                return (
-                    {200: True, 503: True, 401: False}.get(answer.status)
-                    if "Cleancut-Leader" in answer.headers
-                    else None
-                )
+                if "Cleancut-Leader" not in answer.headers:
+                    return None
+                # 503: the peer accepted the token, but has not caught up yet.
+                return {200: True, 503: True, 401: False}.get(answer.status)
         except (TimeoutError, aiohttp.ClientError, OSError):
             return None

@@ -1,7 +1,8 @@
-"""The coordinator's process: builds all parts, runs until it is told to end, and ends in order.
+"""The standalone coordinator process: builds its components, runs until signalled, and shuts down gracefully.
 
-Start: check settings, secret, folder, store and port; then listen; then join the group. It says that it is ready only when the API answers.
-End: take no new connections, leave the group, close the control connections, and drop the rest. The exit code is 0.
+Startup checks the settings, secret, folder, store and port, then listens, then joins the Raft group. Readiness is
+announced only once the API responds. Shutdown stops accepting connections, closes the control connections, stops Raft,
+and exits with 0.
 
 ``python -m coordinator.runtime.service --config FILE`` runs one coordinator; so does ``cleancut coordinator``.
 """
@@ -58,13 +59,13 @@ EXIT_DONE: Final = 0
 EXIT_FAILED: Final = 1
 EXIT_USAGE: Final = 2
 END_SECONDS_MAX: Final = 5.0
-"""For the orderly end. After that the rest is dropped."""
+"""Timeout for a graceful shutdown."""
 LEADER_WATCH_SECONDS: Final = 0.1
-"""How often a coordinator that does not lead looks who does."""
+"""How often a follower checks for a new leader."""
 CATCH_UP_SECONDS: Final = 1.0
 """Longest wait for one barrier after the start; then the next one is tried."""
 RAISE_AGAIN_SECONDS: Final = 30.0
-"""A store that is full or away ends no coordinator, so the number of its format is tried again."""
+"""Retry interval for the format upgrade. A full or unavailable store must not stop a coordinator."""
 
 
 class Service:
@@ -94,7 +95,7 @@ class Service:
         self._ending = False
         self._staying: asyncio.Task[None] | None = None
 
-    # --- life ---
+    # --- lifecycle ---
 
     async def start(self) -> Address:
         """Listen and join the group; returns the API's address."""
@@ -201,9 +202,9 @@ class Service:
             log.warning("the manifest of the newest epoch cannot be read: %s", error)
 
     async def raise_formats(self, folder: DataDir) -> None:
-        """Keep earlier versions of Cleancut out of the folder and the store, once a quorum of this version has the cluster.
+        """Upgrade the format numbers of the folder and the store, once a quorum runs this version.
 
-        Until then this start may yet be refused, and the earlier version must be able to go on.
+        This locks out older versions. It must not happen earlier, because this start may still be rejected.
         """
         from protocol.storage import raise_format
 
@@ -221,7 +222,7 @@ class Service:
         return None
 
     def _read_store(self) -> tuple[Fork | None, str, Traces]:
-        """The origin of this cluster, if its store says that it is a fork; the store's identity; and its traces. Blocks.
+        """Return the store's fork record (if any), its identity, and its evidence of past activity. Blocks.
 
         Raises:
             ConfigError: The store does not answer, or its ``fork.json`` belongs to another cluster.
@@ -241,14 +242,14 @@ class Service:
         return fork, identity, traces
 
     async def run_until_ended(self) -> int:
-        """Wait for `end` or a crash, then end in order; returns the exit code."""
+        """Wait for `end` or a crash, shut down gracefully, and return the exit code."""
         await self._ended.wait()
         self._ending = True
         try:
             async with asyncio.timeout(END_SECONDS_MAX):
                 await self._stop()
         except TimeoutError:
-            log.warning("the orderly end took longer than %.0f s; the rest is dropped", END_SECONDS_MAX)
+            log.warning("graceful shutdown took longer than %.0f s; exiting now", END_SECONDS_MAX)
         if isinstance(self._crash, ConfigError):
             return EXIT_USAGE
         return EXIT_DONE if self._crash is None else EXIT_FAILED
@@ -269,7 +270,7 @@ class Service:
         await self._runner.cleanup()
 
     def signalled(self) -> None:
-        """End in order, after participants that are ending, too. The second time, end without them."""
+        """Shut down after any participants that are also shutting down. A second signal skips that wait."""
         if self._staying is None:
             self._staying = asyncio.create_task(see_participants_off(self, _trust(self.config)))
             self._staying.add_done_callback(lambda _: self.end())
@@ -277,7 +278,7 @@ class Service:
             self.end()
 
     def end(self) -> None:
-        """End in order. Idempotent."""
+        """Start a graceful shutdown. Idempotent."""
         self._ended.set()
 
     def crashed(self, error: BaseException) -> None:
@@ -285,18 +286,19 @@ class Service:
         if self._crash is None and not self._ending:
             self._crash = error
             if isinstance(error, StoreError):
-                hint = "free space or mend the disk, then start it again: nothing is lost while a quorum is up"
-                log.critical("this coordinator ends: %s; %s", error, hint)
+                hint = "free space or fix the disk, then start it again: nothing is lost while a quorum is up"
+                log.critical("this coordinator is exiting: %s; %s", error, hint)
             elif isinstance(error, ConfigError):
-                log.critical("this coordinator ends: %s", error)
+                log.critical("this coordinator is exiting: %s", error)
             else:
-                log.critical("this coordinator ends because of a defect", exc_info=error)
+                log.critical("this coordinator is exiting because of an internal error", exc_info=error)
         self._ended.set()
 
     # --- the group ---
 
     def _leadership_changed(self, leads: bool, term: int) -> None:  # noqa: FBT001 (the shape of the group's callback)
         try:
+            # A ledger that is older than the store would reuse epoch numbers, so check before leading.
             if leads:
                 self._admission.check(self.ledger.state)
         except ConfigError as error:
@@ -321,7 +323,7 @@ class Service:
             assert mine == result_json, f"two replicas in one process differ: {mine[:200]!a}, {result_json[:200]!a}"
             result = parse_result(mine)
             command = self._historian.applied(command_json, result, old=not self._caught_up)
-        except Exception as error:  # noqa: BLE001 - a driver's edge: a replica that cannot follow must end
+        except Exception as error:  # noqa: BLE001 - top-level handler: a replica that cannot follow must end
             self.crashed(error)
             return
         if command is not None:
@@ -337,7 +339,7 @@ class Service:
             self.driver.hub.tell_coordinators(self.coordinator_urls())
             if self.group.removed:
                 log.warning(
-                    "this coordinator was removed from the group, and ends; to add it again, empty its data_dir"
+                    "this coordinator was removed from the group and is exiting; to add it again, empty its data_dir"
                 )
                 self.end()
                 return
@@ -349,8 +351,8 @@ class Service:
     async def _catch_up(self) -> None:
         """Pass one barrier after the start.
 
-        Only then does this replica have everything that was committed before. The journal may lack the newest entries, and so may the first
-        message of a leader that was just elected.
+        Only then does this replica have everything that was committed before. The journal may lack the newest entries,
+        and so may the first message of a leader that was just elected.
         """
         while not self._caught_up:
             try:
@@ -368,7 +370,7 @@ class Service:
             "caught up: epoch %d is the newest, %s leads in term %d", state.epoch, state.leader or "nobody", state.term
         )
 
-    # --- what the API asks ---
+    # --- interface for the API routes ---
 
     @property
     def caught_up(self) -> bool:
@@ -406,14 +408,14 @@ class Service:
         return None if seat is None else f"{self.scheme}://{seat.http}"
 
     def coordinator_urls(self) -> tuple[str, ...]:
-        """The APIs of all coordinators. Empty while the group is as it was founded, which everybody's settings tell."""
+        """The API URLs of all coordinators. Empty until the membership first differs from the configured one."""
         members = self.group.members
         staying = (seat for seat in members.seats.values() if members.version and seat.role != "leaving")
         return tuple(f"{self.scheme}://{seat.http}" for seat in staying)
 
     async def change_group(self, name: str, seat: Seat | None) -> None:
-        for other, each in self.group.members.seats.items() if seat else ():
-            for address in (each.raft, each.http):
+        for other, existing in self.group.members.seats.items() if seat else ():
+            for address in (existing.raft, existing.http):
                 if not parse_address(other, address).is_target:
                     advice = f"name its addresses under [peers.{other}] in its settings, and restart it"
                     raise Refused("no-address", f"a newcomer cannot connect to {other} at {address}; {advice}")
@@ -460,7 +462,7 @@ class Service:
         }
 
     def unready(self) -> list[str]:
-        """Why this coordinator cannot do its part; empty: it can."""
+        """The reasons why this coordinator is not ready; empty if it is."""
         reasons = []
         if self._ending or self._ended.is_set():
             reasons.append("ending")
@@ -496,14 +498,14 @@ def raft_config(config: CoordinatorConfig) -> Any:  # noqa: ANN401 (imported lat
     tls = config.tls or TlsConfig(
         ca=beside / "ca.pem", cert=beside / f"{config.id}.pem", key=beside / f"{config.id}.key"
     )
-    places = {name: config.member(name) for name in config.members}
+    members = {name: config.member(name) for name in config.members}
     return RaftConfig(
         id=config.id,
         cluster=config.cluster,
         folder=config.data_dir / RAFT_NAME,
         peers={name: str(config.member(name).raft) for name in config.members if name != config.id},
         listen=str(config.raft),
-        seats={name: Seat(raft=str(each.raft), http=str(each.http)) for name, each in places.items()},
+        seats={name: Seat(raft=str(member.raft), http=str(member.http)) for name, member in members.items()},
         tls=TlsFiles(ca=tls.ca, certificate=tls.cert, key=tls.key),
         timing=timing_preset(config.timing),
         rejoin=config.rejoin,
@@ -512,8 +514,10 @@ def raft_config(config: CoordinatorConfig) -> Any:  # noqa: ANN401 (imported lat
 
 
 def _trust(config: CoordinatorConfig) -> ssl.SSLContext | None:
-    """Checks the other coordinators' HTTPS certificates; None: as this machine does."""
-    ca = None if config.http_tls is None else config.http_tls.ca or (config.tls.ca if config.tls is not None else None)
+    """Checks the other coordinators' HTTPS certificates; None uses the system trust store."""
+    if config.http_tls is None:
+        return None
+    ca = config.http_tls.ca or (config.tls.ca if config.tls is not None else None)
     return None if ca is None else trust("http_tls.ca", ca)
 
 
@@ -539,7 +543,7 @@ async def _probe_store(service: Service) -> None:
     """
     from coordinator.runtime.driver import STORE_SECONDS_MAX
 
-    # A thread of its own, because the loop would wait for one of its own threads at the end.
+    # Use a dedicated thread: at exit, asyncio waits for its default executor, even if the store hangs.
     thread = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix="store-probe")
     url = shown(service.config.store)
     try:
@@ -620,7 +624,7 @@ def _run(config: CoordinatorConfig) -> int:
         log.error("cannot start: %s", error)  # noqa: TRY400
         return EXIT_FAILED
     except Exception:
-        log.critical("this coordinator ends because of a defect", exc_info=True)
+        log.critical("this coordinator is exiting because of an internal error", exc_info=True)
         return EXIT_FAILED
 
 

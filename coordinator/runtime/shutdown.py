@@ -1,7 +1,8 @@
-"""Keeps a coordinator up after SIGTERM while participants leave that got the signal, too.
+"""Delays a coordinator's shutdown after SIGTERM until participants that were also signalled have left.
 
-A participant needs a last epoch, and so a quorum. When a machine shuts down, all get the signal at the same moment. A
-participant says so at once, in a heartbeat. Only the leader hears that, so a follower asks the leader.
+When a machine shuts down, all processes are signalled at once, but a participant needs a final epoch and therefore a
+quorum. It announces its shutdown immediately in a heartbeat. Only the leader receives those, so a follower polls the
+leader.
 """
 
 from __future__ import annotations
@@ -21,33 +22,36 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.service")
 
 HEARING_SECONDS: Final = 0.5
-"""Participants have so long to say that they end. A coordinator that is restarted alone loses no more than this."""
+"""Time for participants to announce their shutdown. It is the only delay if just the coordinator is restarted."""
 STAY_SECONDS_MAX: Final = 30.0
-"""As long as a participant tries to leave, unless its program says otherwise."""
+"""Matches a participant's default shutdown timeout."""
 _LOOK_SECONDS: Final = 0.1
 _ASK_SECONDS_MAX: Final = 2.0
 
 
 async def see_participants_off(service: RunningCoordinator, tls: ssl.SSLContext | None) -> None:
-    """Return when no participant that is ending needs this coordinator any more.
+    """Wait until no participant that is shutting down still needs this coordinator.
 
     Args:
-        service: The coordinator, which works on meanwhile.
-        tls: Checks the certificate of an HTTPS leader; None: as this machine does.
+        service: The coordinator, which keeps running meanwhile.
+        tls: Checks the certificate of an HTTPS leader; None uses the system trust store.
     """
-    participants, loop = service.ledger.participants, asyncio.get_running_loop()
-    heard_by, told = loop.time() + HEARING_SECONDS, False
+    participants = service.ledger.participants
+    loop = asyncio.get_running_loop()
+    announced_by = loop.time() + HEARING_SECONDS
+    logged = False
     with suppress(TimeoutError):
         async with asyncio.timeout(STAY_SECONDS_MAX):
             # While a member is lost no epoch commits, so nobody can leave.
             while (participants.live_count or service.driver.hub.ending) and not participants.lost_members():
                 await asyncio.sleep(_LOOK_SECONDS)
-                if loop.time() < heard_by:
+                if loop.time() < announced_by:
                     continue
-                if not (ending := service.driver.hub.ending if service.leads else await _ask_leader(service, tls)):
+                ending = service.driver.hub.ending if service.leads else await _ask_leader(service, tls)
+                if not ending:
                     return
-                if not told:
-                    told = True
+                if not logged:
+                    logged = True
                     log.info("ending after %s, which must leave first; a second signal ends at once", ", ".join(ending))
 
 

@@ -1,4 +1,4 @@
-"""Fences of sinks. A coordinator raises them before it sends the restore orders of an incarnation (I23).
+"""Fences output sinks before a rollback, so that they reject writes from older incarnations (cluster generations).
 
 In the coordinators' settings, each under a name of its own::
 
@@ -7,8 +7,9 @@ In the coordinators' settings, each under a name of its own::
     sales = "sqlite:/var/lib/shop/shop.db#shop-sales"  # a `SqlSink` named shop-sales in an SQLite database
     bank = "https://bank.example/fence"                # takes ``PUT {"incarnation": k}``, as an `HttpSink`'s fence_url
 
-A coordinator must reach these places. So the first two forms are for one machine, or a shared disk with locks. A sink in another database
-needs a small service for its fence. Without one, the first output of the new incarnation raises the fence.
+A coordinator must reach these places. So the first two forms are for one machine, or a shared disk with locks. A sink
+in another database needs a small service for its fence. Without one, the first output of the new incarnation raises the
+fence.
 
 Everything here blocks; the driver calls it in a thread.
 """
@@ -109,7 +110,7 @@ def open_fence(name: str, place: str, *, identity: Callable[[], str] = str, tls:
         name: Of the fence, and of the sink if `place` does not name one.
         place: One of the three forms.
         identity: Gives the cluster's identity. Other clusters that write to the place have fences of their own.
-        tls: Checks the certificate of an HTTPS service; None: as this machine does.
+        tls: Checks the certificate of an HTTPS service; None uses the system trust store.
 
     Raises:
         ConfigError: Not one of the three forms.

@@ -84,7 +84,7 @@ OWNERS: Final = {
     "service.forward": LeaderClient,
     "self._way": ThroughLeader,
     "self._way.forward": LeaderClient,
-    "way.forward": LeaderClient,
+    "router.forward": LeaderClient,
     "hub.ingests": Inputs,
     "hub.asks": ParticipantRequests,
     "self._asks": ParticipantRequests,

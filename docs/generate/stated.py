@@ -126,7 +126,7 @@ STATED: Final[dict[str, dict[str, Any]]] = {
     "Reasons": {"phases": list[Phase]},
     "Reply": {"reply": object, "last_error": str | None},
     "RetentionStatus": {"oldest": int | None},
-    "RetryOrDrop": {"count": int, "unknown": list[str], "participant": str, "why": str},
+    "RetryOrDrop": {"count": int, "unknown": list[str]},
     "Rule": {"state": str, "epoch": int | None, "says": str, "hosts": list[str]},
     "Shards": {"masks": list[list[str]]},
     "Status": {"struggling": bool, "coordinators": list[Seat]},

@@ -153,7 +153,7 @@ async def test_a_participant_that_was_replaced_at_an_operators_word_is_taken_off
         sinks = [FileSink("done", tmp_path / "done.jsonl")]
         async with Participant(Worker("a"), id="new", sinks=sinks, **running.settings) as new:
             await until(lambda: says("new declares worker/a"), "the newcomer stands by")
-            assert "give it up first" in await cleancut("participants", "forget", "a")
+            assert "continue without it" in await cleancut("participants", "forget", "a")
             assert "incarnation 2" in await cleancut("epoch", "restore", "latest", "--yes")
             await new.wait_member()
             assert (await running.fields())["worker/a"]["seen"] == {"1": 1}

@@ -426,7 +426,7 @@ def test_an_epoch_is_drawn_with_its_messages_in_flight_which_open(shop, tab):
     tab.shows('item"piano"', tab.page.locator("dialog"))
     tab.confirm("Close")
     tab.press("Verify every byte")
-    tab.shows("The epoch is whole")
+    tab.shows("The epoch is intact")
 
 
 @pytest.mark.thorough
@@ -472,7 +472,7 @@ def test_going_back_and_forking_show_first_what_would_happen(shop, tab):
 
     tab.follow("Go back…")
     tab.shows("The epoch can be restored.")
-    tab.shows("charge_card", tab.card("What has reached the world since"))
+    tab.shows("charge_card", tab.card("External effects since then"))
     assert shop.api("incarnations")["rollbacks"] == []
     tab.press(f"Go back to epoch {number}")
     tab.page.get_by_label("Why").fill("wrong prices")
@@ -518,7 +518,7 @@ VIEWS = {
     "team": "payments",
     "epochs": "Time line",
     "epochs/1": "No message was in flight",
-    "epochs/1/restore": "It takes an operator",
+    "epochs/1/restore": "requires the operator role",
     "epochs/1/fork": "cleancut epoch fork 1",
     "processes": "office",
     "nowhere/%": "No view has this address",
@@ -660,7 +660,7 @@ def test_a_folder_is_shown_while_its_program_ends_and_starts_again(open_tab, tmp
         tab.shows('status"paid"', tab.card("State"))
         tab.open("")
         end(program)
-        tab.shows("The program does not run", tab.card("Health"))
+        tab.shows("The program is not running", tab.card("Health"))
         tab.page.reload()
         tab.shows("Sell to Ann", tab.card("Questions"))
         tab.expect(tab.card("Dead letters").get_by_role("button", name="Retry")).to_be_disabled()

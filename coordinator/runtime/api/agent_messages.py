@@ -1,7 +1,8 @@
-"""Outside input over the API: ``POST /v1/agents/{kind}/{name}/messages``, and orders to cancel it.
+"""Routes that submit external input (``POST /v1/agents/{kind}/{name}/messages``) and cancel it.
 
-The input goes to the participant that hosts the agent (`way`). The participant writes it into its log and then answers. So an
-input that is acknowledged here is durable there. A client that gets no answer sends the same again, with the same token.
+An input is routed to the participant that hosts the agent, which writes it to its log before responding. An
+acknowledged input is therefore durable. A client that gets no response retries with the same ``token`` (its idempotency
+key).
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ if TYPE_CHECKING:
 INPUT_BYTES_MAX: Final = 2 * MESSAGE_BYTES_MAX + 4096
 """The largest message as JSON, with its names. Base64 and escapes make it longer."""
 LARGE_BYTES_MAX: Final = 256 * MIB
-"""Bytes of all large bodies that are under way. Small ones need no limit of their own."""
+"""Limit on the total size of large request bodies in progress. Small bodies are not counted."""
 
 DEPLOY_SECONDS_MAX: Final = 10.0
 """An input waits this long for an agent whose participant is being deployed."""
@@ -78,26 +79,30 @@ _KEYS: Final[dict[str, type]] = {
 
 
 class AgentMessages:
-    """The handler."""
+    """Handlers that submit and cancel input."""
 
     def __init__(self, way: Way, replies: ReplyRequests, streams: StreamRequests) -> None:
         self._way = way
         self.replies = replies
         self._streams = streams
         self._large: dict[int, int] = {}
-        """Id of a request with a large body -> bytes that have come."""
+        """``id()`` of a request with a large body -> bytes received so far."""
 
     async def post(self, request: web.Request) -> web.StreamResponse:
-        """Give a message to an agent. It is durable when the answer comes. With ``wait`` it is a call.
+        """Send a message to an agent. It is durable once the response arrives. With ``wait`` it is a call.
 
-        With ``Accept: text/event-stream`` and without ``wait`` it is a call, too, which is answered with [its stream](docs/reference/long-turns.md#streams-over-http).
+        With ``Accept: text/event-stream`` and no ``wait`` it is also a call, and the response is
+        [its stream](docs/reference/long-turns.md#streams-over-http).
 
         Returns:
-            201, or 200 if the token had come before: `AgentMessages._take`. A call is answered as by ``GET /v1/inputs/{token}``.
+            201, or 200 if the token is a duplicate: `AgentMessages._take`. A call is answered as by
+            ``GET /v1/inputs/{token}``.
         """
-        agent, wait = checked_agent(request.match_info["agent"]), wait_wanted(request)
-        if listens := wait is None and request.headers.get("Accept", "").startswith("text/event-stream"):
-            last_id(request)  # a wrong one is refused before the input is taken
+        agent = checked_agent(request.match_info["agent"])
+        wait = wait_wanted(request)
+        listens = wait is None and request.headers.get("Accept", "").startswith("text/event-stream")
+        if listens:
+            last_id(request)  # reject an invalid event id before the input is accepted
         try:
             with nullcontext() if wait is None and not listens else self.replies.room():
                 answer = await self._take(request, agent, wait, listens=listens)
@@ -109,10 +114,10 @@ class AgentMessages:
         return answer
 
     async def cancel(self, request: web.Request) -> web.Response:
-        """Cancel an agent's current turn, or one of its inputs. The order is durable when the answer comes.
+        """Cancel an agent's current turn, or one of its inputs. The request is durable once the response arrives.
 
         Body:
-            token: The token of the input. If that has not come yet, it is cancelled when it comes.
+            token: The input's idempotency key. An input that has not arrived yet is cancelled on arrival.
 
         Returns:
             `AgentMessages.cancel`.
@@ -125,8 +130,8 @@ class AgentMessages:
         if not self._way.reaches(agent):
             seconds = DEPLOY_SECONDS_MAX + ANSWER_SECONDS_MAX + GRACE_SECONDS
             return await self._way.forward.pass_on(request, body=document, seconds_max=seconds)
-        order = dict(document, type=CANCEL_TYPE, body=None, headers={ORDERED_BY: caller_of(request)})
-        _, answer = await self.hand_over(request, agent, order, 0)
+        cancellation = dict(document, type=CANCEL_TYPE, body=None, headers={ORDERED_BY: caller_of(request)})
+        _, answer = await self.hand_over(request, agent, cancellation, 0)
         return json_answer(
             {
                 "agent": agent,  # its id
@@ -137,8 +142,9 @@ class AgentMessages:
 
     async def _receive(self, request: web.Request) -> bytes:
         if request.content.is_eof() and request.content.total_bytes <= BODY_BYTES_MAX:
-            return as_signed(request, request.content.read_nowait())  # it has come with the head, and needs no timer
-        data, began = bytearray(), asyncio.get_running_loop().time()
+            return as_signed(request, request.content.read_nowait())  # already buffered, so no timeout is needed
+        data = bytearray()
+        began = asyncio.get_running_loop().time()
         try:
             async with asyncio.timeout(BODY_SECONDS_MAX) as limit:
                 async for piece in request.content.iter_chunked(1 << 16):
@@ -146,7 +152,7 @@ class AgentMessages:
                     if len(data) <= BODY_BYTES_MAX:
                         continue
                     if len(data) > INPUT_BYTES_MAX:
-                        raise ApiError(413, "too-large", f"an input has at most {INPUT_BYTES_MAX} bytes")
+                        raise ApiError(413, "too-large", f"an input must be at most {INPUT_BYTES_MAX} bytes")
                     self._large[id(request)] = len(data)
                     if sum(self._large.values()) > LARGE_BYTES_MAX:
                         raise ApiError(
@@ -154,37 +160,39 @@ class AgentMessages:
                         )
                     limit.reschedule(began + BODY_SECONDS_MAX + seconds_for(len(data)))
         except TimeoutError:
-            raise ApiError(408, "too-slow", f"the body comes too slowly: {len(data)} bytes so far") from None
+            raise ApiError(408, "too-slow", f"timed out reading the request body after {len(data)} bytes") from None
         return as_signed(request, bytes(data))
 
     async def _take(self, request: web.Request, agent: AgentId, wait: float | None, *, listens: bool) -> web.Response:
-        """What became of a message, once its participant has answered.
+        """The participant's acknowledgement of a submitted message.
 
         Query:
-            raw: With ``wait``, 1: the reply as participants read it, in base64.
-            once: With ``wait``, 1: nobody will ask with this token again, so the agent need not keep the reply for long.
+            raw: With ``wait``, 1: return the reply in the participants' wire encoding, as base64.
+            once: With ``wait``, 1: the token will not be reused, so the agent may discard the reply early.
 
         Refusals:
             agent-busy: The agent has other work, and ``when_busy`` is ``refuse``.
-            not-a-read: ``read`` is set, and the handler is not read-only.
-            overloaded: Too much is in flight, or waits.
-            token-conflict: The token came before with another agent or message.
-            no-input-log: The participant cannot keep tokens.
-            bad-message: No message has this type and version, or the body does not fit it.
+            not-a-read: ``read`` is set, but the handler is not read-only.
+            overloaded: Too many requests are in flight or queued.
+            token-conflict: The token was already used with a different agent or message.
+            no-input-log: The participant has no input log in which to record tokens.
+            bad-message: The type or version is unknown, or the body does not match it.
             too-large: The message is too large.
-            no-agent: Nobody hosts the agent. The error has ``starting`` if no participant is there, or one is away.
+            no-agent: No participant hosts the agent. The error has ``starting`` if no participant has joined, or one is
+                unavailable.
         """
-        raw, once = query_flag(request, "raw"), query_flag(request, "once")
+        raw = query_flag(request, "raw")
+        once = query_flag(request, "once")
         document, size = _read_input(await self._receive(request))
         if document["type"].startswith(UNDO_PREFIX) and request.get(ROLE_KEY) == "client":
-            # They show state, and reach agents that the token may not be good for.
+            # These messages expose state, and can affect agents outside the access token's scope.
             raise ApiError(
-                403, "wrong-role", "role client may not undo, redo or copy", "it takes operator or participant"
+                403, "wrong-role", "role client may not undo, redo or copy", "use the role operator or participant"
             )
         if listens:
             document["call"] = True
         if "traceparent" in request.headers and "traceparent" not in (given := document.get("headers", {})):
-            # In the body, they reach the agent's host over any coordinator.
+            # Copy the trace context into the body, so that it survives forwarding to the leader.
             state = ",".join(request.headers.getall("tracestate", ()))
             document["headers"] = given | trace_of(request.headers["traceparent"], state)
         if not self._way.reaches(agent):
@@ -208,12 +216,12 @@ class AgentMessages:
         return json_answer(
             {
                 "agent": agent,  # its id
-                "participant": participant,  # that has taken the message
-                "message": answer.message,  # its id
-                "position": answer.position,  # in the participant's input log
-                "duplicate": answer.duplicate,  # whether the token had come before
-                "dead_letter": answer.dead_letter or None,  # if that input is one: why, and how to retry it
-                "ignored": answer.ignored,  # fields of the body that the message does not have; the first 100
+                "participant": participant,  # the participant that accepted the message
+                "message": answer.message,  # message id
+                "position": answer.position,  # position in the participant's input log
+                "duplicate": answer.duplicate,  # whether the token was already used
+                "dead_letter": answer.dead_letter or None,  # if the input is a dead letter: why, and how to retry it
+                "ignored": answer.ignored,  # the first 100 fields of the body that the message type lacks
             },
             status=200 if answer.duplicate else 201,
         )
@@ -221,7 +229,7 @@ class AgentMessages:
     async def hand_over(
         self, request: web.Request, agent: AgentId, document: dict[str, Any], size: int, *, call: bool = False
     ) -> tuple[str, Ingested]:
-        """Give a message to its agent's host. Returns that participant and its answer."""
+        """Deliver a message to its agent's host. Returns the host's id and its acknowledgement."""
         encoded = "encoded" in document
         try:
             body = (
@@ -257,7 +265,7 @@ class AgentMessages:
 
 
 def _demand_unicode(text: str) -> None:
-    """JSON can spell half of a surrogate pair, and no message to a participant can hold it."""
+    """Reject lone surrogates, which JSON allows but control messages cannot encode."""
     try:
         text.encode()
     except UnicodeEncodeError:
@@ -265,7 +273,10 @@ def _demand_unicode(text: str) -> None:
 
 
 def _parse(data: bytes) -> object:
-    """The fields of a large message stay text. To build a million numbers would hold the loop for longer than an election."""
+    """Parse a request, leaving a large message body as raw JSON.
+
+    Decoding a million numbers would block the event loop for longer than the election timeout.
+    """
     if len(data) <= MIB:
         return exact_json.loads(data)
     try:
@@ -276,19 +287,21 @@ def _parse(data: bytes) -> object:
 
 
 def _read_input(data: bytes) -> tuple[dict[str, Any], int]:
-    """The body as a JSON object, and its size. Larger than other bodies may be: it holds a message.
+    """Validate a request body, and return it with its size. It holds a message, so its size limit is higher.
 
     Body:
         type: Registered name of the message. Required.
-        version: Registered version. Without it the newest.
+        version: Registered version. Default: the newest.
         body: The message's fields. Required without ``encoded``.
-        token: A name for this input. The same token again is the same input, and is handled once.
+        token: Idempotency key. Inputs with the same token are handled once.
         when_busy: If the agent has other work: ``wait`` behind it, ``cancel`` it, or ``refuse`` this input.
-        call: The agent keeps its reply, also without ``wait``.
-        encoded: In place of ``body``: the message as participants encode it, in base64. It needs ``version``. A read is then answered in that form, too.
-        read: This is a call of a read-only handler. Any other message is refused, and has no effect.
-        headers: Texts by name, which [travel with the message](docs/reference/input.md#headers). Unless they have a ``traceparent``, they get the request's, and its ``tracestate``.
-        labels: Texts by name, by which ``GET /v1/tasks`` [finds the task](docs/reference/history.md#labels).
+        call: The agent keeps its reply, even without ``wait``.
+        encoded: Instead of ``body``: the message in the participants' wire encoding, as base64. It needs ``version``.
+            The reply to a read then uses the same encoding.
+        read: Call a read-only handler. Any other message is refused and has no effect.
+        headers: A map of strings that [travels with the message](docs/reference/input.md#headers). If it has no
+            ``traceparent``, the request's ``traceparent`` and ``tracestate`` are added.
+        labels: A map of strings by which ``GET /v1/tasks`` [finds the task](docs/reference/history.md#labels).
     """
     try:
         document = _parse(data)
@@ -310,11 +323,12 @@ def _read_input(data: bytes) -> tuple[dict[str, Any], int]:
         raise ApiError(400, "bad-value", "type and body are needed: the registered name of the message, and its fields")
     _demand_unicode(document["type"] + document.get("token", ""))
     if document["type"].startswith("cleancut."):
-        raise ApiError(400, "bad-message", "types that begin with cleancut. are Cleancut's own")
+        raise ApiError(400, "bad-message", "message types that start with 'cleancut.' are reserved")
     if document.get("when_busy", "wait") not in {"wait", "cancel", "refuse"}:
         raise ApiError(400, "bad-value", "when_busy must be wait, cancel or refuse")
-    if not ("encoded" in document) <= document.get("version", 0) < 1 << 31:
-        raise ApiError(400, "bad-value", "version must be a small whole number")
+    version_min = 1 if "encoded" in document else 0
+    if not version_min <= document.get("version", 0) < 1 << 31:
+        raise ApiError(400, "bad-value", f"version must be an integer from {version_min} to 2147483647")
     if "headers" in document or "labels" in document:
         try:
             document["headers"] = dict(checked_headers(document.get("headers", {}), document.pop("labels", None)))
@@ -324,7 +338,7 @@ def _read_input(data: bytes) -> tuple[dict[str, Any], int]:
 
 
 def add_ingest_routes(app: web.Application, way: Way) -> AgentMessages:
-    """`POST /v1/agents/{kind}/{name}/messages`, and the replies to calls; the slash may be written ``%2F``."""
+    """Register the routes for input, replies and streams. The slash in an agent id may be written ``%2F``."""
     replies = ReplyRequests(way)
     streams = StreamRequests(way, replies)
     messages = AgentMessages(way, replies, streams)

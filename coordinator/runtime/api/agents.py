@@ -1,4 +1,8 @@
-"""List agents, show one, and forget one. The ledger knows declared agents; those on demand are known only to their hosts."""
+"""Routes that list, show and delete agents.
+
+The ledger lists the agents that programs declare by name. On-demand agents, which are created by their first message,
+are known only to their hosts, so the leader queries those.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ _SEARCH_CHARACTERS_MAX: Final = 1_000
 
 
 class AgentRequests:
-    """The handlers."""
+    """Handlers for ``/v1/agents`` and ``/v1/timers``."""
 
     def __init__(self, service: RunningCoordinator, reader: LedgerReader, asking: OperatorRequests) -> None:
         self._service = service
@@ -44,22 +48,24 @@ class AgentRequests:
         self._asking = asking
 
     async def listed(self, request: web.Request) -> web.Response:
-        """Agents in the order of their ids: who hosts them, who is asleep, and who waits for what.
+        """List agents by id, with their hosts, whether they are asleep, and what they are waiting for.
 
         Query:
-            agent: Only this one. With ``busy`` it is listed also if its turn sleeps.
+            agent: Only this agent. With ``busy`` it is listed even if its turn is sleeping.
             kind: Only agents of this kind.
             asleep: 1: only sleeping agents. 0: only the others.
-            search: Only agents with this text in their id, in any case.
-            busy: 1: only agents that are in a turn. Each has ``turn``: ``message``, ``type``, ``source``, ``token``, ``task`` and ``attempt``.
-            after: Only agents behind this id: ``after`` of the answer before.
-            limit: At most so many, up to 1,000. Without it 100, or all if there are no agents on demand.
+            search: Only agents whose id contains this text, ignoring case.
+            busy: 1: only agents that are in a turn. Each has ``turn``: ``message``, ``type``, ``source``, ``token``,
+                ``task`` and ``attempt``.
+            after: Pagination cursor: ``after`` from the previous response.
+            limit: Page size, up to 1,000. Default: 100, or all if there are no on-demand agents.
 
         Returns:
-            ``agents``: a list of `AgentRequests.agents`; ``more``; ``after``; and ``unanswered``: hosts whose agents are missing, and why.
+            ``agents``: a list of `AgentRequests.agents`; ``more``; ``after``; and ``unanswered``: hosts whose agents
+            are missing, and why.
         """
         query = request.query
-        what = ListAgents(
+        selection = ListAgents(
             kind=_kind(request),
             only=checked_agent(query["agent"]) if query.get("agent") else "",
             asleep=query_flag(request, "asleep") if "asleep" in query else None,
@@ -71,33 +77,38 @@ class AgentRequests:
         if (answer := await self._reader.of_leader(request)) is not None:
             return answer
         await self._reader.fresh(request)
-        asked = await self._ask_hosts(what)
+        asked = await self._ask_hosts(selection)
         pages = pages_of(asked, "agents")
         states = {record.id: record.state for record in self._service.ledger.participants.listed()}
         for row in (row for page in pages for row in page.rows):
             host = row.pop("host")
             row.update(participant=host, participant_state=states.get(host))
-        declared = [] if what.busy else [row for row in self.agents() if what.wants(row["agent"], asleep=False)]
-        limit = what.limit if asked or "limit" in query else len(declared)
-        silent = [{"participant": each.participant, "why": each.why} for each in asked if each.document is None]
+        declared = (
+            [] if selection.busy else [row for row in self.agents() if selection.wants(row["agent"], asleep=False)]
+        )
+        limit = selection.limit if asked or "limit" in query else len(declared)
+        unanswered = [
+            {"participant": result.participant, "why": result.why} for result in asked if result.document is None
+        ]
         page = agents_page([Page(declared, more=False), *pages], limit)
-        await self._add_waits([row for row in page["agents"] if row.get("waits_for") is None], what)
-        return json_answer({**page, "unanswered": silent})
+        await self._add_waits([row for row in page["agents"] if row.get("waits_for") is None], selection)
+        return json_answer({**page, "unanswered": unanswered})
 
     async def timers(self, request: web.Request) -> web.Response:
-        """Timers and schedules, the next one first. Sleeping agents sleep on.
+        """List timers and schedules, earliest first. Sleeping agents are not woken.
 
         Query:
             agent: Only this agent's.
             kind: Only those of agents of this kind.
-            limit: At most so many, up to 1,000. Without it 100.
+            limit: Page size, up to 1,000. Default: 100.
 
         Returns:
-            ``timers``: a list of `protocol.control.timer_list.timer_row`; ``more``; and ``unanswered``: hosts whose timers are missing, and why.
+            ``timers``: a list of `protocol.control.timer_list.timer_row`; ``more``; and ``unanswered``: hosts whose
+            timers are missing, and why.
         """
         from protocol.control.timer_list import merged_timers
 
-        what = ListAgents(
+        selection = ListAgents(
             timers=True,
             kind=_kind(request),
             only=checked_agent(request.query["agent"]) if request.query.get("agent") else "",
@@ -106,17 +117,22 @@ class AgentRequests:
         if (answer := await self._reader.of_leader(request)) is not None:
             return answer
         await self._reader.fresh(request)
-        asked = await self._ask_hosts(what)
-        silent = [{"participant": each.participant, "why": each.why} for each in asked if each.document is None]
+        asked = await self._ask_hosts(selection)
+        unanswered = [
+            {"participant": result.participant, "why": result.why} for result in asked if result.document is None
+        ]
         timed = [Page([row for row in rows if _is_timer(row)], more) for rows, more in pages_of(asked, "timers")]
         for row in (row for page in timed for row in page.rows):
             del row["host"]
-        return json_answer({**merged_timers((page for page in timed if page.rows), what.limit), "unanswered": silent})
+        return json_answer(
+            {**merged_timers((page for page in timed if page.rows), selection.limit), "unanswered": unanswered}
+        )
 
-    async def _add_waits(self, declared: list[dict[str, Any]], what: ListAgents) -> None:
-        """Ask what declared agents wait for. The list is wanted most when a participant hangs, so none is waited for long."""
+    async def _add_waits(self, declared: list[dict[str, Any]], selection: ListAgents) -> None:
+        """Fill in ``waits_for``. The timeout is short, because the list is needed most when a participant hangs."""
         hosts = {row["participant"] for row in declared} if self._service.leads else set()
-        request, gate = replace(what, declared=True, limit=CONSULT_ROWS_MAX), asyncio.Semaphore(_AT_ONCE)
+        request = replace(selection, declared=True, limit=CONSULT_ROWS_MAX)
+        gate = asyncio.Semaphore(_AT_ONCE)
 
         async def ask(record: ParticipantRecord) -> None:
             async with gate:
@@ -130,7 +146,7 @@ class AgentRequests:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_WAITS_SECONDS):
                 records = self._service.ledger.participants.all()
-                await asyncio.gather(*(ask(each) for each in records if each.live and each.id in hosts))
+                await asyncio.gather(*(ask(record) for record in records if record.live and record.id in hosts))
 
     def agents(self) -> Iterator[dict[str, Any]]:
         """An agent, declared or on demand."""
@@ -142,40 +158,48 @@ class AgentRequests:
         for record in service.ledger.participants.all():
             left = suspended.get(record.id, set())
             hosted = record.agents if record.live or record.state == LOST else ()
-            waits = {} if board is None else {each.agent: each for each in board.of(record.session).agents}
+            waits = {} if board is None else {waiter.agent: waiter for waiter in board.of(record.session).agents}
             alerts = service.driver.hub.alerts_of(record.session)
-            counts = {} if isinstance(alerts, str) else {(each.kind, each.agent): each.count for each in alerts.listed}
+            counts = (
+                {} if isinstance(alerts, str) else {(alert.kind, alert.agent): alert.count for alert in alerts.listed}
+            )
             for agent in left.union(hosted):
                 turn = waits.get(agent)
                 yield {
                     "agent": agent,  # its id
                     "participant": record.id,  # that hosts it
-                    "participant_state": "left" if agent in left else record.state,  # member, joining, leaving, lost or left
+                    # member, joining, leaving, lost or left
+                    "participant_state": "left" if agent in left else record.state,
                     "state_version": record.agent_versions.get(agent.partition("/")[0]),  # of the saved state
                     "asleep": False,  # whether its state is only in the store
                     # null if it waits for no decision
                     "waiting": None if turn is None else {"step": turn.step, "token": turn.token, "cause": turn.cause},
-                    # what its turn waits for: each with what (question, call, step or sleep), count, and which; null if its host does not say
+                    # its turn's waits, each with what (question, call, step or sleep), count and which; null if unknown
                     "waits_for": None,
                     "stopped": (STOPPED, agent) in counts,  # whether a listed alert says that it has stopped
                     "dead_letters": counts.get((DEAD_LETTERS, agent), 0),  # how many, if an alert lists them
                 }  # fmt: skip
 
-    async def _ask_hosts(self, what: ListAgents) -> list[Asked]:
-        """An answer, or the reason why there is none, for all that have shards of the kind."""
-        ledger, gate = self._service.ledger, asyncio.Semaphore(_AT_ONCE)
+    async def _ask_hosts(self, selection: ListAgents) -> list[Asked]:
+        """Query each host that may have matching agents. Returns its response, or the reason why there is none."""
+        ledger = self._service.ledger
+        gate = asyncio.Semaphore(_AT_ONCE)
 
         def wanted(shards: Shards) -> bool:
-            return what.busy or what.timers or bool(shards.count(what.kind) if what.kind else shards)
+            return (
+                selection.busy or selection.timers or bool(shards.count(selection.kind) if selection.kind else shards)
+            )
 
         async def ask(record: ParticipantRecord) -> Asked:
             if not record.live or not self._service.leads:
-                return Asked(record.id, None, "no leader can ask it" if record.live else "it is lost")
+                return Asked(record.id, None, "no leader is available to query it" if record.live else "it is lost")
             async with gate:
-                return await self._asking.try_asking(record, what)
+                return await self._asking.try_asking(record, selection)
 
         hosts = [
-            each for each in ledger.participants.all() if (each.live or each.state == LOST) and wanted(each.shards)
+            record
+            for record in ledger.participants.all()
+            if (record.live or record.state == LOST) and wanted(record.shards)
         ]
         waiting = [
             Asked(
@@ -189,21 +213,22 @@ class AgentRequests:
         return [*await asyncio.gather(*map(ask, hosts)), *waiting]
 
     async def now(self, request: web.Request) -> web.Response:
-        """One agent as it is now: state, mailbox and timers. A sleeping one sleeps on.
+        """Show an agent's current state, mailbox and timers. A sleeping agent is not woken.
 
         Query:
             field: Only this field.
-            key: Only the entry with this key: a text as it is, or any key as JSON.
-            limit: At most so many entries of each map and list, up to 1,000. Without it 100.
-            offset: Leave out so many entries first.
+            key: Only the entry with this key: a plain string, or any key as JSON.
+            limit: Maximum number of entries of each map and list, up to 1,000. Default: 100.
+            offset: Number of entries to skip.
 
         Returns:
-            `participant.runtime.cluster.operators.agent_now.agent_now`, and ``participant`` (values beyond a megabyte in all are given as ``left_out_bytes``).
+            `participant.runtime.cluster.operators.agent_now.agent_now`, and ``participant`` (values beyond a megabyte
+            in all are given as ``left_out_bytes``).
 
         Refusals:
-            not-in-memory: The agent sleeps, or has not begun. The newest epoch has a sleeping agent as it is.
+            not-in-memory: The agent is asleep or has not started. Read a sleeping agent from the newest epoch.
         """
-        what = ReadAgent(
+        query = ReadAgent(
             agent=checked_agent(request.match_info["agent"]),
             field=request.query.get("field"),
             key=request.query.get("key"),
@@ -212,14 +237,15 @@ class AgentRequests:
         )
         if not self._service.leads:
             return await self._asking.passed_on(request)
-        record = self._asking.host_of(what.agent)
-        return json_answer(document_of(record, await self._asking.ask(record, what)))
+        record = self._asking.host_of(query.agent)
+        return json_answer(document_of(record, await self._asking.ask(record, query)))
 
     async def forget(self, request: web.Request) -> web.Response:
         """Delete an agent on demand, with its state, timers, mailbox and dead letters.
 
         Returns:
-            200, or 202 if it is not durable yet: ``agent``, ``forgotten``: false if there was no such agent, and ``durable``.
+            200, or 202 if it is not durable yet: ``agent``, ``forgotten``: false if there was no such agent, and
+            ``durable``.
         """
         agent = checked_agent(request.match_info["agent"])
         if not self._service.leads:
@@ -229,9 +255,10 @@ class AgentRequests:
             hint = "only agents of hosts=[...] can be forgotten"
             raise ApiError(409, "declared", f"a program has declared {agent} by its name", hint)
         done = document_of(record, await self._asking.ask(record, ForgetAgent(agent=agent)))
-        forgotten, durable = bool(done.get("count")), done.get("durable") is True
+        forgotten = bool(done.get("count"))
+        durable = done.get("durable") is True
         if forgotten:
-            # Without its name, which is often what is to be forgotten.
+            # Omit the agent's name, which is often part of the data to be erased.
             self._service.events.record("agent-forgotten", time.time_ns() // 1_000_000, participant=record.id)
         return json_answer({"agent": agent, "forgotten": forgotten, "durable": durable}, status=200 if durable else 202)
 
@@ -244,14 +271,14 @@ def _kind(request: web.Request) -> str:
 
 
 def _is_timer(row: dict[str, Any]) -> bool:
-    """A participant may answer anything."""
+    """Validate a timer row, since a participant's response may be malformed."""
     return type(row.get("at_ms")) is int and type(row.get("agent")) is str
 
 
 def add_agent_routes(
     app: web.Application, service: RunningCoordinator, reader: LedgerReader, asking: OperatorRequests
 ) -> None:
-    """The lists of agents and of timers, one agent, and `forget`."""
+    """Register the routes for agents and timers."""
     requests = AgentRequests(service, reader, asking)
     app.router.add_get("/v1/agents", requests.listed)
     app.router.add_get("/v1/timers", requests.timers)

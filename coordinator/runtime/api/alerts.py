@@ -1,8 +1,9 @@
-"""Shows alerts in the status, the doctor's checks, the metrics and the events of any coordinator.
+"""Collects alerts (reports that work is blocked) for the status, the doctor's checks, the metrics and the events.
 
-Only the leader hears heartbeats, so a follower asks the leader. What nobody could be asked about is never called well.
+Alerts arrive in heartbeats, which only the leader receives, so a follower queries the leader. A participant that cannot
+be queried is reported as unknown, never as healthy.
 
-`restarts` shows how long participants would take to come back from their logs of turns, as their heartbeats say.
+`restarts` lists the participants' own estimates of how long a restart from their turn logs would take.
 """
 
 from __future__ import annotations
@@ -34,17 +35,17 @@ if TYPE_CHECKING:
 ASK_SECONDS_MAX: Final = 2.0
 """If the leader does not answer in this time, the alerts are not known."""
 FOLLOW_SECONDS: Final = 1.0
-"""A follower asks the leader this often while somebody reads its events."""
+"""How often a follower polls the leader while a client is subscribed to its events."""
 SILENT_MS_MAX: Final = 3_000
-"""After six heartbeats that did not come, the last one says nothing about the present."""
+"""After six missed heartbeats, a participant's alerts count as stale."""
 NAMED_MAX: Final = 3
-"""Alerts that one check of the doctor names."""
+"""Maximum number of alerts named in one check."""
 
 LISTED_MAX: Final = 100
 
 
 class ClusterAlerts:
-    """The cluster's alerts, as one coordinator can learn them."""
+    """One coordinator's view of the cluster's alerts."""
 
     def __init__(self, service: RunningCoordinator) -> None:
         self._service = service
@@ -59,9 +60,11 @@ class ClusterAlerts:
         self._events.reported(participant, alerts({participant: reported}, {}))
 
     def here(self) -> dict[str, Any]:
-        """``alerts``, ``waiting``, ``restarts`` and ``takeover`` of the status. All are None unless this coordinator leads."""
+        """Return the status fields that only the leader knows. All are None on a follower."""
         service = self._service
-        live, hub, participants = service.live, service.driver.hub, service.ledger.participants
+        live = service.live
+        hub = service.driver.hub
+        participants = service.ledger.participants
         if live is None:
             return {"waiting": None, "alerts": None, "restarts": None, "takeover": None}
         records = [record for record in participants.all() if record.live]
@@ -95,7 +98,7 @@ class ClusterAlerts:
         }
 
     async def status_of_leader(self, request: web.Request) -> dict[str, Any]:
-        """Ask the leader, with the token of this request. Empty: this coordinator leads, or no leader answers."""
+        """Fetch the leader's status with the request's credentials. Empty on the leader, or if none responds."""
         if self._service.leads or self._service.leader_url is None:
             return {}
         try:
@@ -105,7 +108,7 @@ class ClusterAlerts:
             return {}
 
     async def follow(self, request: web.Request) -> None:
-        """Make events of the leader's alerts, until cancelled. Of all readers of events, one does so at a time."""
+        """Poll the leader's alerts and emit events, until cancelled. Only one subscriber polls at a time."""
         async with self._following:
             while True:
                 document = (await self.status_of_leader(request)).get("alerts")
@@ -122,32 +125,37 @@ def _suspended(part: SuspendedPart, trouble: str, live: list[ParticipantRecord])
         if not trouble and not renamed and part.shards & part.bound:
             detail += "; those that need its effect ledger go elsewhere only after takeover_after"
         return Alert(kind=SUSPENDED, agent=whole_kind(part.shards.kinds[0]), detail=detail + renamed)
-    what = f"{len(agents)} agents" if len(agents) > 1 else "it" if agents else "messages for other agents"
-    detail = trouble or f"{part.participant} has left {what} in epoch {part.epoch}{renamed}"
+    if len(agents) > 1:
+        contents = f"{len(agents)} agents"
+    elif agents:
+        contents = "it"
+    else:
+        contents = "messages for other agents"
+    detail = trouble or f"{part.participant} has left {contents} in epoch {part.epoch}{renamed}"
     return Alert(kind=SUSPENDED, agent=agents[0] if agents else "", count=max(1, len(agents)), detail=detail)
 
 
 def alert_checks(document: dict[str, Any] | None) -> list[dict[str, Any]]:
-    """The doctor's checks: one that fails for each kind of alert, and one for what is not known."""
+    """Build the doctor's checks: one failure per kind of alert, and one if any alerts are unknown."""
     if document is None:
         detail = "not known: no leader answers"
-        return [_failed("alerts", detail, "see that a quorum of coordinators runs")]
+        return [_failed("alerts", detail, "check that a quorum of coordinators is running")]
     checks = []
     for kind, total in document["totals"].items():
         if not total:
             continue
-        named = [each for each in document["listed"] if each["kind"] == kind][:NAMED_MAX]
+        named = [alert for alert in document["listed"] if alert["kind"] == kind][:NAMED_MAX]
         of_rule = kind in {RULE_BROKEN, RULE_UNKNOWN}  # its detail begins with its name
         parts = [
-            each["detail"] if of_rule else f"{each['agent'] or each['participant']} ({each['detail']})"
-            for each in named
+            alert["detail"] if of_rule else f"{alert['agent'] or alert['participant']} ({alert['detail']})"
+            for alert in named
         ]
-        more = total - sum(each["count"] for each in named)
+        more = total - sum(alert["count"] for alert in named)
         detail = f"{counted(kind, total)}: {', '.join(parts)}" + (f" and {more} more" if more > 0 else "")
         checks.append(_failed(kind, detail, named[0]["hint"] if named else ""))
     if document["unknown"]:
         detail = not_known(document["unknown"], document["unknown_count"])
-        checks.append(_failed("alerts", detail, "see that they run and have this build; their logs say what fails"))
+        checks.append(_failed("alerts", detail, "check that they are running this build, and see their logs"))
     return checks or [{"name": "alerts", "ok": True, "detail": "none", "hint": ""}]
 
 
@@ -164,18 +172,18 @@ def add_alert_metrics(out: Exposition, document: dict[str, Any] | None) -> None:
 
 
 def restarts(reported: Mapping[str, Restart | None]) -> list[dict[str, Any]]:
-    """The slowest participants, the slowest first."""
-    rows = [restart(name, each) for name, each in reported.items() if each is not None]
+    """List the longest restart estimates, longest first."""
+    rows = [restart(name, estimate) for name, estimate in reported.items() if estimate is not None]
     rows.sort(key=lambda row: (-row["estimate_ms"], row["participant"]))
     return rows[:LISTED_MAX]
 
 
 def restart(participant: str, reported: Restart) -> dict[str, Any]:
-    """What a participant would do if it died now."""
+    """The cost of restarting a participant if it crashed now."""
     return {
         "participant": participant,  # its id
-        "estimate_ms": reported.ms,  # to load its state and read its logs
-        "replay_bytes": reported.replay_bytes,  # of its log of turns
+        "estimate_ms": reported.ms,  # time to load its state and read its logs
+        "replay_bytes": reported.replay_bytes,  # size of the turn log to replay
         "own_checkpoint": False,  # always false
         "trouble": "",  # always empty
     }

@@ -1,9 +1,12 @@
-"""The HTTP API under `/v1`: reads. Writes are in `operations`, the contents of epochs in `stored_epochs`.
+"""Builds the HTTP application and implements its basic reads.
 
-A coordinator answers reads from its own replica. After its start it answers 503 ``not-ready`` until it has caught up with the others.
-Later its replica may still be a little behind. With ``?fresh=1`` it makes a barrier first, so that the answer has everything that was
-committed before the request. Only the leader knows when a participant was last heard, and in which phase it is; so the leader is asked
-for that, if there is one. The header `Cleancut-Leader` of each answer says whether the coordinator that gave it leads.
+Writes are in `operations`, epoch contents in `stored_epochs`.
+
+A coordinator serves reads from its own replica of the ledger (the replicated cluster metadata). After startup it
+responds 503 ``not-ready`` until it has caught up. The replica may still lag later; ``?fresh=1`` waits on a read
+barrier, so that the response includes everything committed before the request. Heartbeat ages and epoch phases are not
+replicated, so reads that need them go to the leader, if there is one. The `Cleancut-Leader` header shows whether the
+leader produced a response.
 """
 
 from __future__ import annotations
@@ -78,21 +81,29 @@ FREE_BYTES_MIN: Final = 100 << 20
 
 
 class Api:
-    """Handlers that read."""
+    """Read-only handlers."""
 
     def __init__(self, service: RunningCoordinator, reader: LedgerReader, keys: KeyRequests) -> None:
         self._service = service
         self._keys = keys
         self._reader = reader
         self._certificates = of_coordinator(service.config)
-        """As at the start: renewed files count only after a restart."""
+        """The certificates loaded at startup. Renewed files take effect only after a restart."""
         self._alerts = ClusterAlerts(service)
 
     async def status(self, request: web.Request) -> web.Response:
         """The cluster at a glance.
 
         Returns:
-            `views.status`, and ``waiting``: `coordinator.runtime.participants.waiting_agents.WaitingAgents.document`, and ``alerts``: `coordinator.runtime.participants.alerts.alerts`. Both are null if no leader answers. ``restarts``: a list of `coordinator.runtime.api.alerts.restart` for participants that log their turns, the slowest first. ``takeover``: `coordinator.runtime.api.takeover.takeover`; null unless several participants log their turns. ``ending``: the participants that are leaving because of a signal. ``retention``: `coordinator.runtime.api.retention.retention_status`. ``elections``: `coordinator.runtime.api.health.elections`, null with one coordinator. ``quorum``: whether most coordinators are reached, and one leads. ``problems``: a list of `coordinator.runtime.api.health.check`, empty if all is well.
+            `views.status`, and ``waiting``: `coordinator.runtime.participants.waiting_agents.WaitingAgents.document`,
+            and ``alerts``: `coordinator.runtime.participants.alerts.alerts`. Both are null if no leader answers.
+            ``restarts``: a list of `coordinator.runtime.api.alerts.restart` for participants that log their turns, the
+            slowest first. ``takeover``: `coordinator.runtime.api.takeover.takeover`; null unless several participants
+            log their turns. ``ending``: the participants that are leaving because of a signal. ``retention``:
+            `coordinator.runtime.api.retention.retention_status`. ``elections``:
+            `coordinator.runtime.api.health.elections`, null with one coordinator. ``quorum``: whether most coordinators
+            are reached, and one leads. ``problems``: a list of `coordinator.runtime.api.health.check`, empty if all is
+            well.
         """
         answer = await self._reader.of_leader(request)
         if answer is None:
@@ -101,7 +112,7 @@ class Api:
         return json_answer(self._status(json.loads(answer.text or ""))) if answer.status == 200 else answer
 
     def _status(self, of_leader: dict[str, Any]) -> dict[str, Any]:
-        """The leader's status if there is one, else this coordinator's; with the verdict."""
+        """Add the health verdict to the leader's status, or to the local status if `of_leader` is empty."""
         service = self._service
         document = of_leader or views.status(
             service.ledger,
@@ -119,7 +130,7 @@ class Api:
         return {**document, "quorum": quorum, "problems": failed_checks(document)}
 
     def _elections(self) -> dict[str, Any] | None:
-        """A coordinator that is alone elects itself at each start, which says nothing about a network."""
+        """Count recent elections. None for a single coordinator, which elects itself at every start."""
         service = self._service
         alone = len(service.coordinators()) == 1
         return None if alone else elections(service.events.since(0)[1], time.time_ns() // 1_000_000)
@@ -134,10 +145,11 @@ class Api:
         return json_answer(views.incarnations(self._service.ledger))
 
     async def participants(self, request: web.Request) -> web.Response:
-        """All participants that are remembered: also those that have left or are lost.
+        """List all known participants, including those that have left or are lost.
 
         Returns:
-            ``participants``: a list of `views.participant`, each with `coordinator.runtime.participants.waiting_agents.WaitingAgents.participant` if it is there.
+            ``participants``: a list of `views.participant`, each with
+            `coordinator.runtime.participants.waiting_agents.WaitingAgents.participant` if it is there.
         """
         if (answer := await self._reader.of_leader(request)) is not None:
             return answer
@@ -163,7 +175,7 @@ class Api:
 
         Query:
             named: 1: only savepoints.
-            limit: At most so many, up to 1,000. Without it 50.
+            limit: Page size, up to 1,000. Default: 50.
             before: Only epochs with a lower number. 0: from the newest.
 
         Returns:
@@ -180,7 +192,7 @@ class Api:
         )
 
     async def epoch(self, request: web.Request) -> web.Response:
-        """All that is known of one epoch.
+        """Show the details of one epoch.
 
         Returns:
             `views.epoch_full`.
@@ -201,7 +213,7 @@ class Api:
         return json_answer(views.savepoints(self._service.ledger))
 
     async def why(self, request: web.Request) -> web.Response:
-        """What an epoch waited for, in words.
+        """Explain what an epoch waited for.
 
         Returns:
             `coordinator.leader.blame.why`.
@@ -211,27 +223,28 @@ class Api:
         if record.open and (answer := await self._reader.of_leader(request)) is not None:
             return answer
         service = self._service
-        # Only the leader knows in which phase a participant is that has not reported.
-        told = service.driver.leader.why(record.epoch, service.clock.now()) if service.leads else None
-        return json_answer(told if told is not None else why(record))
+        # Only the leader knows the phase of a participant that has not reported yet.
+        explanation = service.driver.leader.why(record.epoch, service.clock.now()) if service.leads else None
+        return json_answer(explanation if explanation is not None else why(record))
 
     async def policy(self, request: web.Request) -> web.Response:
         """The policy in force.
 
         Returns:
-            The [settings of the policy](docs/reference/settings.md#policy) and the [rules of retention](docs/reference/storage.md#rules-of-retention).
+            The [settings of the policy](docs/reference/settings.md#policy) and the
+            [rules of retention](docs/reference/storage.md#rules-of-retention).
         """
         await self._reader.fresh(request)
         return json_answer(views.policy(self._service.ledger))
 
     async def events(self, request: web.Request) -> web.StreamResponse:
-        """What happens in the cluster, as server-sent events.
+        """Stream cluster events as server-sent events.
 
-        The first event is ``stream`` and names the coordinator's process. ``gap`` says how many events were missed. Each coordinator
-        numbers its events by itself.
+        The first event is ``stream`` and identifies the coordinator's process. ``gap`` reports how many events were
+        missed. Sequence numbers are local to each coordinator.
 
         Returns:
-            A stream. Each event has ``seq``, ``kind``, ``at_ms`` and what belongs to its kind.
+            A stream. Each event has ``seq``, ``kind``, ``at_ms`` and fields specific to its kind.
         """
         self._reader.demand_ready()
         following = asyncio.create_task(self._alerts.follow(request), name="alerts of the leader")
@@ -249,7 +262,7 @@ class Api:
         return json_answer({"role": request[ROLE_KEY], "name": name_of(request)})
 
     async def health(self, _: web.Request) -> web.Response:
-        """Whether this coordinator can do its part: 200, or 503.
+        """Readiness check: 200 if this coordinator is ready, otherwise 503.
 
         Returns:
             ``ready``, and ``reasons``: a list of sentences.
@@ -258,14 +271,14 @@ class Api:
         return json_answer({"ready": not reasons, "reasons": reasons}, status=503 if reasons else 200)
 
     async def doctor(self, request: web.Request) -> web.Response:
-        """What a person would look at first if something is wrong.
+        """Run diagnostic checks on the cluster, the store, the disk and the credentials.
 
         Returns:
             ``ok``, and ``checks``: a list of ``name``, ``ok``, ``detail`` and ``hint``.
         """
         checks = [*await self._cluster_checks(request), *await self._disk_checks(), *self._certificate_checks()]
         checks += self._keys.checks()
-        return json_answer({"checks": checks, "ok": all(each["ok"] for each in checks)})
+        return json_answer({"checks": checks, "ok": all(result["ok"] for result in checks)})
 
     async def metrics(self, request: web.Request) -> web.Response:
         """Metrics for Prometheus.
@@ -274,7 +287,7 @@ class Api:
             Text. Each metric has a line that explains it.
         """
         out = self._exposition(self._status(await self._alerts.status_of_leader(request)))
-        measure = getattr(self._service, "measure", None)  # only the coordinator inside of a program has one
+        measure = getattr(self._service, "measure", None)  # only an embedded coordinator has one
         more = b"" if measure is None else participant_metrics(await measure())
         return web.Response(body=out.text().encode() + more, headers={"Content-Type": Exposition.CONTENT_TYPE})
 
@@ -292,7 +305,8 @@ class Api:
         status = self._status(await self._alerts.status_of_leader(request))
         if self._service.caught_up:
             return cluster_checks(status)
-        detail, hint = "has not caught up since this coordinator's start", "see that a quorum of coordinators runs"
+        detail = "has not caught up since this coordinator's start"
+        hint = "check that a quorum of coordinators is running"
         return [*group_checks(status), check("replica", ok=False, detail=detail, hint=hint)]
 
     def _certificate_checks(self) -> list[dict[str, Any]]:
@@ -305,35 +319,36 @@ class Api:
 
     async def _disk_checks(self) -> list[dict[str, Any]]:
         service = self._service
-        found = []
+        checks = []
         try:
             await service.driver.in_thread(service.probe_store, 10.0)
-            found.append(check("store", ok=True, detail=f"{service.store.url} can be written", hint=""))
+            checks.append(check("store", ok=True, detail=f"{service.store.url} can be written", hint=""))
             if (judged_size := getattr(service.store, "judged_size", None)) is not None:
-                found.append(check("store size", *await service.driver.in_thread(judged_size, 10.0)))
-        except Exception as error:  # noqa: BLE001 - whatever the store says is the finding
+                checks.append(check("store size", *await service.driver.in_thread(judged_size, 10.0)))
+        except Exception as error:  # noqa: BLE001 - any store error is reported as a failed check
             hint = "epochs abort until it can be written again; nothing needs a restart"
-            found.append(check("store", ok=False, detail=str(error) or type(error).__name__, hint=hint))
+            checks.append(check("store", ok=False, detail=str(error) or type(error).__name__, hint=hint))
         if hasattr(service, "secret"):
-            return found  # its secret and its ledger are in a database
+            return checks  # its secret and its ledger are in a database
         usage = shutil.disk_usage(service.config.data_dir)
-        found.append(
+        checks.append(
             check(
                 "journal disk",
                 usage.free >= FREE_BYTES_MIN,
                 f"{usage.free >> 20} MiB free at {service.config.data_dir}",
-                "a coordinator whose journal cannot grow waits until there is room",
+                "free disk space; a coordinator blocks while its journal cannot grow",
             )
         )
-        return found
+        return checks
 
     def _exposition(self, status: dict[str, Any]) -> Exposition:
         service = self._service
-        ledger, driver = service.ledger, service.driver
+        ledger = service.ledger
+        driver = service.driver
         state = ledger.state
         out = Exposition()
         out.gauges("build_info", "Version of this build.", "version", {__version__: 1})
-        out.gauge("ready", "1 if this coordinator can do its part.", int(not service.unready()))
+        out.gauge("ready", "1 if this coordinator is ready.", int(not service.unready()))
         out.gauge("leader", "1 if this coordinator leads.", int(service.leads))
         out.gauge("term", "Newest term in the ledger.", state.term)
         out.gauge("topology_version", "Version of the current topology.", state.topology.version)
@@ -341,7 +356,7 @@ class Api:
         out.counter("epochs_committed_total", "Epochs committed, ever.", state.committed_count)
         out.counter("epochs_aborted_total", "Epochs aborted, ever.", state.aborted_count)
         out.gauge("incarnation", "Generation of the cluster; every rollback begins the next one.", state.incarnation)
-        out.gauge("recovery_stopped", "1: nothing is rolled back by itself any more.", int(bool(state.stopped)))
+        out.gauge("recovery_stopped", "1 if automatic recovery has stopped.", int(bool(state.stopped)))
         out.gauge("epochs_open", "Epochs that are neither committed nor aborted.", len(ledger.epochs.open()))
         out.gauge("epoch_newest", "Newest epoch started.", state.epoch)
         out.gauge("epoch_committed", "Newest epoch committed.", state.committed)
@@ -378,39 +393,40 @@ class Api:
 
 
 def build_app(service: RunningCoordinator) -> web.Application:
-    """All routes with access, errors and the leader header around them."""
+    """Build the application: all routes, with middleware for auditing, errors and access control."""
 
-    async def say_who_leads(_: web.Request, response: web.StreamResponse) -> None:
-        """Also in the answer that opens a participant's WebSocket."""
+    async def add_cluster_headers(_: web.Request, response: web.StreamResponse) -> None:
+        """Add the headers to every response, including a participant's WebSocket handshake."""
         response.headers.setdefault(LEADER, "1" if service.leads else "0")
         if urls := service.coordinator_urls():
             response.headers.setdefault("Cleancut-Coordinators", ",".join(urls))
         response.headers.setdefault("X-Content-Type-Options", "nosniff")
 
     async def serve_participant(request: web.Request) -> web.StreamResponse:
-        """The control connection, or only the durability for a participant that has yet to start."""
+        """Serve a control connection, or just report the durability mode to a participant that is starting."""
         if request.query.get("only") != "durability":
             return await service.driver.hub.serve(request)
         policy = service.ledger.state.policy if service.caught_up else None
-        told = "unknown" if policy is None else policy.durability
-        return web.Response(status=204, headers={"Cleancut-Durability": told, "Cache-Control": "no-store"})
+        durability = "unknown" if policy is None else policy.durability
+        return web.Response(status=204, headers={"Cleancut-Durability": durability, "Cache-Control": "no-store"})
 
     hosts = {service.config.http.host, *service.config.hosts}
     hosts |= {service.config.member(name).http.host for name in service.config.members}
     service.access = AccessCounts()
     reader = LedgerReader(service)
     audit = Audit(service.store, service.keys, writes=service.keeps_audit)
-    orders, keys = OrderLog(service.config.id, audit.refused, audit), KeyRequests(service, reader, audit)
+    command_log = OrderLog(service.config.id, audit.refused, audit)
+    keys = KeyRequests(service, reader, audit)
     app = web.Application(
         client_max_size=BODY_BYTES_MAX,
         middlewares=[
-            orders.around,
+            command_log.around,
             errors_middleware(log),
             access_middleware(service.keys, hosts, service.access, named=keys.tokens),
-            orders.ahead,
+            command_log.ahead,
         ],
     )
-    app.on_response_prepare.append(say_who_leads)
+    app.on_response_prepare.append(add_cluster_headers)
     app.on_cleanup.append(lambda _: keys.close())
     api = Api(service, reader, keys)
     app.router.add_get("/healthz", api.health)
@@ -434,8 +450,8 @@ def build_app(service: RunningCoordinator) -> web.Application:
     add_group_routes(app, service, reader)
     add_stored_routes(app, service, reader)
     add_write_routes(app, service, reader)
-    way = ThroughLeader(service, reader)
-    add_undo_routes(app, way, add_ingest_routes(app, way))
+    router = ThroughLeader(service, reader)
+    add_undo_routes(app, router, add_ingest_routes(app, router))
     add_check_routes(app, service, reader)
     asking = add_consult_routes(app, service)
     add_history_routes(app, service, asking)

@@ -58,34 +58,38 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.api")
 _is_loopback = lru_cache(64)(is_loopback)
 _END_SECONDS: Final = 1.0
-"""Requests get so long to end when the participant does."""
+"""Grace period for open requests when the participant shuts down."""
 _LOOK_SECONDS: Final = 0.25
-"""So often one timer looks for inputs whose time is over. A timer for each would cost a twentieth of a call's CPU."""
+"""Interval of the shared timer that expires inputs. A timer per input would add 5% to the CPU cost of a call."""
 
 
-def not_here(participant: str, what: str) -> ApiError:
-    """The refusal of a request that another process has to answer."""
+def not_here(participant: str, subject: str) -> ApiError:
+    """Build the 421 error for a request that another process must serve."""
     return ApiError(
         421,
         "not-here",
-        f"{participant} does not answer for {what} now",
+        f"{participant} is not currently serving {subject}",
         "send it to a coordinator, or ask GET /v1/hosts again",
     )
 
 
 class _NoWayOn(LeaderClient):
+    """Refuses to forward requests: a host serves only its own agents."""
+
     async def pass_on(self, request: web.Request, *_: object, **__: object) -> web.Response:
         raise not_here(self._me, request.match_info.get("agent", "any agent"))
 
 
 class AtHost:
-    """A `coordinator.runtime.api.way.Way` and a `protocol.control.hosts.HostServer`.
+    """A participant's HTTP server.
+
+    Implements `coordinator.runtime.api.way.Way` and `protocol.control.hosts.HostServer`.
 
     Args:
         hosting: The participant.
-        name: The name or address under which it is reached.
-        process: With separate keys: what its tickets name.
-        tls: With separate keys: has the certificate that it has registered.
+        name: Its host name or address.
+        process: With per-participant keys: the process id that tickets (access tokens for one host) must name.
+        tls: With per-participant keys: a context with the certificate that the participant registered.
     """
 
     relays = False
@@ -93,9 +97,9 @@ class AtHost:
     def __init__(self, hosting: Hosting, name: str, process: str = "", tls: ssl.SSLContext | None = None) -> None:
         self._hosting = hosting
         self._name = name
-        # Most files are for peers, logs, the store and the user's code.
+        # Reserve most file descriptors for peers, logs, the store and user code.
         self._connections_max = int(min(HOST_CONNECTIONS_MAX, files_max() / 3))
-        self.waiting_max = self._connections_max * 3 // 4  # the others may bring what these wait for
+        self.waiting_max = self._connections_max * 3 // 4  # leave capacity for requests that unblock the waiting ones
         self.forward = _NoWayOn(hosting.id, lambda: None, seconds_max=0)
         self.closed = False
         self._tls = tls
@@ -103,12 +107,12 @@ class AtHost:
         self._preparing = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
         self._taking: dict[asyncio.Task[Any], float] = {}
-        """The requests whose input is being taken, each with the end of its time."""
+        """Task of each request whose input is being accepted -> its deadline."""
         self._looking: asyncio.TimerHandle | None = None
         self._tokens = NamedTokens(hosting.keys, hosting.cluster, self._revoked, host=process)
-        orders = OrderLog(hosting.id, hosting.refused)
+        command_log = OrderLog(hosting.id, hosting.refused)
         guard = access_middleware(hosting.keys, [name], AccessCounts(), named=self._tokens, at_host=self.check)
-        middlewares = [orders.around, errors_middleware(log), guard]
+        middlewares = [command_log.around, errors_middleware(log), guard]
         app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=middlewares)
         app.on_response_prepare.append(self._say_who_answers)
         self._post: Callable[[web.Request], Awaitable[web.StreamResponse]] = add_ingest_routes(app, self).post
@@ -130,7 +134,8 @@ class AtHost:
             if tls and self._tls is None:
                 certificates = await asyncio.to_thread(import_quickly, "protocol.host_certificates")
                 self._tls = certificates.server_context(self._hosting.keys, self._name)
-        loop, server = self._loop, self._runner.server
+        loop = self._loop
+        server = self._runner.server
         assert server is not None
         collect_less_for(clients := self._opening + len(self._plain) + len(server.connections))
         if clients >= self._connections_max:
@@ -154,39 +159,39 @@ class AtHost:
         self.closed = True
         await self._tokens.close()
         if (server := self._runner.server) is not None:
-            transports = [each.transport for each in server.connections]
+            transports = [connection.transport for connection in server.connections]
             await asyncio.gather(self._runner.cleanup(), self._end_plain())
-            for transport in transports + [each.transport for each in self._plain]:
+            for transport in transports + [connection.transport for connection in self._plain]:
                 if transport is not None:
-                    transport.abort()  # an orderly end of TLS waits for the client, and the event loop may end before
+                    transport.abort()  # a graceful TLS shutdown waits for the client, and could outlive the event loop
             await asyncio.sleep(0)
 
     async def _end_plain(self) -> None:
-        for each in self._plain:
-            if each.task is None:
-                each.transport.close()
-        if tasks := {each.task for each in self._plain if each.task is not None}:
+        for connection in self._plain:
+            if connection.task is None:
+                connection.transport.close()
+        if tasks := {connection.task for connection in self._plain if connection.task is not None}:
             await asyncio.wait(tasks, timeout=_END_SECONDS)
-        for each in self._plain:
-            if each.task is not None:
-                each.task.cancel()
+        for connection in self._plain:
+            if connection.task is not None:
+                connection.task.cancel()
 
     def check(self, request: web.Request) -> None:
-        """The guards that only a host has."""
+        """Apply the access checks that are specific to hosts."""
         plain = not request.secure and not _is_loopback(request.get_extra_info("sockname", ("",))[0])
         if plain and not (request.path == "/metrics" and self._is_scraper(bearer_token(request))):
             raise ApiError(
                 403,
                 "needs-tls",
-                "a host speaks plain HTTP only on loopback, or for the role metrics",
+                "a host accepts plain HTTP only on loopback, or for the role metrics",
                 "use the url that GET /v1/hosts gives",
             )
         if self._hosting.keys.separate and not bearer_token(request).startswith(PREFIX):
             raise ApiError(
-                401, "needs-ticket", "this host takes only tickets", "GET /v1/hosts at a coordinator gives one"
+                401, "needs-ticket", "this host requires a ticket", "get one from GET /v1/hosts on a coordinator"
             )
-        if (meant := request.headers.get(CLUSTER_HEADER)) not in {None, self._hosting.cluster}:
-            raise not_here(self._hosting.id, f"the cluster {meant!a:.80}")
+        if (cluster := request.headers.get(CLUSTER_HEADER)) not in {None, self._hosting.cluster}:
+            raise not_here(self._hosting.id, f"the cluster {cluster!a:.80}")
 
     def _is_scraper(self, token: str) -> bool:
         """Only a token that can do nothing else may cross the network in the clear."""
@@ -205,7 +210,7 @@ class AtHost:
     async def _say_who_answers(self, _: web.Request, response: web.StreamResponse) -> None:
         response.headers.update(self._headers)
 
-    # --- the way ------------------------------------------------------------------------------------------------------
+    # --- routing ---
 
     def cluster(self) -> tuple[str, ClusterKeys, list[Member]]:
         return self._hosting.cluster, self._hosting.keys, list(self._hosting.members)
@@ -214,25 +219,27 @@ class AtHost:
         return self._hosting.has(agent)
 
     def demand_host(self, agent: str) -> None:
-        """Whoever gets so far has found it."""
+        """Do nothing: the caller has already checked that the agent is hosted here."""
 
     async def hand_over(
         self, _: web.Request, agent: AgentId, make: Callable[[int, int], Ingest], size: int
     ) -> tuple[str, Ingested]:
-        seconds, task = ANSWER_SECONDS_MAX + seconds_for(size), asyncio.current_task(self._loop)
-        assert task is not None, "each request has its own"
+        seconds = ANSWER_SECONDS_MAX + seconds_for(size)
+        task = asyncio.current_task(self._loop)
+        assert task is not None, "each request runs in its own task"
         self._taking[task] = self._loop.time() + seconds
         self._looking = self._looking or self._loop.call_later(_LOOK_SECONDS, self._end_late_ones)
         try:
             answer = await self._hosting.take(make(0, 0))
         except asyncio.CancelledError:
+            # `_end_late_ones` removes a task before cancelling it. Any other cancellation must propagate.
             if task in self._taking or task.uncancel():
                 raise
             raise Unanswered(f"not within {seconds:.0f} s") from None
         finally:
             self._taking.pop(task, None)
         if answer is None:
-            raise Unanswered("it ends, or goes back to an epoch")
+            raise Unanswered("it is shutting down or rolling back")
         if answer.code in {NOT_HERE, "leaving"}:
             raise not_here(self._hosting.id, agent)
         return self._hosting.id, answer
@@ -247,14 +254,14 @@ class AtHost:
         return await self._hosting.reply(what)
 
     async def find(self, token: str, end: float) -> dict[str, Any]:
-        """Only a coordinator can say that nobody has the call."""
-        while "agent" not in (found := await self.ask(ReadReply(token=token))):
-            if found["state"] == NO_REPLY:
+        """Look up a call locally. An unknown token gets 421, since only a coordinator can rule out other hosts."""
+        while "agent" not in (call := await self.ask(ReadReply(token=token))):
+            if call["state"] == NO_REPLY:
                 raise no_reply()
-            if found["state"] != PENDING or asyncio.get_running_loop().time() >= end or not self.reaches():
+            if call["state"] != PENDING or asyncio.get_running_loop().time() >= end or not self.reaches():
                 raise not_here(self._hosting.id, f"the token {token[:80]!a}")
             await asyncio.sleep(PAUSE_SECONDS)
-        return found
+        return call
 
     async def read(self, listener: Listener, seconds: float) -> list[dict[str, Any]] | None:
         return await self._hosting.events(listener, seconds)

@@ -1,4 +1,4 @@
-"""Routes for dead letters and stopped agents. The participants that host the agents answer them."""
+"""Routes for dead letters (messages whose handler failed) and stopped agents. The leader queries the agents' hosts."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _LIST: Final = "`cleancut dead-letters list` shows them"
 
 
 class DeadLetterRequests:
-    """The handlers."""
+    """Handlers that list, retry and drop dead letters, and resume stopped agents."""
 
     def __init__(self, service: RunningCoordinator, asking: OperatorRequests) -> None:
         self._service = service
@@ -47,7 +47,7 @@ class DeadLetterRequests:
         return json_answer(listing("dead_letters", page, page.rows, asked, silent))
 
     async def retry(self, request: web.Request) -> web.Response:
-        """Give dead letters to their agents again, oldest first.
+        """Redeliver dead letters to their agents, oldest first.
 
         Returns:
             200, or 202 if it is not durable yet: `DeadLetterRequests._decide`.
@@ -63,7 +63,7 @@ class DeadLetterRequests:
         return await self._decide(request, retry=False)
 
     async def resume(self, request: web.Request) -> web.Response:
-        """Start a stopped agent again.
+        """Resume a stopped agent.
 
         Returns:
             200, or 202 if it is not durable yet: ``agent``, ``resumed``: false if it was not stopped, and ``durable``.
@@ -73,13 +73,14 @@ class DeadLetterRequests:
             return await self._asking.passed_on(request, {})
         record = self._asking.host_of(agent)
         done = document_of(record, await self._asking.ask(record, ResumeAgent(agent=agent, by=caller_of(request))))
-        resumed, durable = bool(done.get("count")), done.get("durable") is True
+        resumed = bool(done.get("count"))
+        durable = done.get("durable") is True
         if resumed:
             self._service.events.record("agent-resumed", time.time_ns() // 1_000_000, agent=agent)
         return json_answer({"agent": agent, "resumed": resumed, "durable": durable}, status=200 if durable else 202)
 
     async def _decide(self, request: web.Request, *, retry: bool) -> web.Response:
-        """What a retry or a drop has done.
+        """The result of retrying or dropping dead letters.
 
         Body:
             ids: The dead letters with these ids, up to 1,000. Required without ``agent`` or ``all``.
@@ -88,40 +89,42 @@ class DeadLetterRequests:
         """
         body = await read_large_object(request, {"ids": list, "agent": str, "all": bool}, MIB)
         request[WHAT_KEY] = json.dumps(body, default=str)
-        what = _chosen(body, caller_of(request), retry=retry)
+        command = _chosen(body, caller_of(request), retry=retry)
         if not self._service.leads:
             return await self._asking.passed_on(request, body)
-        asked, silent = await self._ask(what)
-        answers = [each.document or {} for each in asked]
-        count = sum(each.get("count", 0) for each in answers)
-        unknown = sorted(set(what.ids or ()).difference(*(each.get("ids", ()) for each in answers)))
-        if what.ids is not None and not unknown:
+        asked, silent = await self._ask(command)
+        answers = [result.document or {} for result in asked]
+        count = sum(answer.get("count", 0) for answer in answers)
+        unknown = sorted(set(command.ids or ()).difference(*(answer.get("ids", ()) for answer in answers)))
+        if command.ids is not None and not unknown:
             silent = []
         if silent and not count:
-            named = "; ".join(f"{each.participant}: {each.why}" for each in silent[:5])
-            raise ApiError(503, "not-found-yet", f"not all have answered: {named}", "try again when they are back")
+            named = "; ".join(f"{result.participant}: {result.why}" for result in silent[:5])
+            raise ApiError(
+                503, "not-found-yet", f"some participants did not respond: {named}", "try again when they are back"
+            )
         if unknown and not count:
             raise ApiError(404, "no-dead-letter", f"there is no dead letter {unknown[0]}", _LIST)
         if count:
             kind = "dead-letters-retried" if retry else "dead-letters-dropped"
-            self._service.events.record(kind, time.time_ns() // 1_000_000, count=count, agent=what.agent)
-        durable = all(each.get("durable") is True for each in answers)
+            self._service.events.record(kind, time.time_ns() // 1_000_000, count=count, agent=command.agent)
+        durable = all(answer.get("durable") is True for answer in answers)
         return json_answer(
             {
-                "count": count,  # of dead letters
+                "count": count,  # number of dead letters affected
                 "durable": durable,  # false: no epoch has it yet, and a rollback brings the dead letters back
                 "unknown": unknown,  # ids that were not found
                 # participants that gave no answer, and why: their dead letters may be left
-                "unanswered": [{"participant": each.participant, "why": each.why} for each in silent],
+                "unanswered": [{"participant": result.participant, "why": result.why} for result in silent],
             },
             status=200 if durable else 202,
         )
 
-    async def _ask(self, what: FailureRequest) -> tuple[list[Asked], list[Asked]]:
+    async def _ask(self, query: FailureRequest) -> tuple[list[Asked], list[Asked]]:
         """Ask the host of the agent, or all participants. Returns the answers, and those that gave none."""
-        if not what.agent:
-            return await self._asking.ask_all(what)
-        asked = await self._asking.try_asking(self._asking.host_of(what.agent), what)
+        if not query.agent:
+            return await self._asking.ask_all(query)
+        asked = await self._asking.try_asking(self._asking.host_of(query.agent), query)
         return ([], [asked]) if asked.document is None else ([asked], [])
 
 
@@ -131,17 +134,17 @@ def _chosen(body: dict[str, Any], by: str, *, retry: bool) -> DecideLetters:
         return DecideLetters(retry=retry, agent=agent, ids=None, by=by)
     ids = body.get("ids")
     if not isinstance(ids, list) or body.get("all"):
-        raise ApiError(400, "bad-value", "say which: a list of ids, or agent, or all", _LIST)
+        raise ApiError(400, "bad-value", "select dead letters with a list of ids, with agent, or with all", _LIST)
     if len(ids) > CONSULT_ROWS_MAX:
-        raise ApiError(400, "bad-value", f"{len(ids)} ids; at most {CONSULT_ROWS_MAX} are taken", "name their agent")
-    for each in ids:
-        if not isinstance(each, str) or not _ID.fullmatch(each):
-            raise ApiError(400, "bad-value", f"{str(each)[:80]!a} is no id of a dead letter", _LIST)
+        raise ApiError(400, "bad-value", f"{len(ids)} ids; at most {CONSULT_ROWS_MAX} are allowed", "name their agent")
+    for letter_id in ids:
+        if not isinstance(letter_id, str) or not _ID.fullmatch(letter_id):
+            raise ApiError(400, "bad-value", f"{str(letter_id)[:80]!a} is not a valid dead letter id", _LIST)
     return DecideLetters(retry=retry, agent=agent, ids=tuple(ids), by=by)
 
 
 def add_dead_letter_routes(app: web.Application, service: RunningCoordinator, asking: OperatorRequests) -> None:
-    """Dead letters and stopped agents."""
+    """Register the routes for dead letters and stopped agents."""
     requests = DeadLetterRequests(service, asking)
     app.router.add_get("/v1/dead-letters", requests.listed)
     app.router.add_post("/v1/dead-letters/retry", requests.retry)

@@ -1,7 +1,7 @@
-"""Decodes large epochs in a child process, which this module is the program of.
+"""Decodes large epochs in a child process. This module is also the child's entry point.
 
-A thread would hold Python's lock for seconds, and the other coordinators would elect a new leader. The child reads a `Job` from its
-standard input. It writes the HTTP status and the length in one line, and then the body.
+A thread would hold the GIL for seconds, and the other coordinators would elect a new leader. The child reads a `Job`
+from standard input. It writes one line with the HTTP status, the body's length and its ``ok`` field, and then the body.
 """
 
 from __future__ import annotations
@@ -42,16 +42,16 @@ SECONDS_MAX: Final = 600
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True):
-    """A page of an agent, or of its changes; without an agent, a verification."""
+    """A request for one page of an agent's state or changes. Without an agent, it verifies the epoch."""
 
     store: str
     cluster: ClusterName
     secret_file: str
     secret: bytes = b""
-    """In place of the file, for a cluster in a database."""
+    """Replaces `secret_file` in database mode."""
     epoch: Epoch
     manifest: str
-    """Digest that the ledger has sealed."""
+    """The manifest digest recorded in the ledger."""
     agent: str = ""
     page: Page = Page()
     deep: bool = True
@@ -60,7 +60,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def document(job: Job, store: ObjectStore, keys: ClusterKeys) -> dict[str, Any]:
-    """Do a job here. Blocks."""
+    """Run a job in this process and return the response document. Blocks."""
     key = manifest_key(job.epoch)
     if job.since is not None:
         return changes_page(job, job.since, store)
@@ -82,18 +82,18 @@ def document(job: Job, store: ObjectStore, keys: ClusterKeys) -> dict[str, Any]:
 
 
 def changes_page(job: Job, since: tuple[Epoch, str], store: ObjectStore) -> dict[str, Any]:
-    """What differs in one agent."""
-    old, new = (EpochReader(store, sealed_manifest(store, *each)) for each in (since, (job.epoch, job.manifest)))
+    """One page of an agent's changes between two epochs."""
+    old, new = (EpochReader(store, sealed_manifest(store, *sealed)) for sealed in (since, (job.epoch, job.manifest)))
     changes = list(changes_of(old, new, job.agent))
     if (field := job.page.field) is not None:
-        changes = [each for each in changes if each.path[:1] == (field,)]
+        changes = [change for change in changes if change.path[:1] == (field,)]
     if (key := job.page.key) is not None:
-        changes = [each for each in changes if each.path[1:] and is_key(key, each.path[1])]
+        changes = [change for change in changes if change.path[1:] and is_key(key, change.path[1])]
     return {
-        "from": since[0],  # number of the one epoch
-        "to": job.epoch,  # and of the other
-        "count": len(changes),  # on all pages
-        # each with change (added, removed or changed), agent, kind (state, mailbox, timer, ...), path, before and after; workspace has changed files
+        "from": since[0],  # the base epoch
+        "to": job.epoch,  # the epoch compared with it
+        "count": len(changes),  # total over all pages
+        # each has change (added/removed/changed), agent, kind (state, mailbox, workspace, ...), path, before and after
         "changes": list(map(shown_change, Pager(job.page).part(changes))),
     }
 
@@ -110,10 +110,11 @@ def has_child(job: Job) -> bool:
 
 
 async def answer_by_child(request: web.Request, job: Job, if_damaged: Callable[[], object]) -> web.StreamResponse:
-    """Do a job in a child, and hand its answer on piece by piece. `if_damaged` is called before a report with findings."""
+    """Run a job in a child process and stream its response. Calls `if_damaged` before sending a failed verification."""
     from aiohttp import web
 
-    pipe, environment = asyncio.subprocess.PIPE, {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
+    pipe = asyncio.subprocess.PIPE
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     child = await asyncio.create_subprocess_exec(
         sys.executable, "-P", "-m", __name__, stdin=pipe, stdout=pipe, env=environment
     )
@@ -148,16 +149,18 @@ async def answer_by_child(request: web.Request, job: Job, if_damaged: Callable[[
 
 
 def main() -> None:
-    """The child."""
-    signal.alarm(SECONDS_MAX)  # also if the coordinator is gone by then
+    """Run one job as the child process."""
+    signal.alarm(SECONDS_MAX)  # enforce the timeout even if the coordinator has died
     job = msgspec.json.decode(sys.stdin.buffer.read(), type=Job)
     try:
         store = open_store(job.store, job.cluster, writable=False, secret_file=job.secret_file)
-        status, answer = 200, document(job, store, ClusterKeys.from_secret(job.secret or read_secret(job.secret_file)))
+        status = 200
+        answer = document(job, store, ClusterKeys.from_secret(job.secret or read_secret(job.secret_file)))
     except SnapshotError as error:
-        known = as_api_error(error)
-        assert known is not None
-        status, answer = known.status, {"error": {"code": known.code, "message": known.message, "hint": known.hint}}
+        api_error = as_api_error(error)
+        assert api_error is not None
+        status = api_error.status
+        answer = {"error": {"code": api_error.code, "message": api_error.message, "hint": api_error.hint}}
     body = json.dumps(answer, separators=(",", ":")).encode()
     sys.stdout.buffer.writelines((f"{status} {len(body)} {answer.get('ok')}\n".encode(), body))
 

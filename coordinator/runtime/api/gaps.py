@@ -1,4 +1,8 @@
-"""``POST /v1/gaps/close`` (`protocol.control.gaps`)."""
+"""The route that closes a gap (`protocol.control.gaps`).
+
+A gap is a period in which steps may have run that no effect ledger records, for example after a restore from a backup.
+Until an operator closes it, a missing record does not prove that a step has not run.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +21,13 @@ if TYPE_CHECKING:
 
 
 class GapRequests:
-    """The handler."""
+    """Handler for ``POST /v1/gaps/close``."""
 
     def __init__(self, service: RunningCoordinator) -> None:
         self._service = service
 
     async def close(self, request: web.Request) -> web.Response:
-        """Close a [gap](docs/reference/disasters.md#gaps). From now on, a step that no effect ledger knows is done.
+        """Close a [gap](docs/reference/disasters.md#gaps). Steps that no effect ledger records will then run normally.
 
         Body:
             gap: Its name, as the alert gives it. Required.
@@ -35,18 +39,18 @@ class GapRequests:
         Refusals:
             no-gap: No alert names this gap.
         """
-        body, service = await read_object(request, {"gap": str}), self._service
+        body = await read_object(request, {"gap": str})
+        service = self._service
         if "gap" not in body:
             raise ApiError(400, "bad-value", "gap is missing", "the alert `gap` has its name")
         if not service.leads:
             return await service.forward.pass_on(request, body=body)
-        name, driver = body["gap"], service.driver
+        name = body["gap"]
+        driver = service.driver
         duplicate = name in service.ledger.state.gaps.closed
-        # A name that is closed ahead of a loss would hide it.
+        # Closing a gap in advance would hide a later data loss.
         if not duplicate and name not in (known := self._open()):
-            hint = (
-                f"open: {', '.join(known)}" if known else "the coordinators and the participants that run know of none"
-            )
+            hint = f"open: {', '.join(known)}" if known else "no coordinator or running participant reports an open gap"
             raise ApiError(404, "no-gap", f"there is no gap {name[:80]!a}", hint)
         command = CloseGapCommand(gap=name)
         demand(await driver.ask(lambda asked: CommandRequested(request=asked, command=command), REQUEST_SECONDS_MAX))
@@ -56,9 +60,10 @@ class GapRequests:
         return json_answer({"gap": name, "duplicate": duplicate, "closed": closed, "open": self._open()})
 
     def _open(self) -> list[str]:
-        ledger, hub = self._service.ledger, self._service.driver.hub
+        ledger = self._service.ledger
+        hub = self._service.driver.hub
         names = set() if ledger.state.gaps.open is None else {ledger.state.gaps.open.name}
         for record in ledger.participants.all():
             if record.live and not isinstance(reported := hub.alerts_of(record.session), str):
-                names.update(each.gap for each in reported.listed if each.gap)
+                names.update(alert.gap for alert in reported.listed if alert.gap)
         return sorted(names)

@@ -1,4 +1,4 @@
-"""The group of coordinators in the API: who is in it, and orders to add or remove one."""
+"""Routes that list, add and remove the members of the coordinators' Raft group."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def add_group_routes(app: web.Application, service: RunningCoordinator, reader: LedgerReader) -> None:
-    """Add them."""
+    """Register the routes under ``/v1/coordinators``."""
     group = Group(service, reader)
     app.router.add_get("/v1/coordinators", group.coordinators)
     app.router.add_put("/v1/coordinators/{id}", group.add)
@@ -26,7 +26,7 @@ def add_group_routes(app: web.Application, service: RunningCoordinator, reader: 
 
 
 class Group:
-    """The handlers."""
+    """Handlers for Raft membership."""
 
     def __init__(self, service: RunningCoordinator, reader: LedgerReader) -> None:
         self._service = service
@@ -36,7 +36,9 @@ class Group:
         """The coordinators of the group.
 
         Returns:
-            ``coordinators``: a list of ``id``, ``address`` (of its API), ``raft``, ``role`` (``voter``, ``joining`` or ``leaving``), ``up``, ``leader`` and ``applied``. ``removals``: how often each id was removed, which is the generation that its next certificate needs.
+            ``coordinators``: a list of ``id``, ``address`` (of its API), ``raft``, ``role`` (``voter``, ``joining`` or
+            ``leaving``), ``up``, ``leader`` and ``applied``. ``removals``: how often each id was removed, which is the
+            generation that its next certificate needs.
         """
         if (answer := await self._reader.of_leader(request)) is not None:
             return answer
@@ -44,7 +46,7 @@ class Group:
         return self._listed()
 
     async def add(self, request: web.Request) -> web.Response:
-        """[Add a coordinator](docs/reference/coordinators.md). It is ``joining`` until it has caught up. Asking twice does no harm.
+        """[Add a coordinator](docs/reference/coordinators.md). It is ``joining`` until it has caught up. Idempotent.
 
         Body:
             raft: ``host:port`` where the other coordinators reach it. Required.
@@ -55,11 +57,11 @@ class Group:
 
         Refusals:
             exists: The id or an address belongs to another coordinator.
-            one-at-a-time: Another newcomer has not caught up yet.
+            one-at-a-time: Another new coordinator has not caught up yet.
             too-many: The group has seven coordinators.
             no-raft-port: The only coordinator lacks its certificate, or cannot listen for others.
-            no-address: A coordinator's settings do not say where a newcomer reaches it.
-            one-folder: The coordinator is part of a program.
+            no-address: A coordinator has no configured address that the new one could connect to.
+            one-folder: The coordinator is embedded in an application.
         """
         service = self._service
         if not service.leads:
@@ -67,21 +69,21 @@ class Group:
         body = await read_object(request, {"raft": str, "http": str})
         raft, http = (parse_address(key, body.get(key, "")) for key in ("raft", "http"))
         if raft == http or not (raft.is_target and http.is_target):
-            raise ApiError(400, "bad-value", "raft and http are two addresses that others can connect to")
+            raise ApiError(400, "bad-value", "raft and http must be two different addresses that others can connect to")
         return await self._change(request, Seat(raft=str(raft), http=str(http)))
 
     async def remove(self, request: web.Request) -> web.Response:
-        """[Remove a coordinator](docs/reference/coordinators.md). It is ``leaving`` for a moment. Asking twice does no harm.
+        """[Remove a coordinator](docs/reference/coordinators.md). It is briefly ``leaving``. Idempotent.
 
-        A leader that is to go steps down and answers 503. Ask again then.
+        If it is the leader, it steps down and responds 503. Repeat the request in that case.
 
         Returns:
             As ``GET /v1/coordinators``.
 
         Refusals:
-            last-coordinator: No other one votes.
+            last-coordinator: It is the only voter.
             would-lose-quorum: Too many of the others are down or behind.
-            one-folder: The coordinator is part of a program.
+            one-folder: The coordinator is embedded in an application.
         """
         if not self._service.leads:
             return await self._service.forward.pass_on(request)

@@ -1,6 +1,6 @@
-"""Judges the cluster by its status. `status`, `doctor`, the metrics and the page all show this one verdict.
+"""Derives health checks from the status document. `status`, `doctor`, the metrics and the web page all share them.
 
-`elections` counts recent elections. Each one holds up epochs and input for a moment, and leaves no other trace once a leader is there.
+`elections` counts recent elections, because each briefly delays epochs and input but leaves no other trace.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ if TYPE_CHECKING:
     from coordinator.runtime.api.metrics import Exposition
 
 RESTORING_MS_MAX: Final = 5_000
-"""No agent works during a rollback. One that takes longer is worth a look."""
+"""Agents are paused during a rollback, so one that takes longer than this fails the check."""
 NAMED_MAX: Final = 6
 _RECOVERY_STATES: Final = ("running", "waiting", "restoring", "stopped", "failed")
 
 WORTH_TELLING: Final = 3
-"""Elections in ten minutes."""
+"""Number of elections in ten minutes from which they are reported."""
 TOO_MANY_IN_A_MINUTE: Final = 5
-"""Starting a cluster, and then each of three coordinators again, takes four at most."""
+"""Starting a cluster of three coordinators and restarting each one causes at most four elections."""
 TOO_MANY_IN_TEN_MINUTES: Final = 10
 _MINUTE_MS: Final = 60_000
 
 
 def check(name: str, ok: bool, detail: str, hint: str) -> dict[str, Any]:  # noqa: FBT001 (four plain facts)
-    """One thing that was looked at."""
+    """The result of one health check."""
     return {
-        "name": name,  # of the check
+        "name": name,  # name of the check
         "ok": ok,  # whether it has passed
         "detail": detail,  # what was found
         "hint": "" if ok else hint,  # what to do
@@ -46,16 +46,17 @@ def check(name: str, ok: bool, detail: str, hint: str) -> dict[str, Any]:  # noq
 def cluster_checks(status: dict[str, Any]) -> list[dict[str, Any]]:
     """All checks of the cluster as a whole, causes before their effects."""
     alone = _runs_alone(status)
-    recovery, epochs = _recovery(status["recovery"], alone=alone), _epochs(status["epochs"])
-    found = [_participants(status), *_replaced(status.get("participants_replaced") or []), recovery]
+    recovery = _recovery(status["recovery"], alone=alone)
+    epochs = _epochs(status["epochs"])
+    checks = [_participants(status), *_replaced(status.get("participants_replaced") or []), recovery]
     if recovery["ok"] or not epochs["ok"]:  # no epoch is taken while recovery waits
-        found.append(epochs)
-    if status["participants"]["up"] is None:  # no leader answers, so good news may be old
-        found = [each for each in found if not each["ok"]]
+        checks.append(epochs)
+    if status["participants"]["up"] is None:  # without a leader, passing checks may be stale
+        checks = [result for result in checks if not result["ok"]]
     return [
         *group_checks(status),
         *_elections(status.get("elections")),
-        *found,
+        *checks,
         *_retention(status.get("retention")),
         *_restart(status.get("restarts") or [], alone=alone),
         *_waiting(status),
@@ -65,48 +66,57 @@ def cluster_checks(status: dict[str, Any]) -> list[dict[str, Any]]:
 
 def failed_checks(status: dict[str, Any]) -> list[dict[str, Any]]:
     """The checks that fail."""
-    return [each for each in cluster_checks(status) if not each["ok"]]
+    return [result for result in cluster_checks(status) if not result["ok"]]
 
 
 def has_quorum(status: dict[str, Any]) -> bool:
     """Whether more than half of the coordinators are reached."""
-    return 2 * sum(bool(each["up"]) for each in _voters(status)) > len(_voters(status))
+    return 2 * sum(bool(voter["up"]) for voter in _voters(status)) > len(_voters(status))
 
 
 def _runs_alone(status: dict[str, Any]) -> bool:
-    return [each["id"] for each in status["coordinators"]] == [COORDINATOR_ID]
+    return [member["id"] for member in status["coordinators"]] == [COORDINATOR_ID]
 
 
 def _voters(status: dict[str, Any]) -> list[dict[str, Any]]:
-    return [each for each in status["coordinators"] if each.get("role", "voter") == "voter"]
+    return [member for member in status["coordinators"] if member.get("role", "voter") == "voter"]
 
 
 def group_checks(status: dict[str, Any]) -> list[dict[str, Any]]:
     """The checks of the coordinators."""
-    leader, count, quorum = status["leader"], len(status["coordinators"]), has_quorum(status)
-    down = [each["id"] for each in status["coordinators"] if not each["up"]]
+    leader = status["leader"]
+    count = len(status["coordinators"])
+    quorum = has_quorum(status)
+    down = [member["id"] for member in status["coordinators"] if not member["up"]]
     if _runs_alone(status):
-        who = "the program runs" if leader else "the program does not run"
+        leadership = "the program runs" if leader else "the program does not run"
     elif count == 1 and "raft" not in status["coordinators"][0]:
-        who = f"{leader} leads in term {status['term']}" if leader else "no worker has the lease in the database"
-        return [check("leader", leader is not None, who, "a worker must run, and be able to write to the database")]
+        leadership = f"{leader} leads in term {status['term']}" if leader else "no worker has the lease in the database"
+        return [
+            check("leader", leader is not None, leadership, "a worker must run, and be able to write to the database")
+        ]
     elif not quorum:
-        who = f"no quorum: {len(_voters(status)) // 2 + 1} of {len(_voters(status))} coordinators are needed; no epoch or rollback is made"
+        voters = len(_voters(status))
+        leadership = (
+            f"no quorum: {voters // 2 + 1} of {voters} coordinators are needed; epochs and rollbacks are blocked"
+        )
     else:
-        who = f"{leader} leads in term {status['term']}" if leader else "nobody leads: an election, or no quorum"
+        leadership = (
+            f"{leader} leads in term {status['term']}"
+            if leader
+            else "no leader: an election is in progress, or there is no quorum"
+        )
     reached = f"{count - len(down)} of {count} up" + (f"; not reached: {_names(down)}" if down else "")
     hint = "more than half of the coordinators must run and reach each other on their raft addresses"
     full = [
-        f"{each['id']} waits for its disk ({each['disk_full']})"
-        for each in status["coordinators"]
-        if "disk_full" in each
+        f"{member['id']} waits for its disk ({member['disk_full']})"
+        for member in status["coordinators"]
+        if "disk_full" in member
     ]
     return [
         *(check("journal", ok=False, detail=detail, hint=WAY_OUT) for detail in full),
-        check("leader", quorum and leader is not None, who, hint),
-        check(
-            "coordinators", not down, reached, "start them again; their logs say why they ended, or that a disk is full"
-        ),
+        check("leader", quorum and leader is not None, leadership, hint),
+        check("coordinators", not down, reached, "restart them, and check their logs for a crash or a full disk"),
     ]
 
 
@@ -114,14 +124,14 @@ def _elections(counts: dict[str, Any] | None) -> list[dict[str, Any]]:
     if counts is None or not counts["summary"]:
         return []
     hint = (
-        "see whether coordinators end, or their network loses packets; "
+        "check for coordinator crashes and packet loss; "
         'for machines or disks that stall, set `timing = "slow"` in their settings'
     )
     return [check("elections", not counts["frequent"], counts["summary"], hint)]
 
 
 def _replaced(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """A process that has ended is only named. One that fell silent may still run its agents, so somebody has to look."""
+    """List replaced participants. Fails only if one went silent, since it may still be running its agents."""
     if not rows:
         return []
     rows = sorted(rows, key=lambda row: not row["may_run"])
@@ -129,13 +139,17 @@ def _replaced(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
         f"{row['id']} at {row['address']} (lost at {_moment(row['lost_at_ms'])}{', may still run' * row['may_run']})"
         for row in rows[:NAMED_MAX]
     ]
-    hint = f"mend its network or start it again; if it is gone for good: `cleancut participants forget {rows[0]['id']}`"
-    return [check("replaced", not rows[0]["may_run"], f"the cluster goes on without {_names(named, len(rows))}", hint)]
+    hint = f"fix its network or restart it; if it is gone for good: `cleancut participants forget {rows[0]['id']}`"
+    return [
+        check("replaced", not rows[0]["may_run"], f"the cluster continues without {_names(named, len(rows))}", hint)
+    ]
 
 
 def _participants(status: dict[str, Any]) -> dict[str, Any]:
     counts = status["participants"]
-    up, down, lost = counts["up"], status.get("participants_down"), status.get("participants_lost")
+    up = counts["up"]
+    down = status.get("participants_down")
+    lost = status.get("participants_lost")
     expected = _expected(status)
     if up is None:
         detail = f"not known how many of {expected} are up"
@@ -159,12 +173,14 @@ def _expected(status: dict[str, Any]) -> int:
 
 
 def _recovery(recovery: dict[str, Any], *, alone: bool) -> dict[str, Any]:
-    doing, since, until = recovery["state"], recovery.get("since_ms"), recovery.get("until_ms")
-    detail = doing + (f" since {_moment(since)}" if since else "")
+    state = recovery["state"]
+    since = recovery.get("since_ms")
+    until = recovery.get("until_ms")
+    detail = state + (f" since {_moment(since)}" if since else "")
     if until:
         detail += f", until {_moment(until)}"
-    elif "until_ms" in recovery and doing in {"waiting", "stopped", "failed"}:
-        detail += ", with no end set" if doing == "waiting" else ", until an operator restores"
+    elif "until_ms" in recovery and state in {"waiting", "stopped", "failed"}:
+        detail += ", with no end set" if state == "waiting" else ", until an operator restores"
     if recovery["why"]:
         detail += f": {recovery['why']}"
     hint = {
@@ -172,20 +188,21 @@ def _recovery(recovery: dict[str, Any], *, alone: bool) -> dict[str, Any]:
         "restoring": "wait until the agents have their state"
         if alone
         else "`cleancut status --incarnations` says how far it is",
-    }.get(doing, "look into the cause, then `cleancut epoch restore latest`")
-    brief = doing == "restoring" and (not since or time.time() * 1000 - since < RESTORING_MS_MAX)
-    return check("recovery", doing == "running" or brief, detail, hint)
+    }.get(state, "look into the cause, then `cleancut epoch restore latest`")
+    brief = state == "restoring" and (not since or time.time() * 1000 - since < RESTORING_MS_MAX)
+    return check("recovery", state == "running" or brief, detail, hint)
 
 
 def _epochs(epochs: dict[str, Any]) -> dict[str, Any]:
-    for each in epochs.get("stuck", ()):
+    for stuck in epochs.get("stuck", ()):
         hint = (
-            "a store that fails has to be mended; an epoch whose parts are damaged or gone is given up after some seconds, "
-            f"and at once by `cleancut epoch abort {each['epoch']}`"
+            "fix the store if it is failing; an epoch with damaged or missing parts is abandoned after a few seconds, "
+            f"or immediately by `cleancut epoch abort {stuck['epoch']}`"
         )
-        detail = f"epoch {each['epoch']} is sealed and cannot be committed: {each['why']}"
+        detail = f"epoch {stuck['epoch']} is sealed and cannot be committed: {stuck['why']}"
         return check("epochs", ok=False, detail=detail, hint=hint)
-    failures, at = epochs["failures_in_a_row"], epochs.get("committed_at_ms")
+    failures = epochs["failures_in_a_row"]
+    at = epochs.get("committed_at_ms")
     if epochs["newest_committed"]:
         last = f"the last commit was epoch {epochs['newest_committed']}" + (f", at {_moment(at)}" if at else "")
     else:
@@ -203,7 +220,9 @@ def _retention(retention: dict[str, Any] | None) -> list[dict[str, Any]]:
         detail = f"epochs kept: {retention['kept']}"
     else:
         detail = "off, so the store grows; `cleancut policy set --keep-last 100` bounds it"
-    return [check("retention", not retention["trouble"], detail, "it goes on by itself when the cause is gone")]
+    return [
+        check("retention", not retention["trouble"], detail, "cleanup resumes automatically once the cause is fixed")
+    ]
 
 
 def _restart(rows: list[dict[str, Any]], *, alone: bool) -> list[dict[str, Any]]:
@@ -211,32 +230,37 @@ def _restart(rows: list[dict[str, Any]], *, alone: bool) -> list[dict[str, Any]]
 
 
 def _waiting(status: dict[str, Any]) -> list[dict[str, Any]]:
-    """What waits for people. An open question is no fault: the agent was written to ask."""
-    waiting, alerts = status.get("waiting"), status.get("alerts")
-    found = []
+    """Check for work that needs a human. An open question passes, since the agent asks it by design."""
+    waiting = status.get("waiting")
+    alerts = status.get("alerts")
+    checks = []
     if waiting and (waiting["count"] or (alerts and not alerts["unknown"])):
         count = waiting["count"]
-        named = _names([each["agent"] for each in waiting["agents"]], count) or "No agent"
+        named = _names([row["agent"] for row in waiting["agents"]], count) or "No agent"
         detail = f"{named} {'need' if count > 1 else 'needs'} your decision."
-        found.append(check("decisions", not count, detail, "`cleancut effects list --in-doubt` says about what"))
+        checks.append(check("decisions", not count, detail, "`cleancut steps list --in-doubt` shows the steps"))
     if waiting and waiting["questions"]:
-        found.append(
+        checks.append(
             check("questions", ok=True, detail=f"{waiting['questions']} open: `cleancut questions list`", hint="")
         )
-    return found
+    return checks
 
 
 def add_health_metrics(out: Exposition, status: dict[str, Any]) -> None:
-    """Add the verdict and its numbers. What is not known is left out, since 0 would be a statement."""
-    counts, recovery, waiting = status["participants"], status["recovery"], status.get("waiting")
+    """Add the health metrics. Unknown values are omitted rather than reported as 0."""
+    counts = status["participants"]
+    recovery = status["recovery"]
+    waiting = status.get("waiting")
     out.gauge("problems", "Problems that `cleancut status` names.", len(failed_checks(status)))
     out.gauge("quorum", "1 if more than half of the coordinators are reached, and one leads.", int(status["quorum"]))
     out.gauge(
-        "coordinators_up", "Coordinators that are reached.", sum(bool(each["up"]) for each in status["coordinators"])
+        "coordinators_up",
+        "Coordinators that are reached.",
+        sum(bool(member["up"]) for member in status["coordinators"]),
     )
     out.gauge("participants_expected", "Participants that should be up.", _expected(status))
     replaced = len(status.get("participants_replaced") or ())
-    out.gauge("participants_replaced", "Participants that are lost, and that the cluster goes on without.", replaced)
+    out.gauge("participants_replaced", "Lost participants that the cluster no longer waits for.", replaced)
     if elections := status.get("elections"):
         out.gauge("elections_recent", "Elections in the last ten minutes.", elections["last_ten_minutes"])
     if counts["up"] is not None:
@@ -267,14 +291,14 @@ def _moment(ms: int) -> str:
 
 
 def elections(events: Iterable[Mapping[str, Any]], now_ms: int) -> dict[str, Any]:
-    """How often a coordinator has begun to lead, by the events that this one still has."""
+    """Recent leader elections, counted from this coordinator's event buffer."""
     ages = [now_ms - event["at_ms"] for event in events if event["kind"] == "leader-elected"]
     last, ten = (sum(abs(age) < minutes * _MINUTE_MS for age in ages) for minutes in (1, 10))
-    words = f"{ten} in the last ten minutes, {last} of them in the last minute"
+    summary = f"{ten} in the last ten minutes, {last} of them in the last minute"
     return {
-        "summary": words if ten >= WORTH_TELLING else "",  # in words; empty if they are few
+        "summary": summary if ten >= WORTH_TELLING else "",  # description; empty if there were few
         "last_minute": last,  # elections in the last minute
-        "last_ten_minutes": ten,  # and in the last ten
+        "last_ten_minutes": ten,  # elections in the last ten minutes
         # whether they are a problem
         "frequent": last >= TOO_MANY_IN_A_MINUTE or (last > 0 and ten >= TOO_MANY_IN_TEN_MINUTES),
     }

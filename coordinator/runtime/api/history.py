@@ -1,7 +1,7 @@
-"""Routes that read the history: an agent's turns, a task, the list of tasks, and who writes to whom.
+"""Routes that read the turn history: an agent's turns, tasks (all turns caused by one input), and the message graph.
 
-The leader first asks participants for the records that they have not stored yet, and then reads the store. Without a leader,
-any coordinator answers from the store, and from the logs in a program's folder.
+The leader first asks participants for the records that they have not stored yet, and then reads the store. Without a
+leader, any coordinator answers from the store, and from the logs in a program's folder.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _T = TypeVar("_T")
 
 
 class HistoryRoutes:
-    """The handlers."""
+    """Handlers that read the history."""
 
     def __init__(self, service: RunningCoordinator, asking: OperatorRequests) -> None:
         self._service = service
@@ -44,7 +44,7 @@ class HistoryRoutes:
         """Turns of one agent, oldest first. Without a [history](docs/history.md) they come from its log of turns.
 
         Query:
-            limit: At most so many, up to 1,000. Without it 50.
+            limit: Page size, up to 1,000. Default: 50.
             before: Only turns before the one with this number. 0: up to the newest.
 
         Returns:
@@ -58,7 +58,8 @@ class HistoryRoutes:
         agent = checked_agent(request.match_info["agent"])
         limit = max(1, query_number(request, "limit", 50, CONSULT_ROWS_MAX))
         before = query_number(request, "before", 0, 1 << 62)
-        service, asking = self._service, self._asking
+        service = self._service
+        asking = self._asking
         if not service.ledger.policy.keep_history_ns:
             if not service.leads:
                 return await asking.passed_on(request)
@@ -67,16 +68,18 @@ class HistoryRoutes:
             return json_answer(msgspec.to_builtins(msgspec.convert(document_of(record, answer), AgentHistory)))
         if (passed := await self._of_leader(request)) is not None:
             return passed
-        hosts = sorted((not each.live, each.id) for each in service.ledger.participants.all() if each.holds(agent))
+        hosts = sorted(
+            (not member.live, member.id) for member in service.ledger.participants.all() if member.holds(agent)
+        )
         host = hosts[0][1] if hosts else ""
-        what = ReadRecords(agent=agent, before=before, limit=limit)
-        found = await self._read(what, lambda lookup: lookup.agent(agent, host, before=before, limit=limit))
-        if not (found.turns or host or before or any(each.holds(agent) for each in service.ledger.state.suspended)):
-            raise ApiError(404, "no-agent", f"no participant hosts {agent}", "`cleancut agent list` says who is here")
-        return json_answer(msgspec.to_builtins(found))
+        query = ReadRecords(agent=agent, before=before, limit=limit)
+        history = await self._read(query, lambda lookup: lookup.agent(agent, host, before=before, limit=limit))
+        if not (history.turns or host or before or any(part.holds(agent) for part in service.ledger.state.suspended)):
+            raise ApiError(404, "no-agent", f"no participant hosts {agent}", "`cleancut agent list` shows the agents")
+        return json_answer(msgspec.to_builtins(history))
 
     async def task(self, request: web.Request) -> web.Response:
-        """All turns that came of one input, over all agents. The token is the input's, or a turn's ``origin``.
+        """Show all turns caused by one input, across agents. The token is the input's, or a turn's ``origin``.
 
         Returns:
             `protocol.offline.history.Task`.
@@ -90,21 +93,23 @@ class HistoryRoutes:
             return passed
         if not self._service.ledger.policy.keep_history_ns:
             raise ApiError(409, "no-history", "this cluster keeps no history", _TURN_ON)
-        found = await self._read(ReadRecords(origin=token), lambda lookup: lookup.task(token))
-        if not found.turns:
-            raise ApiError(404, "no-task", *found.why_empty())
-        return json_answer(msgspec.to_builtins(found))
+        task = await self._read(ReadRecords(origin=token), lambda lookup: lookup.task(token))
+        if not task.turns:
+            raise ApiError(404, "no-task", *task.why_empty())
+        return json_answer(msgspec.to_builtins(task))
 
     async def tasks(self, request: web.Request) -> web.Response:
-        """[Tasks](docs/reference/history.md#the-list-of-tasks), the one that changed last first. Each ``label.NAME=VALUE`` in the query keeps those with this label.
+        """List [tasks](docs/reference/history.md#the-list-of-tasks), most recently changed first.
+
+        Each ``label.NAME=VALUE`` in the query filters by that label.
 
         Query:
             state: ``running``, ``waiting`` for a person, ``failed``, ``cancelled`` or ``done``.
             kind: Only those that have reached an agent of this kind.
-            prefix: The beginning of the token.
-            since_ms: Only those with a turn that ended or began to wait then or later.
-            until_ms: The same for then or earlier.
-            limit: At most so many, up to 1,000. Without it 50.
+            prefix: Only those whose token starts with this.
+            since_ms: Only those with a turn that ended or started waiting at or after this time.
+            until_ms: Likewise, at or before this time.
+            limit: Page size, up to 1,000. Default: 50.
             before: The cursor from the page before.
 
         Returns:
@@ -120,11 +125,11 @@ class HistoryRoutes:
             return passed
         if not self._service.ledger.policy.keep_history_ns:
             raise ApiError(409, "no-history", "this cluster keeps no history", _TURN_ON)
-        found = await self._read(ReadRecords(tasks=True), lambda lookup: list_tasks(lookup, wanted))
-        return json_answer(msgspec.to_builtins(found))
+        tasks = await self._read(ReadRecords(tasks=True), lambda lookup: list_tasks(lookup, wanted))
+        return json_answer(msgspec.to_builtins(tasks))
 
     async def graph(self, request: web.Request) -> web.Response:
-        """Who writes to whom, by kind. It is empty if the cluster keeps no history.
+        """Show which kinds of agents send messages to which. Empty if the cluster keeps no history.
 
         Returns:
             `protocol.offline.history.Graph`.
@@ -140,27 +145,31 @@ class HistoryRoutes:
         except ApiError:
             return None
 
-    async def _ask(self, what: ReadRecords) -> list[Asked]:
-        """Ask an agent's host, or all. One that has left in order has stored its records, and is not missed."""
-        known = [each for each in self._service.ledger.participants.all() if each.live or each.state == LOST]
-        if what.agent:
-            hosts = [each for each in known if each.holds(what.agent)]
-            live = [await self._asking.try_asking(each, what) for each in hosts if each.live]
-            return live or [Asked(each.id, None, "it is lost") for each in hosts]
-        answers, silent = await self._asking.ask_all(what)
-        return answers + [each for each in silent if any(each.participant == one.id for one in known)]
+    async def _ask(self, query: ReadRecords) -> list[Asked]:
+        """Query the agent's host, or all hosts. One that shut down gracefully has already stored its records."""
+        known = [record for record in self._service.ledger.participants.all() if record.live or record.state == LOST]
+        if query.agent:
+            hosts = [record for record in known if record.holds(query.agent)]
+            live = [await self._asking.try_asking(host, query) for host in hosts if host.live]
+            return live or [Asked(host.id, None, "it is lost") for host in hosts]
+        answers, silent = await self._asking.ask_all(query)
+        return answers + [result for result in silent if any(result.participant == record.id for record in known)]
 
-    async def _read(self, what: ReadRecords, find: Callable[[Lookup], _T]) -> _T:
+    async def _read(self, query: ReadRecords, find: Callable[[Lookup], _T]) -> _T:
         from protocol.offline.history import Lookup, Unanswered
         from protocol.storage.listing import list_sizes
 
-        service, config = self._service, self._service.config
-        lookup, local = Lookup(service.store, list_sizes, service.ledger.lineage.ancestry.links()), None
+        service = self._service
+        config = self._service.config
+        lookup = Lookup(service.store, list_sizes, service.ledger.lineage.ancestry.links())
+        local = None
         answers: list[Asked] = []
         rows = getattr(service, "stored_logs", None)
         if service.leads:
-            answers = await self._ask(what)
-            lookup.unanswered += [Unanswered(each.participant, each.why) for each in answers if each.document is None]
+            answers = await self._ask(query)
+            lookup.unanswered += [
+                Unanswered(answer.participant, answer.why) for answer in answers if answer.document is None
+            ]
         elif rows is not None:
             local = rows
         elif config.data_dir.name == COORDINATOR_NAME and (config.data_dir.parent / LOCAL_NAME).is_dir():
@@ -171,12 +180,12 @@ class HistoryRoutes:
             )
 
         def read() -> _T:
-            for each in answers:
-                lookup.take(each.document or {})
-            if local is not None and ((name := what.agent or what.origin) or what.tasks):
+            for answer in answers:
+                lookup.take(answer.document or {})
+            if local is not None and ((name := query.agent or query.origin) or query.tasks):
                 reader = importlib.import_module("participant.runtime.offline.folder_reader")
                 lookup.unstored += reader.history_records(local, name)
-            if local is not None and (what.origin or what.tasks):
+            if local is not None and (query.origin or query.tasks):
                 importlib.import_module("participant.runtime.offline.stored_turns").add_open_turns(
                     lookup,
                     rows or config.data_dir.parent,
@@ -185,18 +194,18 @@ class HistoryRoutes:
                     epoch=service.ledger.lineage.recovery_epoch,
                     incarnation=service.ledger.state.incarnation,
                     left_out=service.ledger.state.left_out,
-                    origin=what.origin,
+                    origin=query.origin,
                 )
             return find(lookup)
 
         try:
             return await service.driver.in_thread(read, READ_SECONDS_MAX)
         except TimeoutError:
-            raise ApiError(503, "store", "the store does not answer", "`cleancut doctor` looks at it") from None
+            raise ApiError(503, "store", "the store does not answer", "run `cleancut doctor` to check it") from None
 
 
 def add_history_routes(app: web.Application, service: RunningCoordinator, asking: OperatorRequests) -> None:
-    """What reads the history."""
+    """Register the history routes."""
     routes = HistoryRoutes(service, asking)
     app.router.add_get("/v1/agents/{agent:.+}/history", routes.history)
     app.router.add_get("/v1/tasks", routes.tasks)

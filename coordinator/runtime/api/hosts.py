@@ -1,4 +1,7 @@
-"""Tells callers who hosts which agent, so that they can go straight there."""
+"""Lists which participant hosts which agent, so that clients can bypass the coordinators.
+
+If participants have separate keys, each entry includes a ticket: an access token that only that host accepts.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +29,11 @@ if TYPE_CHECKING:
 
 
 _TICKETS_REMEMBERED_MAX: Final = 16_384
-"""Callers ask again every few seconds, and a signature for each of a thousand hosts would hold the event loop."""
+"""Tickets are cached: clients poll every few seconds, and signing for a thousand hosts would block the event loop."""
 
 
 class HostList:
-    """The handler."""
+    """Handler for ``GET /v1/hosts``."""
 
     def __init__(self, way: Way) -> None:
         self._way = way
@@ -38,19 +41,19 @@ class HostList:
         self._ticket = lru_cache(_TICKETS_REMEMBERED_MAX)(self._sign)
 
     def _sign(self, grant: Grant, process: str) -> str:
-        """A host cannot sign."""
+        """Sign a ticket for one host process. Returns "" on a host, since only coordinators can sign."""
         return (
             token_of(self._way.cluster()[1], msgspec.structs.replace(grant, host=process)) if self._way.relays else ""
         )
 
     async def hosts(self, request: web.Request) -> web.Response:
-        """Who hosts which agent, and where it [answers by itself](docs/reference/clients.md#straight-to-the-host).
+        """List the agents' hosts, for [direct requests](docs/reference/clients.md#straight-to-the-host).
 
         This needs no leader.
 
         Query:
-            agent: Only the host of this one.
-            tls: 1: name ``https`` addresses on loopback, too.
+            agent: Only the host of this agent.
+            tls: 1: return ``https`` addresses even on loopback.
 
         Returns:
             `Hosts`.
@@ -62,25 +65,26 @@ class HostList:
         ticket = partial(self._ticket, _grant_of(request, cluster)) if keys.separate else None
         hosts = hosts_of(members, plain=plain, agent=agent and checked_agent(agent), ticket=ticket)
         if GRANT_KEY in request and (grant := request[GRANT_KEY]).is_bound:
-            hosts = tuple(_part_for(grant, each) for each in hosts)
+            hosts = tuple(_part_for(grant, host) for host in hosts)
         if agent and not hosts:
             raise ApiError(404, "no-host", f"{agent} has no host at the moment", "send its requests to a coordinator")
         if (secure := needs_authority(hosts)) and not self._authority:
             self._authority = (await asyncio.to_thread(import_quickly, "protocol.host_certificates")).authority(keys)
-        found = Hosts(cluster=cluster, hosts=hosts, authority=self._authority if secure else None)
-        return json_answer(msgspec.to_builtins(found))
+        listing = Hosts(cluster=cluster, hosts=hosts, authority=self._authority if secure else None)
+        return json_answer(msgspec.to_builtins(listing))
 
 
 def _grant_of(request: web.Request, cluster: str) -> Grant:
-    """What the caller's tickets grant. A named token's are revoked with it; the others last for a day or two."""
+    """Return the rights for the caller's tickets: those of its named token, or else its role for one to two days."""
     if GRANT_KEY in request:
         return request[GRANT_KEY]
-    role, today = cast("NamedRole", request[ROLE_KEY]), time.time_ns() // 1_000_000 // DAY_MS * DAY_MS
+    role = cast("NamedRole", request[ROLE_KEY])
+    today = time.time_ns() // 1_000_000 // DAY_MS * DAY_MS
     return Grant(cluster=cluster, name=role, role=role, issued=today, ends=today + 2 * DAY_MS)
 
 
 def _part_for(grant: Grant, host: Host) -> Host:
-    """A host without the agents that a token is not for. Their names may be those of customers."""
+    """Hide the agents outside the token's scope, since their names may identify customers."""
     shards = host.shards & (Shards.around([grant.agent]) if grant.agent else Shards.all_of(grant.kinds))
     agents = tuple(filter(grant.covers, host.agents))
     return msgspec.structs.replace(host, agents=agents, shards=shards.naming(filter(grant.covers, shards.named)))

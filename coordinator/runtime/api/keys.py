@@ -1,4 +1,7 @@
-"""Routes for named tokens, and for the audit."""
+"""Routes for the audit log and for named tokens: access tokens that have their own rights and can be revoked.
+
+A token is a signed `Grant`. The ledger records grants and revocations by name, never the tokens themselves.
+"""
 
 from __future__ import annotations
 
@@ -37,15 +40,15 @@ WARN_MS: Final = 30 * DAY_MS
 AUDIT_ROWS_MAX: Final = 1_000
 _STATUS_OF: Final = {"no-key": 404, "busy": 429, "not-leader": 503, "stale-term": 503, "unknown-outcome": 503}
 _HINT_OF: Final = {
-    "no-key": "`cleancut keys list` shows the names; one that was made while the cluster stood still needs `--unlisted`",
-    "key-taken": "take another name, or revoke this one first",
-    "revoked": "`cleancut keys token ROLE --name NAME` makes a new one",
-    "too-many-keys": "let tokens end sooner, or bind one to a kind in place of many to single agents",
+    "no-key": "`cleancut keys list` shows the names; a token created while the cluster was stopped needs `--unlisted`",
+    "key-taken": "choose another name, or revoke this one first",
+    "revoked": "`cleancut keys token ROLE --name NAME` creates a new one",
+    "too-many-keys": "use shorter lifetimes, or one token per kind instead of one per agent",
 }
 
 
 class KeyRequests:
-    """The handlers."""
+    """Handlers for ``/v1/keys`` and ``/v1/audit``."""
 
     def __init__(self, service: RunningCoordinator, reader: LedgerReader, audit: Audit) -> None:
         self._service = service
@@ -56,12 +59,12 @@ class KeyRequests:
         service.driver.hub.guard_asks = self._guard_asks
 
     async def close(self) -> None:
-        """Write what waits, and end."""
+        """Stop checking tokens and flush pending audit entries."""
         await self.tokens.close()
         await self._audit.close()
 
     def _guard_asks(self, participant: str, asked: AskRevoked) -> Revoked | None:
-        """Take the refusals of a host, and tell it what is revoked."""
+        """Audit the requests that a host refused, and send it the revocation list if that has changed."""
         for entry in asked.refusals:
             kind = entry.kind if entry.kind == "stranger" else "refusal"
             self._audit.refused(replace(entry, kind=kind, server=participant, at_ms=now_ms()), reported=True)
@@ -77,7 +80,7 @@ class KeyRequests:
         return self._service.ledger.keys.revoked
 
     def _used(self, grant: Grant) -> None:
-        """List a token that was signed while the cluster stood still."""
+        """On first use, record in the ledger a token that was signed while the cluster was stopped."""
         record = self._service.ledger.state.keys.get(grant.name)
         listed = record is not None and record.grant is not None and record.grant.issued >= grant.issued
         if not listed and self._service.leads and grant not in self._listing and len(self._listing) < KEYS_MAX:
@@ -88,57 +91,58 @@ class KeyRequests:
             await self._change(GrantCommand(grant=grant))
         except ApiError as error:
             if error.status == 409:
-                return  # it stays among those that were tried, since the ledger would refuse it at each use
+                return  # keep it in `_listing`, so that a grant that the ledger rejects is not retried on every use
         del self._listing[grant]
 
     def checks(self) -> list[dict[str, Any]]:
-        """For `doctor`: a participant ends with its key, the newest of its name. Other tokens are often meant to be short-lived."""
+        """Return the doctor's checks for expiring participant keys and audit failures.
+
+        A participant stops when its key expires. Other tokens are often short-lived by design, so they are ignored.
+        """
         now = now_ms()
         ending = [
             name
-            for name, each in sorted(self._service.ledger.state.keys.items())
-            if each.grant is not None and each.grant.role == "participant" and each.is_good(now)
-            if each.grant.ends - now < min(WARN_MS, (each.grant.ends - each.grant.issued) // 4)
+            for name, record in sorted(self._service.ledger.state.keys.items())
+            if record.grant is not None and record.grant.role == "participant" and record.is_good(now)
+            if record.grant.ends - now < min(WARN_MS, (record.grant.ends - record.grant.issued) // 4)
         ]
-        found = []
+        checks = []
         if ending:
-            hint = "make new ones and hand them out, or revoke those that nobody uses: `cleancut keys list`"
-            found.append(
-                check("keys", ok=False, detail=f"participants' keys end soon: {', '.join(ending[:10])}", hint=hint)
+            hint = "issue and deploy new keys, or revoke unused ones: `cleancut keys list`"
+            checks.append(
+                check("keys", ok=False, detail=f"participant keys expire soon: {', '.join(ending[:10])}", hint=hint)
             )
         if self._audit.trouble:
-            detail, hint = (
-                f"entries wait in memory: {self._audit.trouble}",
-                "they are written when the store works again",
-            )
-            found.append(check("audit", ok=False, detail=detail, hint=hint))
+            detail = f"entries wait in memory: {self._audit.trouble}"
+            hint = "they are written when the store works again"
+            checks.append(check("audit", ok=False, detail=detail, hint=hint))
         if self._audit.lost:
-            detail = f"the store has failed for too long, and {self._audit.lost} orders or hours of refusals are lost"
-            hint = "mend the store; a restart of the coordinator ends this finding"
-            found.append(check("audit", ok=False, detail=detail, hint=hint))
-        return found
+            detail = f"{self._audit.lost} audit records (commands, or hours of refusals) were lost in a store outage"
+            hint = "fix the store, then restart the coordinator to clear this finding"
+            checks.append(check("audit", ok=False, detail=detail, hint=hint))
+        return checks
 
     async def listed(self, request: web.Request) -> web.Response:
-        """The names that have tokens, or have had some.
+        """List named tokens, including expired and revoked ones.
 
         Returns:
             ``keys``: a list of `shown_key`, by name.
         """
         await self._reader.fresh(request)
-        return json_answer({"keys": [shown_key(*each) for each in sorted(self._service.ledger.state.keys.items())]})
+        return json_answer({"keys": [shown_key(*item) for item in sorted(self._service.ledger.state.keys.items())]})
 
     async def issue(self, request: web.Request) -> web.Response:
-        """Make a named token. With the name and rights of one that is there, both are good.
+        """Create a named token. An existing token with the same name and rights stays valid.
 
         Body:
             name: Who or what holds it. Required.
             role: ``viewer``, ``operator``, ``client``, ``metrics`` or ``participant``. Required.
-            life_ms: It ends after so long. Without it after 90 days.
-            kinds: A client's token is good only for agents of these kinds.
-            agent: A client's token is good only for this agent.
+            life_ms: Lifetime. Default: 90 days.
+            kinds: Restrict a client token to agents of these kinds.
+            agent: Restrict a client token to this agent.
 
         Returns:
-            201, `shown_key`, ``token``, which is shown only here, and ``grant``, which is what it says.
+            201, `shown_key`, ``token``, which is shown only here, and ``grant``, its signed content.
         """
         body = await read_object(request, {"name": str, "role": str, "life_ms": int, "kinds": list, "agent": str})
         if not self._service.leads:
@@ -147,16 +151,17 @@ class KeyRequests:
             raise ApiError(
                 400, "bad-value", "agent or kinds is empty", "leave it out for a token that reaches all agents"
             )
-        name, life = body.get("name", ""), body.get("life_ms", LIFE_MS)
+        name = body.get("name", "")
+        life = body.get("life_ms", LIFE_MS)
         bound = {key: body[key] for key in ("kinds", "agent") if key in body}
         grant = new_grant(self._service.config.cluster, name, body.get("role", ""), self._next(name), life, **bound)
         return await self._granted(request, grant, alone=False)
 
     async def renew(self, request: web.Request) -> web.Response:
-        """Make a new token with the rights that a name has. Its earlier ones are good until their end.
+        """Issue a new token with the name's current rights. Earlier tokens stay valid until they expire.
 
         Body:
-            life_ms: It ends after so long. Without it, it lasts as long as the one before.
+            life_ms: Lifetime. Default: that of the previous token.
             revoke_old: true: the earlier ones are revoked.
 
         Returns:
@@ -194,7 +199,7 @@ class KeyRequests:
         return json_answer(shown_key(name, self._service.ledger.state.keys[name]) | {"in_store": in_store})
 
     def _next(self, name: str) -> int:
-        """The instant of a new token: later than all that its name has seen, whatever the clocks have said."""
+        """Return an issue time later than the name's previous grants and revocations, even if clocks disagree."""
         record = self._service.ledger.state.keys.get(name)
         earlier = 0 if record is None else max(record.void_through, record.grant.issued if record.grant else 0)
         return max(now_ms(), earlier + 1)
@@ -214,13 +219,13 @@ class KeyRequests:
         return json_answer(document | {"token": token}, status=201)
 
     async def _change(self, command: GrantCommand | RevokeCommand) -> bool:
-        """Put it through the log, and into the store's copy of the ledger. False: the store does not have it yet.
+        """Commit the command, then update the store's copy of the ledger. Returns whether that copy is current.
 
         Refusals:
             no-key: No token is listed under this name.
             key-taken: The name has tokens with other rights.
             revoked: The name is revoked.
-            too-many-keys: As many names as can be listed have tokens that have not ended.
+            too-many-keys: The limit on names with unexpired tokens is reached.
         """
         driver = self._service.driver
         result = await driver.ask(lambda asked: CommandRequested(request=asked, command=command), REQUEST_SECONDS_MAX)
@@ -230,21 +235,21 @@ class KeyRequests:
         return driver.remember is None or await driver.remember()
 
     async def audit(self, request: web.Request) -> web.Response:
-        """Orders and refusals of the last 90 days. This needs no leader.
+        """List the commands and refused requests of the last 90 days. This needs no leader.
 
         Query:
             kind: Only ``order``, ``refusal`` or ``stranger``.
             who: Only those of the token with this name, or of this role.
             since: Only from this instant on.
             before: Only before this instant.
-            limit: About so many of each kind, up to 1,000. Without it 50.
+            limit: Approximate number of entries per kind, up to 1,000. Default: 50.
 
         Returns:
             `Found`.
         """
         kind = request.query.get("kind", "")
-        if not (kinds := tuple(each for each in KINDS if kind in {"", each})):
-            raise ApiError(400, "bad-value", f"kind is {kind[:40]!a}", f"give one of {', '.join(KINDS)}")
+        if not (kinds := tuple(candidate for candidate in KINDS if kind in {"", candidate})):
+            raise ApiError(400, "bad-value", f"invalid kind {kind[:40]!a}", f"use one of {', '.join(KINDS)}")
         read = partial(
             self._audit.reader().read,
             kinds,
@@ -262,7 +267,7 @@ def _name(request: web.Request) -> str:
     try:
         return str(msgspec.convert(name, KeyName))
     except (msgspec.ValidationError, UnicodeError):
-        raise ApiError(400, "bad-name", f"{name[:80]!a} is no name of a token") from None
+        raise ApiError(400, "bad-name", f"{name[:80]!a} is not a valid token name") from None
 
 
 def shown_key(name: str, record: KeyRecord) -> dict[str, Any]:
@@ -271,18 +276,20 @@ def shown_key(name: str, record: KeyRecord) -> dict[str, Any]:
     return {
         "name": name,
         "role": grant and grant.role,  # null if the name was revoked without having been listed
-        "kinds": list(grant.kinds) if grant else [],  # to which a client's token is bound
-        "agent": (grant and grant.agent) or None,  # the same
-        "state": "revoked"
-        if record.is_revoked
-        else "good"
-        if record.is_good(now_ms())
-        else "ended",  # good, ended or revoked
-        "issued_at_ms": grant and grant.issued,  # of the newest token
-        "issued_by": record.by or None,  # null if the token was made while the cluster stood still
-        "ends_at_ms": record.ends or None,  # of the token that lasts longest
-        "revoked_at_ms": record.revoked_at or None,  # when tokens of this name were revoked last
+        "kinds": list(grant.kinds) if grant else [],  # kinds to which a client token is restricted
+        "agent": (grant and grant.agent) or None,  # agent to which a client token is restricted
+        "state": _key_state(record),  # good, ended or revoked
+        "issued_at_ms": grant and grant.issued,  # when the newest token was issued
+        "issued_by": record.by or None,  # null if the token was created while the cluster was stopped
+        "ends_at_ms": record.ends or None,  # when the last token expires
+        "revoked_at_ms": record.revoked_at or None,  # time of the most recent revocation
     }
+
+
+def _key_state(record: KeyRecord) -> str:
+    if record.is_revoked:
+        return "revoked"
+    return "good" if record.is_good(now_ms()) else "ended"
 
 
 def add_key_routes(app: web.Application, requests: KeyRequests) -> None:

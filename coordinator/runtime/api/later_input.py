@@ -1,4 +1,4 @@
-"""Asks the participants for the input that came after an epoch, before a restore leaves some of it out."""
+"""Collects the input that participants accepted after an epoch. A restore replays it, unless told to leave it out."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
     from protocol.restore.plan import LaterInputs, RestorePlan
 
 INPUT_SECONDS_MAX: Final = 20.0
-"""A participant reads its whole input log."""
+"""Generous, because the participant scans its entire input log."""
 
 
 def read_choice(body: Mapping[str, object]) -> Choice:
-    """What a request wants left out. Raises `ApiError`."""
+    """Parse which inputs the request excludes from replay. Raises `ApiError`."""
     try:
         return Choice.of(body)
     except LimitExceeded as error:
@@ -34,15 +34,16 @@ def run_since(service: RunningCoordinator, epoch: int) -> list[ParticipantRecord
     """The participants that may have taken input after an epoch."""
     base = service.ledger.state.epochs.get(epoch)
     return [
-        each
-        for each in service.ledger.participants.all()
-        if each.live or each.state == LOST or base is None or each.ended_at >= base.started_at
+        record
+        for record in service.ledger.participants.all()
+        if record.live or record.state == LOST or base is None or record.ended_at >= base.started_at
     ]
 
 
 async def with_later_input(service: RunningCoordinator, plan: RestorePlan, choice: Choice) -> RestorePlan:
-    """The plan with the input after its epoch. Only the leader can ask."""
-    state, hub = service.ledger.state, service.driver.hub
+    """Add the input accepted after the plan's epoch to the plan. Works only on the leader."""
+    state = service.ledger.state
+    hub = service.driver.hub
     rules = (*state.left_out, *choice.rules(plan.epoch, state.next_incarnation))
 
     async def ask(record: ParticipantRecord) -> LaterInputs | str:
@@ -57,8 +58,8 @@ async def with_later_input(service: RunningCoordinator, plan: RestorePlan, choic
             )
         except ApiError as error:
             return error.message
-        return answer.inputs if isinstance(answer, Inspected) else "it answered something else"
+        return answer.inputs if isinstance(answer, Inspected) else "it sent an unexpected response"
 
-    since = run_since(service, plan.epoch)
-    answers = await asyncio.gather(*map(ask, since))
-    return choice.preview(plan, {each.id: answer for each, answer in zip(since, answers, strict=True)})
+    hosts = run_since(service, plan.epoch)
+    answers = await asyncio.gather(*map(ask, hosts))
+    return choice.preview(plan, {record.id: answer for record, answer in zip(hosts, answers, strict=True)})

@@ -1,4 +1,4 @@
-"""What routes ask before they answer: whether this replica is fresh enough, what the leader says, which epoch is meant."""
+"""Shared helpers for reading the ledger: replica freshness, reads from the leader, and resolving epoch names."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ NEAREST: Final = 3
 
 
 class LedgerReader:
-    """Shared by all routes of one coordinator."""
+    """Reads one coordinator's ledger replica on behalf of its routes."""
 
     def __init__(self, service: RunningCoordinator) -> None:
         self._service = service
@@ -49,17 +49,17 @@ class LedgerReader:
             )
 
     async def fresh(self, request: web.Request) -> None:
-        """Demand readiness, and what the client wants to be in the answer.
+        """Require a replica that has caught up, and wait on a read barrier if the client asks for one.
 
         Query:
-            fresh: 1: with all that was committed before the request, or an error.
+            fresh: 1: include everything committed before the request, or fail.
         """
         self.demand_ready()
         if query_flag(request, "fresh"):
             await self._barrier.passed()
 
     async def of_leader(self, request: web.Request) -> web.Response | None:
-        """The leader's answer to a read. None: this coordinator leads, or no leader answers; then it answers itself."""
+        """Forward a read to the leader. Returns None if it must be served locally instead."""
         service = self._service
         if service.leads or service.leader_url is None or was_passed_on(request):
             return None
@@ -74,30 +74,32 @@ class LedgerReader:
         ledger = self._service.ledger
         text = request.match_info[part]
         if text == "latest":
-            found = ledger.epochs.newest_committed()
-            if found is None:
+            record = ledger.epochs.newest_committed()
+            if record is None:
                 raise ApiError(404, "no-epoch", "no epoch has committed yet", "`cleancut epoch trigger` starts one")
-            return found
+            return record
         if not text.isascii() or not text.isdigit() or len(text) > 18:
             return self._named(text)
         number = int(text)
-        found = ledger.epochs.get(number)
-        if found is None:
+        record = ledger.epochs.get(number)
+        if record is None:
             newest = ledger.state.epoch
             if 0 < number <= newest:
-                hint = "unless retention has removed it, its manifest is still in the store: `cleancut epoch verify --store`"
+                hint = "unless retention removed it, its manifest is in the store: `cleancut epoch verify --store`"
                 raise ApiError(404, "forgotten-epoch", f"the history of epoch {number} is no longer kept", hint)
             raise ApiError(404, "no-epoch", f"there is no epoch {number}; the newest is {newest}")
-        return found
+        return record
 
     async def readmission(self, request: web.Request) -> ReadmitCommand | None:
-        """Set if the path names an epoch that the ledger does not keep, and that has come back with a backup of the store."""
+        """Return the command that readmits the path's epoch, if it exists only in a store restored from backup."""
         from coordinator.runtime.disasters.recovery import readmission
 
-        service, text = self._service, request.match_info["epoch"]
+        service = self._service
+        text = request.match_info["epoch"]
         if not (text.isascii() and text.isdigit() and len(text) <= 18):
             return None
-        known, newest = service.ledger.epochs.get(int(text)), service.ledger.state.committed
+        known = service.ledger.epochs.get(int(text))
+        newest = service.ledger.state.committed
         if known is not None and not known.retired:
             return None
         return await service.driver.in_thread(
@@ -111,15 +113,15 @@ class LedgerReader:
         except IllegalName:
             message = f"{text[:40]!a} is neither a number, nor `latest`, nor the name of a savepoint"
             raise ApiError(400, "bad-epoch", message) from None
-        known = ledger.savepoints.get(name)
-        found = None if known is None else ledger.epochs.get(known.epoch)
-        if found is None:
+        savepoint = ledger.savepoints.get(name)
+        record = None if savepoint is None else ledger.epochs.get(savepoint.epoch)
+        if record is None:
             raise no_savepoint(ledger, name)
-        return found
+        return record
 
 
 def no_savepoint(ledger: Ledger, name: str) -> ApiError:
-    """The error for a savepoint that is not there, with similar names."""
+    """Build the error for an unknown savepoint, with suggestions."""
     names = sorted(ledger.state.savepoints)
     near = difflib.get_close_matches(name, names, n=NEAREST, cutoff=0.5)
     if near:

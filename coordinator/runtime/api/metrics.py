@@ -25,7 +25,7 @@ RAFT_HELP = {
     "journal_syncs": "Syncs of the journal since this coordinator's start.",
     "log_entries": "Entries in this coordinator's journal.",
     "ready": "1 if this coordinator has caught up with the replicated log.",
-    "rejoining": "1 while this coordinator takes its lost data from the others.",
+    "rejoining": "1 while this coordinator recovers its lost data from its peers.",
     "snapshot_at": "Newest entry in this coordinator's snapshot of the replicated log.",
     "submitted": "Entries that were proposed here and have no outcome yet.",
     "tick_age_ms": "Time since Raft's thread ran last. Hundreds mean that it is starved.",
@@ -61,7 +61,8 @@ class Exposition:
         """One histogram of seconds per label value."""
         self._family(name, "histogram", text, {}, label)
         for value_of_label, times in sorted(values.items()):
-            labels, counts = f'{label}="{_escaped(value_of_label)}"', list(accumulate(times.counts))
+            labels = f'{label}="{_escaped(value_of_label)}"'
+            counts = list(accumulate(times.counts))
             buckets = [*((str(2**bits / 1e9), counts[bits]) for bits in _BUCKET_BITS), ("+Inf", counts[-1])]
             self._lines += (f'{self._prefix}{name}_bucket{{{labels},le="{bound}"}} {count}' for bound, count in buckets)
             self._lines.append(f"{self._prefix}{name}_sum{{{labels}}} {times.total / 1e9}")

@@ -1,7 +1,7 @@
-"""Requests that change the cluster: start, abort and name epochs, go back to one, set the policy.
+"""Routes that change the cluster: start, abort, pin and restore epochs, and set the policy.
 
-The leader carries them out. Another coordinator passes the request on, once. With ``wait`` the coordinator that was asked waits for
-the end on its own replica. So the answer comes even if the leader dies meanwhile.
+The leader executes them; a follower forwards the request once. With ``wait``, the coordinator that received the request
+watches its own replica for the outcome, so the client gets a response even if the leader dies meanwhile.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ WAIT_BEYOND_DEADLINE_SECONDS: Final = 15.0
 TURN_NS_MAX: Final = 40 * 10**9
 """Longest wait for an epoch to start. Proxies and other coordinators give up after a minute."""
 TURN_BEYOND_PAUSE_NS: Final = 3 * 10**9
-"""So long a request without ``wait`` waits for an open epoch."""
+"""How long a request without ``wait`` waits for an open epoch, beyond the minimum pause."""
 
 MOVES_MAX: Final = 64
-"""Agents that one request moves. So many fit into one entry of the log."""
+"""Maximum number of agents moved per request, so that the command fits in one log entry."""
 _STATUS_OF: Final = {
     "unknown": 404,
     "not-leader": 503,
@@ -61,15 +61,15 @@ _HINT_OF: Final = {
     "bad-map": "`epoch state` with the epoch's number lists its agents",
     "not-committed": "`cleancut epoch list` shows the committed ones",
     "epoch-committed": "the store is no longer the backup: `cleancut epoch list` shows what is kept",
-    "corrupt": "name an older epoch; `cleancut store check` says what is damaged",
-    "sealed": "a sealed epoch commits; it can be aborted only while something keeps it from that",
-    "store": "see what the store has: `cleancut doctor`; the epoch goes on by itself when it works again",
+    "corrupt": "choose an older epoch; `cleancut store check` shows what is damaged",
+    "sealed": "a sealed epoch can be aborted only while it is unable to commit",
+    "store": "check the store with `cleancut doctor`; the epoch continues automatically once it works again",
     "no-participant": "`cleancut participants` lists them",
     "still-there": "stop it first",
-    "still-awaited": "start it again, or give it up first: `cleancut epoch restore latest`",
-    "retention-off": "set some: `cleancut policy set --keep-last 100`",
-    "name-taken": "take another name, or take this one back first: `cleancut epoch unpin NAME`",
-    "full": "take names back that nobody needs: `cleancut epoch unpin NAME`",
+    "still-awaited": "restart it, or continue without it: `cleancut epoch restore latest`",
+    "retention-off": "set a retention rule: `cleancut policy set --keep-last 100`",
+    "name-taken": "choose another name, or release this one first: `cleancut epoch unpin NAME`",
+    "full": "remove unused savepoints: `cleancut epoch unpin NAME`",
 }
 _POLICY_KEYS: Final[dict[str, type]] = {name: type(value) for name, value in PolicySettings().document().items()}
 
@@ -77,17 +77,19 @@ RULE_KEYS: Final[dict[str, type]] = {name: type(value) for name, value in DEFAUL
 
 
 class Operations:
-    """Handlers that write."""
+    """Handlers that change the ledger."""
 
     def __init__(self, service: RunningCoordinator, reader: LedgerReader) -> None:
         self._service = service
         self._reader = reader
 
     async def trigger(self, request: web.Request) -> web.Response:
-        """Start an epoch. It waits for an open epoch, for the pause and for joins and leaves, and goes before the next periodic one.
+        """Start an epoch, ahead of the next periodic one.
+
+        It first waits for any open epoch, the minimum pause, and membership changes.
 
         Body:
-            reason: Why. It is kept with the epoch.
+            reason: A description, stored with the epoch.
             wait: true: answer when the epoch has ended.
 
         Returns:
@@ -96,8 +98,9 @@ class Operations:
         Refusals:
             epoch-open: Another epoch is still open after 40 s. Without ``wait``: after the pause and 3 s.
             too-soon: The minimum pause after the last epoch is not over after 40 s.
-            no-members: No participant is there.
-            not-ready: A participant is lost or not connected, or a rollback has failed; or a join, leave or rollback outlasts the wait.
+            no-members: No participant has joined.
+            not-ready: A participant is lost or not connected, or a rollback has failed; or a join, leave or rollback
+                outlasts the wait.
         """
         body = await read_object(request, {"reason": str, "wait": bool})
         wait = body.get("wait", False)
@@ -143,7 +146,7 @@ class Operations:
         """Abort an open epoch; a sealed one only if it cannot be committed.
 
         Body:
-            reason: Why. It is kept with the epoch.
+            reason: A description, stored with the epoch.
 
         Returns:
             `views.epoch_full`.
@@ -183,13 +186,13 @@ class Operations:
         name = _savepoint_name(body["name"])
         result = demand(await self._service.driver.pin_epoch(self._reader.record(request).epoch, name))
         ledger = self._service.ledger
-        if ledger.savepoints.get(name) is None:  # somebody has just taken the name back
+        if ledger.savepoints.get(name) is None:  # unpinned concurrently
             raise no_savepoint(ledger, name)
         document = {**views.savepoint(ledger, name), "outcome": result["outcome"]}
         return json_answer(document, status=201 if result["outcome"] == "pinned" else 200)
 
     async def unpin(self, request: web.Request) -> web.Response:
-        """Take a savepoint's name back. The epoch stays for now, as any other.
+        """Remove a savepoint. Its epoch becomes subject to normal retention.
 
         Returns:
             ``name``, ``epoch``, and ``names``: those that the epoch still has.
@@ -205,7 +208,7 @@ class Operations:
         return json_answer({"name": name, "epoch": result["epoch"], "names": list(rest)})
 
     async def forget(self, request: web.Request) -> web.Response:
-        """Take a participant off the lists that has left or was given up. It is listed again if it comes back.
+        """Unlist a participant that has left or was replaced. It is listed again if it returns.
 
         Returns:
             ``participant``: its name.
@@ -213,7 +216,7 @@ class Operations:
         Refusals:
             no-participant: No participant of this name is listed.
             still-there: It is running.
-            still-awaited: It is lost, and the cluster has not gone on without it yet.
+            still-awaited: It is lost, and the cluster is still waiting for it.
         """
         if not self._service.leads:
             return await self._service.forward.pass_on(request)
@@ -221,14 +224,14 @@ class Operations:
         return json_answer({"participant": result["participant"]})
 
     async def restore(self, request: web.Request) -> web.Response:
-        """Take the whole cluster back to an epoch.
+        """Roll the entire cluster back to an epoch.
 
         Body:
-            reason: Why. It is kept with the rollback.
+            reason: A description, stored with the rollback.
             wait: true: answer when all agents run again.
-            moves: Agent -> participant: agents that get another host with it.
-            map: Agent of the epoch -> its name from now on.
-            allow_unclaimed: true: agents that nobody takes are given up.
+            moves: Agent -> the participant that hosts it after the restore.
+            map: Agent id in the epoch -> its new id.
+            allow_unclaimed: true: drop agents that no participant can host.
             leave_out: Tokens of inputs after the epoch that are not handled again; at most 200.
             leave_out_all: true: no input after the epoch is handled again.
 
@@ -236,14 +239,14 @@ class Operations:
             201 and `views.rollback`.
 
         Refusals:
-            not-placed: No participant that is there hosts or takes an agent, or a move names one that cannot have it.
+            not-placed: No running participant can host an agent, or the target of a move cannot.
             not-committed: The epoch is not committed.
             bad-map: The map names an agent that is not in the epoch, or a name that is taken.
             no-later-input: No input after the epoch has one of the tokens.
             left-out-full: The ledger cannot remember more tokens as left out.
             corrupt: The epoch is damaged.
-            busy: Another restore that somebody has asked for has not begun yet.
-            epoch-committed: The epoch is one of a backup, and a newer one has committed into the store meanwhile.
+            busy: Another requested restore has not started yet.
+            epoch-committed: The epoch comes from a backup, and a newer one has since committed to the store.
         """
         body = await read_object(
             request,
@@ -263,17 +266,26 @@ class Operations:
         wait = body.get("wait", False)
         name = request.match_info["epoch"]
         if self._service.leads:
-            # Only the leader knows what `latest` is: after an operator went further back, it is not the newest committed epoch.
             if name == "start" and renames:
-                raise ApiError(400, "bad-map", "the start holds no agents that could have other names")
+                raise ApiError(400, "bad-map", "map cannot be used with `start`, which has no agents to rename")
             if (command := await self._reader.readmission(request)) is not None:
                 demand(await self._service.driver.readmit(command))
-            epoch = None if name == "latest" else 0 if name == "start" else self._reader.record(request).epoch
+            epoch: int | None
+            if name == "latest":
+                # The leader's machine resolves it: after a restore of an older epoch, it is not the newest one.
+                epoch = None
+            elif name == "start":
+                epoch = 0
+            else:
+                epoch = self._reader.record(request).epoch
             if choice.tokens:
                 ledger = self._service.ledger
                 plan = RestorePlan(epoch=ledger.lineage.recovery_epoch if epoch is None else epoch, agents=())
-                # An epoch that commits meanwhile would have the input. But a restore by number takes renames back.
-                if not any(each.renames or each.dropped for each in ledger.lineage.rollbacks_since(plan.epoch)):
+                # Fix the epoch now, since one that commits meanwhile would contain the excluded input. Skip this after
+                # renames or drops, which a restore by number would revert.
+                if not any(
+                    rollback.renames or rollback.dropped for rollback in ledger.lineage.rollbacks_since(plan.epoch)
+                ):
                     epoch = plan.epoch
                 if problems := (await with_later_input(self._service, plan, choice)).problems():
                     raise ApiError(409, "no-later-input", f"epoch {plan.epoch}: {problems[0]}", UNKNOWN_HINT)
@@ -318,7 +330,8 @@ class Operations:
         """Change the policy.
 
         Body:
-            *: Any of the [settings of the policy](docs/reference/settings.md#policy) and the [rules of retention](docs/reference/storage.md#rules-of-retention). The others keep their value.
+            *: Any of the [settings of the policy](docs/reference/settings.md#policy) and the
+                [rules of retention](docs/reference/storage.md#rules-of-retention). The others keep their value.
 
         Returns:
             The settings of the policy and the rules of retention, as they are now.
@@ -345,9 +358,9 @@ class Operations:
 
 
 def _moves(document: dict[str, Any]) -> tuple[tuple[str, str], ...]:
-    """Checked (agent, participant) pairs."""
+    """Validate the moves and return them as (agent, participant) pairs."""
     if len(document) > MOVES_MAX:
-        raise ApiError(400, "too-many", f"{len(document)} moves; at most {MOVES_MAX} are taken")
+        raise ApiError(400, "too-many", f"{len(document)} moves; at most {MOVES_MAX} are allowed")
     try:
         return tuple(sorted((str(agent_id(agent)), str(participant_id(name))) for agent, name in document.items()))
     except IllegalName as error:
@@ -355,7 +368,7 @@ def _moves(document: dict[str, Any]) -> tuple[tuple[str, str], ...]:
 
 
 def read_renames(document: dict[str, Any]) -> dict[str, str]:
-    """Checked names: agent of the epoch -> its name from then on."""
+    """Validate a map from agent ids in the epoch to their new ids."""
     if len(document) > RENAMES_MAX:
         raise ApiError(400, "too-many", f"{len(document)} agents are mapped; at most {RENAMES_MAX} can be")
     try:
@@ -379,12 +392,12 @@ def _document(answer: web.Response) -> dict[str, Any]:
 
 
 def demand(result: Result) -> Result:
-    """Return a result that is ok. Raise a refusal, with the ledger's code and sentence.
+    """Return a successful result, or raise `ApiError` with the ledger's code and message.
 
     Refusals:
-        busy: The same is being done already.
+        busy: The same operation is already in progress.
         unknown: There is no such epoch.
-        unknown-outcome: Another coordinator leads now, and it is not known whether it was done.
+        unknown-outcome: The leader changed, and the operation may or may not have been applied.
     """
     if result["ok"]:
         return result
@@ -393,7 +406,7 @@ def demand(result: Result) -> Result:
 
 
 def add_write_routes(app: web.Application, service: RunningCoordinator, reader: LedgerReader) -> None:
-    """`POST` and `PUT`."""
+    """Register the routes of `Operations`."""
     writes = Operations(service, reader)
     app.router.add_post("/v1/epochs", writes.trigger)
     app.router.add_post("/v1/epochs/{epoch}/restore", writes.restore)

@@ -1,4 +1,4 @@
-"""Requests of operators that participants answer: list effects and questions; settle a step; answer a question.
+"""Operator requests that participants serve: list steps ("effects") and questions, settle a step, answer a question.
 
 ::
 
@@ -7,9 +7,9 @@
     GET  /v1/questions?agent=KIND/NAME&before=CURSOR&limit=N
     POST /v1/questions/{token}/answer     {"answer": JSON}
 
-The leader has the connections. Another coordinator passes the request on, once. All participants are asked at the same time, each with
-a time limit. The answer names those that gave none (`unanswered`): otherwise an empty list of doubts could mean that nobody was asked.
-The leader's machine and the ledger have no part in it.
+Only the leader is connected to the participants, so a follower forwards the request once. Participants are queried
+concurrently, each with a timeout. The response lists those that did not respond (`unanswered`), so that an empty list
+cannot be mistaken for "nothing is in doubt". These requests change neither the leader's state machine nor the ledger.
 """
 
 from __future__ import annotations
@@ -53,16 +53,19 @@ if TYPE_CHECKING:
     from protocol.control.operator_requests import ConsultRequest
 
 ANSWER_SECONDS_MAX: Final = 10.0
-"""For a participant's answer. The participant itself gives up earlier."""
+"""Timeout for a participant's response. The participant's own timeout is shorter."""
 PASSED_ON_SECONDS_MAX: Final = 2 * ANSWER_SECONDS_MAX + 2
-"""To settle a step takes two rounds: one to find who knows it, one to tell it."""
+"""Settling a step takes two round trips: one to find its participant, and one to deliver the decision."""
 WORD_BYTES_MAX: Final = 2 * EFFECT_RESULT_BYTES_MAX + 4096
 """A result or answer as JSON takes more bytes than as msgpack."""
 WAITING_MAX: Final = 256
 """Participants that are asked at the same time, over all requests. Each may answer with `CONSULT_BYTES_MAX`."""
 PER_SECOND: Final = 50
-"""Requests to one participant, sustained. Its answers share the control connection with heartbeats and reports, and a connection with
-too much traffic is closed."""
+"""Requests to one participant, sustained.
+
+Its answers share the control connection with heartbeats and reports, and a connection with
+too much traffic is closed.
+"""
 BURST: Final = 100
 CLUSTER_MAX: Final = 1_000
 """Participants that one request asks. In a larger cluster a request must name an agent."""
@@ -81,13 +84,13 @@ _STATUS_OF: Final = {
     "not-running": 503,
 }
 _HINT_OF: Final = {
-    "under-way": "wait for its end",
-    "not-parked": "`cleancut effects list --in-doubt` says what waits",
-    "not-settled": "wait for its end",
-    "settled-before": "`cleancut effects list` shows what it came to",
+    "under-way": "wait for the step to finish",
+    "not-parked": "`cleancut steps list --in-doubt` shows the steps that need a decision",
+    "not-settled": "wait for the step to finish",
+    "settled-before": "`cleancut steps list` shows its outcome",
     "no-turn-log": "`cleancut epoch state latest` lists the agents of the newest epoch; add one to see its state",
     "no-effects": "give the participant a folder for local files (local=...), or effects=redis://...",
-    "ledger-unreachable": "its effect ledger does not answer; a word on a step may be said again",
+    "ledger-unreachable": "the participant's effect ledger is unreachable; it is safe to repeat the request",
     "bad-value": "",
     "not-running": "try again in a moment",
 }
@@ -105,18 +108,18 @@ class Asked(NamedTuple):
 
 
 class OperatorRequests:
-    """The handlers."""
+    """Handlers for steps and questions, and rate-limited queries to participants for other routes."""
 
     def __init__(self, service: RunningCoordinator) -> None:
         self._service = service
         self._waiting = 0
         self._allowances: dict[int, tuple[float, float]] = {}
-        """Session -> requests that it may still be sent now, and when that was computed."""
+        """Token buckets: session -> (remaining requests, time of the last update)."""
 
-    # --- looking ------------------------------------------------------------------------------------------------------
+    # --- listing ---
 
     async def effects(self, request: web.Request) -> web.Response:
-        """Steps that agents did outside of the cluster, newest first.
+        """List steps (the agents' external calls), newest first.
 
         Query:
             in_doubt: 1: only those that wait for somebody's decision.
@@ -156,37 +159,41 @@ class OperatorRequests:
     # --- deciding -----------------------------------------------------------------------------------------------------
 
     async def settle(self, request: web.Request) -> web.Response:
-        """Say what became of a step that is in doubt or has diverged. One of the three is needed.
+        """Settle a step that is in doubt or has diverged. Exactly one of the three keys is needed.
 
         Body:
-            result: What the step gave, as JSON. Required without ``did_not_happen`` or ``take_recorded``.
-            did_not_happen: true: it was not done. It is done now.
-            take_recorded: true: the recorded result is taken for what the step wants now.
+            result: The step's result, as JSON. Required without ``did_not_happen`` or ``take_recorded``.
+            did_not_happen: true: the call did not take effect; run it again.
+            take_recorded: true: use the recorded result although the step's arguments have changed.
 
         Returns:
-            ``participant``, ``duplicate``: whether it was known already, and ``effect``: `participant.effects.shown.shown_effect`.
+            ``participant``, ``duplicate``: whether it was known already, and ``effect``:
+            `participant.effects.shown.shown_effect`.
 
         Refusals:
-            under-way: The step is being done.
-            not-parked: No turn waits for the step.
-            not-settled: The step is being done.
-            settled-before: Somebody has said it before, and that counts.
+            under-way: The step is still running.
+            not-parked: No turn is waiting for the step.
+            not-settled: The step is still running.
+            settled-before: The step is already settled, and the first decision stands.
         """
         token = _token(request)
         body = await read_large_object(
             request, {"result": object, "did_not_happen": bool, "take_recorded": bool}, WORD_BYTES_MAX
         )
-        ways = [name for name in body if name == "result" or body[name] is True]
-        if len(ways) != 1:
+        decisions = [name for name in body if name == "result" or body[name] is True]
+        if len(decisions) != 1:
             raise ApiError(
-                400, "bad-value", "say one thing: result, did_not_happen or take_recorded", "a result may be null"
+                400,
+                "bad-value",
+                "specify exactly one of result, did_not_happen or take_recorded",
+                "a result may be null",
             )
         if not self._service.leads:
             return await self.passed_on(request, body)
-        how = {"result": HAPPENED, "did_not_happen": DID_NOT_HAPPEN, "take_recorded": TAKE_RECORDED}[ways[0]]
+        how = {"result": HAPPENED, "did_not_happen": DID_NOT_HAPPEN, "take_recorded": TAKE_RECORDED}[decisions[0]]
         record, row = await self._who_knows(ListEffects(token=token, limit=1), "effects", token)
         if row.get("standing") == UNDER_WAY:
-            raise ApiError(409, "under-way", f"step {token} is being done at {record.id}", _HINT_OF["under-way"])
+            raise ApiError(409, "under-way", f"step {token} is still running at {record.id}", _HINT_OF["under-way"])
         result = exact_json.dumps(body.get("result"))
         answer = await self.ask(record, SettleEffect(token=token, how=how, result=result, by=caller_of(request)))
         return json_answer(document_of(record, answer))
@@ -198,7 +205,8 @@ class OperatorRequests:
             answer: As JSON. Required.
 
         Returns:
-            ``participant``, ``duplicate``: whether it was known already, and ``question``: `participant.effects.shown.shown_question`.
+            ``participant``, ``duplicate``: whether it was known already, and ``question``:
+            `participant.effects.shown.shown_question`.
 
         Refusals:
             no-question: There is no such question.
@@ -213,18 +221,18 @@ class OperatorRequests:
             return await self.passed_on(request, body)
         record, row = await self._who_knows(ListQuestions(token=token, limit=1), "questions", token)
         demand_agent(request, str(row.get("agent")))
-        what = AnswerQuestion(token=token, answer=exact_json.dumps(body["answer"]), by=caller_of(request))
-        answer = await self.ask(record, what)
+        command = AnswerQuestion(token=token, answer=exact_json.dumps(body["answer"]), by=caller_of(request))
+        answer = await self.ask(record, command)
         return json_answer(document_of(record, answer))
 
     # --- asking participants ------------------------------------------------------------------------------------------
 
     async def passed_on(self, request: web.Request, body: dict[str, Any] | None = None) -> web.Response:
-        """Let the leader answer."""
+        """Forward the request to the leader."""
         return await self._service.forward.pass_on(request, body=body, seconds_max=PASSED_ON_SECONDS_MAX)
 
     def _decided(self, row: dict[str, Any]) -> dict[str, Any]:
-        """A claimed step is in doubt if the participant that claimed it is gone: nobody else could tell more."""
+        """Mark a claimed step as in doubt if the claiming participant is gone, since no other knows its outcome."""
         if row.get("standing") != "claimed":
             return row
         claimer = row.get("claimed_by")
@@ -265,56 +273,63 @@ class OperatorRequests:
             # Other hosts may know some of the agent's steps, too. But to ask all of them would take too long.
             live = [record for record in live if record.holds(agent)]
         if len(live) > CLUSTER_MAX:
-            raise ApiError(400, "too-many", f"{len(live)} participants are not asked at once", "name an agent")
+            raise ApiError(400, "too-many", f"cannot query {len(live)} participants at once", "name an agent")
         return live, gone
 
-    async def ask_all(self, what: ConsultRequest, agent: str = "") -> tuple[list[Asked], list[Asked]]:
+    async def ask_all(self, query: ConsultRequest, agent: str = "") -> tuple[list[Asked], list[Asked]]:
         """Ask all participants; returns the answers, and those that gave none."""
         live, silent = self._concerned(agent)
         gate = asyncio.Semaphore(_AT_ONCE)
 
-        async def one(record: ParticipantRecord) -> Asked:
+        async def ask_one(record: ParticipantRecord) -> Asked:
             async with gate:
-                return await self.try_asking(record, what)
+                return await self.try_asking(record, query)
 
-        answers = await asyncio.gather(*map(one, live))
-        return [each for each in answers if each.document is not None], [
-            *silent,
-            *(each for each in answers if each.document is None),
-        ]
+        answers = await asyncio.gather(*map(ask_one, live))
+        answered = [answer for answer in answers if answer.document is not None]
+        unanswered = [answer for answer in answers if answer.document is None]
+        return answered, [*silent, *unanswered]
 
-    async def _who_knows(self, what: ConsultRequest, rows: str, token: str) -> tuple[ParticipantRecord, dict[str, Any]]:
-        """The participant that can settle a step or take an answer, and its row of it.
+    async def _who_knows(
+        self, query: ConsultRequest, rows: str, token: str
+    ) -> tuple[ParticipantRecord, dict[str, Any]]:
+        """Find the participant responsible for a step or question. Returns it and the matching row.
 
         Raises:
-            ApiError: Nobody knows the step or question, or only a participant that did not answer.
+            ApiError: None of the participants that responded has the step or question.
         """
-        asked, silent = await self.ask_all(what)
-        found = [(each, row) for each in asked for row in _rows(each, rows) if row.get("token") == token]
-        if not found:
+        asked, silent = await self.ask_all(query)
+        matches = [(answer, row) for answer in asked for row in _rows(answer, rows) if row.get("token") == token]
+        if not matches:
             word = "effect" if rows == "effects" else "question"
             if silent:
-                named = "; ".join(f"{each.participant}: {each.why}" for each in silent[:5])
+                named = "; ".join(f"{absent.participant}: {absent.why}" for absent in silent[:5])
                 raise ApiError(
                     503,
                     "not-found-yet",
-                    f"nobody who answered knows {word} {token}, and not all did: {named}",
+                    f"{word} {token} was not found, but some participants did not respond: {named}",
                     "try again when they are back",
                     headers={"Retry-After": "1"},
                 )
-            raise ApiError(404, f"no-{word}", f"there is no {word} {token}", f"`cleancut {word}s list`")
+            hint = "`cleancut steps list`" if rows == "effects" else "`cleancut questions list`"
+            raise ApiError(404, f"no-{word}", f"there is no {word} {token}", hint)
 
-        def fitness(each: tuple[Asked, dict[str, Any]]) -> tuple[bool, bool, bool]:
-            row = each[1]
+        def priority(match: tuple[Asked, dict[str, Any]]) -> tuple[bool, bool, bool]:
+            row = match[1]
             return (
                 row.get("standing") == UNDER_WAY,
                 bool(row.get("waits") or row.get("resumes")),
-                row.get("claimed_by") == each[0].participant,
+                row.get("claimed_by") == match[0].participant,
             )
 
-        best, row = max(found, key=fitness)
+        best, row = max(matches, key=priority)
         record = next(
-            (one for one in self._service.ledger.participants.all() if one.live and one.id == best.participant), None
+            (
+                member
+                for member in self._service.ledger.participants.all()
+                if member.live and member.id == best.participant
+            ),
+            None,
         )
         if record is None:
             raise ApiError(503, "not-connected", f"{best.participant} has just gone", headers={"Retry-After": "1"})
@@ -337,19 +352,19 @@ class OperatorRequests:
             )
         if any(part.holds(agent) for part in ledger.state.suspended):
             raise ApiError(503, "not-connected", f"{agent} is suspended: its participant has left", "start it again")
-        raise ApiError(404, "no-agent", f"no participant hosts {agent}", "`cleancut agent list` says who is here")
+        raise ApiError(404, "no-agent", f"no participant hosts {agent}", "`cleancut agent list` shows the agents")
 
-    async def try_asking(self, record: ParticipantRecord, what: ConsultRequest) -> Asked:
+    async def try_asking(self, record: ParticipantRecord, query: ConsultRequest) -> Asked:
         """Ask one participant. If there is no answer, the result says why."""
         try:
-            answer = await self.ask(record, what)
+            answer = await self.ask(record, query)
         except ApiError as error:
             return Asked(record.id, None, error.message)
         if answer.code:
             return Asked(record.id, None, answer.sentence or answer.code)
-        return Asked(record.id, _document(answer), "it answered something else")
+        return Asked(record.id, _document(answer), "it sent an unexpected response")
 
-    async def ask(self, record: ParticipantRecord, what: ConsultRequest) -> Consulted:
+    async def ask(self, record: ParticipantRecord, query: ConsultRequest) -> Consulted:
         """Ask one participant.
 
         Raises:
@@ -360,7 +375,7 @@ class OperatorRequests:
                 429, "overloaded", "too many participants are being asked", "try again", headers={"Retry-After": "1"}
             )
         if not self._may_ask(record.session):
-            message = f"{record.id} is asked more than {PER_SECOND} times a second"
+            message = f"rate limit exceeded: more than {PER_SECOND} requests per second to {record.id}"
             raise ApiError(429, "overloaded", message, "try again", headers={"Retry-After": "1"})
         hub = self._service.driver.hub
         self._waiting += 1
@@ -368,19 +383,19 @@ class OperatorRequests:
             answer = await hub.asks.ask(
                 hub,
                 record.session,
-                lambda number: Consult(session=record.session, request=number, what=what),
+                lambda number: Consult(session=record.session, request=number, what=query),
                 ANSWER_SECONDS_MAX,
             )
         except NotAsked as error:
             message = f"{record.id} has no connection at the moment"
             raise ApiError(error.status, error.code, message, error.hint, headers=error.headers) from None
         except Unanswered as error:
-            hint = "whether it was done is not known; the same may be said again"
+            hint = "the outcome is unknown; it is safe to repeat the request"
             raise ApiError(error.status, error.code, f"{record.id}: {error.message}", hint) from None
         finally:
             self._waiting -= 1
         if not isinstance(answer, Consulted) or len(answer.body) > CONSULT_BYTES_MAX:
-            raise ApiError(502, "odd-answer", f"{record.id} answered something else")
+            raise ApiError(502, "odd-answer", f"{record.id} sent an unexpected response")
         return answer
 
     def _may_ask(self, session: int) -> bool:
@@ -394,19 +409,19 @@ class OperatorRequests:
 
 
 def document_of(record: ParticipantRecord, answer: Consulted) -> dict[str, Any]:
-    """The document of an answer. Raises a refusal, with the participant's code and sentence.
+    """Decode a participant's response, or raise `ApiError` with its error code and message.
 
     Refusals:
-        bad-value: The value has not the type that the agent wants.
+        bad-value: The value does not have the type that the agent expects.
         no-effect: There is no such step.
         no-effects: The participant records no steps.
         no-agent: The participant does not host the agent any more.
         too-large: The answer would be too large.
         limit: A limit is reached; the message names it.
         ledger-unreachable: The effect ledger does not answer.
-        cannot-resume: The agent has too many dead letters, or cannot take its state back.
-        not-running: The participant starts, leaves, or goes back to an epoch.
-        ledger-failed: The effect ledger does not work.
+        cannot-resume: The agent has too many dead letters, or its state cannot be restored.
+        not-running: The participant is starting, shutting down or rolling back.
+        ledger-failed: The effect ledger has failed.
     """
     if answer.code:
         raise ApiError(
@@ -414,7 +429,7 @@ def document_of(record: ParticipantRecord, answer: Consulted) -> dict[str, Any]:
         )
     document = _document(answer)
     if document is None:
-        raise ApiError(502, "odd-answer", f"{record.id} answered something that is not a document")
+        raise ApiError(502, "odd-answer", f"the response from {record.id} is not a JSON object")
     return document
 
 
@@ -434,21 +449,23 @@ def _rows(asked: Asked, name: str) -> list[dict[str, Any]]:
 def pages_of(asked: Sequence[Asked], name: str) -> list[Page]:
     """The rows of each answer."""
     pages = []
-    for each in asked:
-        rows = [{"host": each.participant, **row} for row in _rows(each, name)]
-        pages.append(Page(rows, more=bool(rows) and each.document is not None and each.document.get("more") is True))
+    for answer in asked:
+        rows = [{"host": answer.participant, **row} for row in _rows(answer, name)]
+        pages.append(
+            Page(rows, more=bool(rows) and answer.document is not None and answer.document.get("more") is True)
+        )
     return pages
 
 
 def listing(
     name: str, page: Page, walked: Sequence[dict[str, Any]], asked: Sequence[Asked], silent: Sequence[Asked]
 ) -> dict[str, Any]:
-    """Some rows, and who was asked for them."""
+    """One page of rows, and the participants that were queried."""
     return {
         name: page.rows,
         "more": page.more,  # whether there are older ones
         "before": walked[-1]["cursor"] if page.more and walked else None,  # cursor for the next request
-        "asked": sorted([each.participant for each in (*asked, *silent)]),  # participants
+        "asked": sorted([answer.participant for answer in (*asked, *silent)]),  # participants
         # participants that gave no answer, and why: what they know is missing here
         "unanswered": [
             {
@@ -462,17 +479,19 @@ def listing(
 
 
 def page_wanted(request: web.Request) -> tuple[str, str, int]:
-    """Which rows are asked for.
+    """Parse the filter and pagination parameters.
 
     Query:
         agent: ``kind/name``: only this agent's.
-        before: Only older ones than this cursor: ``before`` of the answer before.
-        limit: At most so many, up to 1,000. Without it 100.
+        before: Pagination cursor: ``before`` from the previous response.
+        limit: Page size, up to 1,000. Default: 100.
     """
     agent = request.query.get("agent", "")
     before = request.query.get("before", "")
     if before and cursor_of(before) is None:
-        raise ApiError(400, "bad-value", f"before is no cursor: {before[:80]!a}", "take it from the answer before")
+        raise ApiError(
+            400, "bad-value", f"before is not a valid cursor: {before[:80]!a}", "copy it from the previous response"
+        )
     return (
         checked_agent(agent) if agent else "",
         before,
@@ -483,12 +502,12 @@ def page_wanted(request: web.Request) -> tuple[str, str, int]:
 def _token(request: web.Request) -> str:
     token = request.match_info["token"]
     if not (token.isascii() and token.isalnum() and 1 <= len(token) <= 64):
-        raise ApiError(400, "bad-value", f"{token[:80]!a} is no token", "`cleancut effects list` shows them")
+        raise ApiError(400, "bad-value", f"{token[:80]!a} is not a valid token", "`cleancut steps list` shows them")
     return token
 
 
 def add_consult_routes(app: web.Application, service: RunningCoordinator) -> OperatorRequests:
-    """Effects, questions and agents. Other routes ask participants through the result, within the same limits."""
+    """Register the step and question routes. Other routes use the returned object, and so share its rate limits."""
     consults = OperatorRequests(service)
     service.driver.hub.waiting.tell = lambda kind, details: service.events.record(
         kind, time.time_ns() // 1_000_000, **details

@@ -1,7 +1,7 @@
 """The page at `/`: static files that read the API with the token that the user gives them.
 
-The files hold nothing of the cluster, so they need no token. Everything from the cluster is put into the page as text. The content
-policy allows no script but the page's own, and makes the browser refuse text as markup (T17).
+The files contain no cluster data, so they need no token. To prevent XSS, cluster data is only inserted as text, and the
+content security policy allows only the page's own scripts and forbids assigning strings as markup.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ def _server(body: bytes, headers: dict[str, str]) -> Callable[[web.Request], Awa
 
 
 def _read(folder: Traversable, prefix: str) -> Iterator[tuple[str, bytes]]:
-    for each in folder.iterdir():
-        if each.is_dir():
-            yield from _read(each, f"{prefix}{each.name}/")
-        elif each.name.rpartition(".")[2] in _TYPES:
-            yield prefix + each.name, each.read_bytes()
+    for entry in folder.iterdir():
+        if entry.is_dir():
+            yield from _read(entry, f"{prefix}{entry.name}/")
+        elif entry.name.rpartition(".")[2] in _TYPES:
+            yield prefix + entry.name, entry.read_bytes()

@@ -1,4 +1,4 @@
-"""The metrics of one participant. It serves them on its own port, and the API of a program with one folder adds them to its own."""
+"""Formats a participant's metrics. It serves them on its own port, and an embedded coordinator includes them too."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ _OF_STATISTICS: Final = {
     "turns_cancelled_total": ("turns_cancelled", "Turns that were cancelled."),
     "turns_rejected_total": ("turns_rejected", "Turns that have raised Rejected."),
     "reads_total": ("reads", "Runs of read-only handlers."),
-    "steps_total": ("steps_done", "Steps that were done."),
-    "steps_recorded_total": ("steps_replayed", "Steps and questions that have given their recorded end."),
+    "steps_total": ("steps_done", "Steps executed."),
+    "steps_recorded_total": ("steps_replayed", "Steps and questions replayed from their recorded outcome."),
     "steps_in_doubt_total": ("steps_in_doubt", "Times that a step was found to be in doubt."),
     "steps_running": ("steps_running", "Steps under way."),
     "questions_open": ("questions_open", "Questions that turns wait for."),
@@ -33,21 +33,21 @@ _OF_STATISTICS: Final = {
     "own_checkpoints_total": ("own_checkpoints", "Always 0: a long log asks for an epoch."),
     "hook_errors_total": ("hook_errors", "Errors that hooks have raised."),
 }
-"""Metric -> its key in the statistics, and what it is. A participant without that part lacks the metric."""
+"""Metric name -> (statistics key, help text). A metric is omitted if the participant lacks its key."""
 
 
 def participant_metrics(measures: Measures) -> bytes:
-    """In Prometheus' text format."""
+    """Render the measurements in Prometheus' text format."""
     out = Exposition("participant_")
     for name, (key, text) in _OF_STATISTICS.items():
         if key in measures.statistics:
             (out.counter if name.endswith("_total") else out.gauge)(name, text, measures.statistics[key])
-    for name, text, of in (
+    for name, text, aggregate in (
         ("agents_awake", "Agents in memory.", len),
         ("mailbox_messages", "Messages that are being handled, or wait for it.", sum),
         ("mailbox_longest", "Messages in the longest mailbox.", max),
     ):
-        out.gauges(name, text, "kind", {kind: of(lengths) for kind, lengths in measures.mailboxes.items()})
+        out.gauges(name, text, "kind", {kind: aggregate(lengths) for kind, lengths in measures.mailboxes.items()})
     out.histograms("turn_seconds", "Runs of handlers, with all that they await.", "kind", measures.turns)
     out.histograms("step_seconds", "Attempts of steps.", "step", measures.steps)
     return out.text().encode()

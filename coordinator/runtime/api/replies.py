@@ -1,4 +1,7 @@
-"""Replies to calls from outside. The agent keeps them, so its host is asked. The leader follows it through restarts."""
+"""Routes that wait for the reply to an external call.
+
+The agent stores its replies, so these routes long-poll its host. On the leader, polling continues across host restarts.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +26,13 @@ if TYPE_CHECKING:
     from coordinator.runtime.api.way import Way
 
 ASK_SECONDS: Final = 10.0
-"""A participant is asked to wait at most this long. So it soon forgets a client that has gone."""
+"""Maximum duration of one poll, so that a participant soon stops waiting for a client that has disconnected."""
 GRACE_SECONDS: Final = 3.0
 PAUSE_SECONDS: Final = 0.2
 
 
 def wait_wanted(request: web.Request) -> float | None:
-    """Seconds that the client waits for a reply; None: it has not said.
+    """Return how many seconds the client wants to wait for a reply, or None if unspecified.
 
     Query:
         wait: How long to wait for the reply: ``30s``, ``500ms``, at most ``5m``.
@@ -42,19 +45,21 @@ def wait_wanted(request: web.Request) -> float | None:
 def _seconds(text: str) -> float:
     seconds = read_duration_ms("wait", text, unit="s") / 1000
     if seconds > REPLY_WAIT_SECONDS_MAX:
-        raise ApiError(400, "bad-value", f"wait is {text[:40]!a}", f"give 0s to {REPLY_WAIT_SECONDS_MAX}s, such as 30s")
+        raise ApiError(
+            400, "bad-value", f"wait is too long: {text[:40]!a}", f"use 0s to {REPLY_WAIT_SECONDS_MAX}s, such as 30s"
+        )
     return seconds
 
 
 class ReplyRequests:
-    """The handlers."""
+    """Handlers for replies. Also limits the number of waiting clients."""
 
     def __init__(self, way: Way) -> None:
         self._way = way
         self._waiting = 0
 
     def room(self) -> Self:
-        """Count a client that waits, within a ``with``."""
+        """Return a context manager that holds a slot for a waiting client. Raises 429 if none is free."""
         if self._waiting >= self._way.waiting_max:
             text = f"{self._way.waiting_max} clients wait for replies"
             raise ApiError(429, "overloaded", text, "try again, with the same token", headers={"Retry-After": "1"})
@@ -72,38 +77,41 @@ class ReplyRequests:
         Returns:
             200, or 202 if there is none yet: `ReplyRequests.reply`.
         """
-        token, seconds = request.match_info["token"], wait_wanted(request) or 0.0
+        token = request.match_info["token"]
+        seconds = wait_wanted(request) or 0.0
         if not token.isprintable():
-            raise ApiError(400, "bad-value", f"{token[:40]!a} is no token")
+            raise ApiError(400, "bad-value", f"{token[:40]!a} is not a valid token")
         with self.room():
             if not self._way.reaches():
                 return await self._passed_on(request, seconds)
             end = asyncio.get_running_loop().time() + seconds
-            found = await self._way.find(token, end)
-            demand_agent(request, found["agent"])
-            return await self.reply(found["agent"], found["message"], end, token=token)
+            call = await self._way.find(token, end)
+            demand_agent(request, call["agent"])
+            return await self.reply(call["agent"], call["message"], end, token=token)
 
     async def by_message(self, request: web.Request) -> web.Response:
         """The reply to the call with this message id. Only the agent's host is asked.
 
         Query:
-            raw: 1: the reply as participants read it, in base64.
+            raw: 1: the reply in the participants' wire encoding, as base64.
             called: The call's token. An alert names it if a rollback undoes the call.
             once: 1: the call had no token, so its agent need not keep the reply any longer.
 
         Returns:
             200, or 202 if there is none yet: `ReplyRequests.reply`.
         """
-        agent, message = checked_agent(request.match_info["agent"]), request.match_info["message"]
+        agent = checked_agent(request.match_info["agent"])
+        message = request.match_info["message"]
         if not re.fullmatch("[0-9a-f]{32}", message):
-            raise ApiError(400, "bad-value", f"{message[:40]!a} is no id of a message")
+            raise ApiError(400, "bad-value", f"{message[:40]!a} is not a valid message id")
         seconds = wait_wanted(request) or 0.0
         with self.room():
             if not self._way.reaches(agent):
                 return await self._passed_on(request, seconds)
             self._way.demand_host(agent)
             end = asyncio.get_running_loop().time() + seconds
-            raw, called = query_flag(request, "raw"), request.query.get("called", "")
+            raw = query_flag(request, "raw")
+            called = request.query.get("called", "")
             return await self.reply(agent, message, end, raw=raw, called=called, once=query_flag(request, "once"))
 
     async def _passed_on(self, request: web.Request, seconds: float) -> web.Response:
@@ -122,30 +130,32 @@ class ReplyRequests:
         known: bytes = b"",
         ignored: tuple[str, ...] = (),
     ) -> web.Response:
-        """How a call stands, once it has ended or the time is up. `known`: see `Ingested.reply`."""
+        """The state of a call when it completes or the wait times out. `known`: see `Ingested.reply`."""
         loop = asyncio.get_running_loop()
         while True:
             began = loop.time()
             wait_ms = round(1000 * max(0, min(ASK_SECONDS, end - began)))
-            what = ReadReply(
+            query = ReadReply(
                 agent=agent, message=bytes.fromhex(message), wait_ms=wait_ms, raw=raw, called=token or called, once=once
             )
-            found = json.loads(known) if known else await self._way.ask(what)
-            if found["state"] not in {PENDING, ELSEWHERE} or loop.time() >= end or not self._way.reaches(agent):
+            outcome = json.loads(known) if known else await self._way.ask(query)
+            if outcome["state"] not in {PENDING, ELSEWHERE} or loop.time() >= end or not self._way.reaches(agent):
                 break
             await asyncio.sleep(min(end, began + PAUSE_SECONDS) - loop.time())
-        if found["state"] == REJECTED:
-            raise ApiError(422, "rejected", found["reason"], details={"type": found["type"], "data": found["data"]})
-        if found["state"] == FAILED and known:
-            raise ApiError(422, "read-failed", found["reason"], "nothing has changed, and it is not tried again")
-        if found["state"] == FAILED:
-            raise ApiError(422, "call-failed", found["reason"], "after the retry, ask again with the same token")
-        if found["state"] == CANCELLED:
-            raise ApiError(409, "call-cancelled", found["reason"], "to have it handled, post it with a new token")
-        if found["state"] == NO_REPLY:
+        if outcome["state"] == REJECTED:
+            raise ApiError(
+                422, "rejected", outcome["reason"], details={"type": outcome["type"], "data": outcome["data"]}
+            )
+        if outcome["state"] == FAILED and known:
+            raise ApiError(422, "read-failed", outcome["reason"], "nothing has changed, and it is not tried again")
+        if outcome["state"] == FAILED:
+            raise ApiError(422, "call-failed", outcome["reason"], "after the retry, ask again with the same token")
+        if outcome["state"] == CANCELLED:
+            raise ApiError(409, "call-cancelled", outcome["reason"], "to have it handled, post it with a new token")
+        if outcome["state"] == NO_REPLY:
             raise no_reply()
-        answered = found["state"] == ANSWERED
-        # Clients take "." and ".." out of a path.
+        answered = outcome["state"] == ANSWERED
+        # HTTP clients normalize "." and ".." away, so such a token cannot be a path segment.
         if token.strip("."):
             location = f"/v1/inputs/{quote(token, safe='')}"
         else:
@@ -155,8 +165,9 @@ class ReplyRequests:
                 "agent": agent,  # its id
                 "message": message,  # the id of the call's message
                 "state": ANSWERED if answered else PENDING,  # answered or pending
-                "reply": found.get("reply"),  # what the handler returned; null while it is pending
-                "last_error": found.get("reason") or None,  # while it is pending: what has failed, if that is the cause
+                "reply": outcome.get("reply"),  # what the handler returned; null while it is pending
+                "last_error": outcome.get("reason")
+                or None,  # while it is pending: what has failed, if that is the cause
                 "location": None if known else location,  # where to ask again; null for a read
                 "ignored": ignored,  # fields of the body just posted that the message does not have
             },
@@ -169,5 +180,5 @@ class ReplyRequests:
 
 
 def no_reply() -> ApiError:
-    """The answer for an input that was taken, and has no reply."""
+    """Build the error for an input that was accepted but has no reply."""
     return ApiError(410, "no-reply", NO_REPLY_REASON, "post a call with ?wait=, and a new token")

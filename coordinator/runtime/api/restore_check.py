@@ -1,8 +1,8 @@
-"""``POST /v1/epochs/{epoch}/check``: what a restore of an epoch would do, before anything is touched.
+"""``POST /v1/epochs/{epoch}/check``: a dry run of a restore.
 
-The leader asks every connected participant for its code, and for outputs and steps of after the epoch. It reads the epoch from the
-store. If a participant does not answer in time, the leader uses what it said when it registered, and adds a note. Nothing is changed
-anywhere.
+The leader reads the epoch from the store, and queries every connected participant for its agent classes and for the
+outputs and steps since the epoch. If a participant does not respond in time, the leader falls back on its registration
+data and adds a note.
 """
 
 from __future__ import annotations
@@ -43,29 +43,30 @@ if TYPE_CHECKING:
     _Read = tuple[Manifest, list[SavedAgent], Damage, dict[str, int]]
 
 ANSWER_SECONDS_MAX: Final = 40.0
-"""Participants decode the epoch's states."""
+"""Generous, because participants decode the epoch's agent states."""
 READ_SECONDS_MAX: Final = 60.0
 SAMPLES_PACKS_SECONDS: Final = 0.5
-"""Somebody waits for a check by samples, so it reads only the newest packs."""
+"""Time budget for reading packs in a sampled check. A user is waiting, so only the newest are read."""
 CHECK_SECONDS_MAX: Final = ANSWER_SECONDS_MAX + READ_SECONDS_MAX + INPUT_SECONDS_MAX + 5
 
 
 class RestoreChecks:
-    """The handler."""
+    """Handler for restore checks."""
 
     def __init__(self, service: RunningCoordinator, reader: LedgerReader) -> None:
         self._service = service
         self._reader = reader
 
     async def check(self, request: web.Request) -> web.Response:
-        """What a restore of an epoch would do to each agent. Nothing is changed.
+        """Preview what restoring an epoch would do to each agent. Nothing is changed.
 
         Body:
-            allow_unclaimed: true: agents that nobody takes are no problem.
-            messages: false: do not look into messages that are in flight.
-            map: Agent of the epoch -> its name from now on.
-            brief: true: list no agent that simply comes back, and at most 100 of the others.
-            samples: true: read only some sleeping agents of each kind, state version and set of fields, as a restore does.
+            allow_unclaimed: true: do not count agents that no participant can host as problems.
+            messages: false: do not inspect in-flight messages.
+            map: Agent id in the epoch -> its new id.
+            brief: true: omit agents that are restored unchanged, and list at most 100 of the others.
+            samples: true: read only some sleeping agents of each kind, state version and set of fields, as a restore
+                does.
             inputs: true: list the input that came after the epoch. The next two imply it.
             leave_out: Tokens of inputs after the epoch that are not handled again; at most 200.
             leave_out_all: true: no input after the epoch is handled again.
@@ -96,26 +97,26 @@ class RestoreChecks:
             return json_answer((await with_later_input(service, RestorePlan(epoch=0, agents=()), choice)).document())
         record = await self._reader.readmission(request) or self._reader.record(request)
         if isinstance(record, EpochRecord) and not record.kept:
-            raise ApiError(409, "not-committed", f"epoch {record.epoch} is {record.fate}: nothing can go back to it")
+            raise ApiError(409, "not-committed", f"epoch {record.epoch} is {record.fate}: it cannot be restored")
         suspended = frozenset(service.ledger.state.suspended_agents())
         live = [
-            msgspec.structs.replace(each, agents=(*each.agents, *sorted(suspended.intersection(each.declared))))
-            for each in service.ledger.participants.all()
-            if each.live
+            msgspec.structs.replace(host, agents=(*host.agents, *sorted(suspended.intersection(host.declared))))
+            for host in service.ledger.participants.all()
+            if host.live
         ]
         # Shards that nobody has now are checked by the first host of their kind.
-        free = Shards.all_of(kind for each in live for kind in each.hosts) - Shards.union(each.shards for each in live)
-        for each in live:
-            each.shards |= free & Shards.all_of(each.hosts)
-            free -= each.shards
+        free = Shards.all_of(kind for host in live for kind in host.hosts) - Shards.union(host.shards for host in live)
+        for host in live:
+            host.shards |= free & Shards.all_of(host.hosts)
+            free -= host.shards
         parts = () if renames or body.get("allow_unclaimed") else service.ledger.handovers.surviving(record.epoch)
-        resting = Shards.union(part.shards for part in parts) - Shards.union(each.shards for each in live)
+        suspended_shards = Shards.union(part.shards for part in parts) - Shards.union(host.shards for host in live)
         manifest, saved, damage, unread = await self._read(
-            record.epoch, record.manifest, resting, messages=body.get("messages", True), samples=samples
+            record.epoch, record.manifest, suspended_shards, messages=body.get("messages", True), samples=samples
         )
         shares = _shares([agent for member in manifest.members for agent in member.agents], live, renames)
         answers = await asyncio.gather(
-            *(self._inspect(each, record.epoch, shares[each.id], samples=samples) for each in live)
+            *(self._inspect(host, record.epoch, shares[host.id], samples=samples) for host in live)
         )
         gathered = _Gathered(live, answers)
         problem = rename_problem(
@@ -138,19 +139,21 @@ class RestoreChecks:
             gathered.codes,
             here=gathered.here,
             takes=gathered.takes,
-            hosts={kind for each in live for kind in each.hosts},
+            hosts={kind for host in live for kind in host.hosts},
             unfit={renames.get(agent, agent): why for agent, why in gathered.unfit.items()},
             undecodable={renames.get(agent, agent): why for agent, why in gathered.undecodable.items()},
             outputs_after=None if gathered.outputs is None else lambda _: gathered.outputs or (),
             effects_after=None if gathered.effects is None else lambda _: gathered.effects or (),
             notes=gathered.notes,
         ).with_damage(damage)
-        stay = {agent for part in parts for agent in part.agents} | {each.id for each in saved if each.id in resting}
+        stay = {agent for part in parts for agent in part.agents} | {
+            agent.id for agent in saved if agent.id in suspended_shards
+        }
         plan = _without_suspended(
             msgspec.structs.replace(plan, unread=unread), stay - gathered.here.keys(), samples=samples
         )
-        # The input of a host that has gone comes again late, through a stand-in. Nobody should learn that afterwards.
-        gone = any(each.shared_log and not each.live for each in run_since(service, record.epoch))
+        # A departed host's input is replayed later by a recovery worker, so always show it in the preview.
+        gone = any(host.shared_log and not host.live for host in run_since(service, record.epoch))
         if choice or gone or body.get("inputs"):
             plan = await with_later_input(service, plan, choice)
         return json_answer(
@@ -178,10 +181,11 @@ class RestoreChecks:
             )
         except ApiError as error:
             return error.message
-        return answer if isinstance(answer, Inspected) else "it answered something else"
+        return answer if isinstance(answer, Inspected) else "it sent an unexpected response"
 
     async def _read(self, epoch: int, digest: str, resting: Shards, *, messages: bool, samples: bool) -> _Read:
-        store, end = self._service.store, monotonic() + (SAMPLES_PACKS_SECONDS if samples else READ_SECONDS_MAX / 3)
+        store = self._service.store
+        end = monotonic() + (SAMPLES_PACKS_SECONDS if samples else READ_SECONDS_MAX / 3)
 
         def read() -> _Read:
             key = manifest_key(Epoch(epoch))
@@ -195,13 +199,13 @@ class RestoreChecks:
 
 
 def _hosts(live: Sequence[ParticipantRecord]) -> dict[str, str]:
-    """Agent -> who has it, else who declares it: an operator's restore does not wait for its lost host."""
+    """Map each agent to its host, or else to a participant that declares it: a manual restore skips lost hosts."""
     declared = {agent: record.id for record in reversed(live) for agent in record.declared}
     return declared | {agent: record.id for record in live for agent in record.agents}
 
 
 def _without_suspended(plan: RestorePlan, stay: set[str], *, samples: bool) -> RestorePlan:
-    """Agents that stay suspended need no host."""
+    """Remove the agents that stay suspended from the plan, since they need no host."""
     if not stay:
         return plan
     more = f" and {'at least ' * samples}{len(stay) - 1} more" if len(stay) > 1 else ""
@@ -213,7 +217,7 @@ def _without_suspended(plan: RestorePlan, stay: set[str], *, samples: bool) -> R
 def _shares(
     agents: Sequence[str], live: Sequence[ParticipantRecord], renames: Mapping[str, str]
 ) -> dict[str, list[str]]:
-    """Which participant decodes which of an epoch's agents: who has it, else one who would take it."""
+    """Assign each agent to a participant for decoding: its host, or else one that accepts its kind."""
     shares: dict[str, list[str]] = {record.id: [] for record in live}
     hosts = _hosts(live)
     takers: dict[str, list[str]] = {}
@@ -229,7 +233,7 @@ def _shares(
 
 
 class _Gathered:
-    """The answers of all participants, put together."""
+    """The merged responses of all participants."""
 
     def __init__(self, live: Sequence[ParticipantRecord], answers: Sequence[Inspected | str]) -> None:
         self.here = _hosts(live)
@@ -244,7 +248,7 @@ class _Gathered:
         for record, answer in zip(live, answers, strict=True):
             self.takes.update(record.kinds)
             if isinstance(answer, str):
-                self.notes.append(f"{record.id}: {answer}; of its code only what it registered with is known")
+                self.notes.append(f"{record.id}: {answer}; only its registered state versions were checked")
                 for kind, version in record.agent_versions.items():
                     self._code(AgentCode(kind=kind, state_version=version, migrations=None), record.id)
                 continue
@@ -264,7 +268,7 @@ class _Gathered:
 
     @property
     def codes(self) -> list[AgentCode]:
-        """One per class."""
+        """The description of each agent kind's code."""
         return list(self._codes.values())
 
     def _code(self, code: AgentCode, participant: str) -> None:
@@ -272,25 +276,25 @@ class _Gathered:
         if known is None or known.migrations is None:
             self._codes[code.kind] = code
         elif code.migrations is not None and code.state_version != known.state_version:
-            # In the middle of a rolling update. The state must fit the older one.
+            # During a rolling update, the state must be compatible with the older version.
             self.notes.append(
                 f"{participant} has kind {code.kind} in version {code.state_version}, others in {known.state_version}"
             )
             if code.state_version < known.state_version:
                 self._codes[code.kind] = code
 
-    def _added(self, known: list[Outside] | None, found: Sequence[Outside]) -> list[Outside]:
+    def _added(self, known: list[Outside] | None, reported: Sequence[Outside]) -> list[Outside]:
         """Add what is not listed yet: several participants may share a sink or an effect ledger."""
         known = [] if known is None else known
-        for each in found:
-            if (each.kind, each.token) not in self._seen:
-                self._seen.add((each.kind, each.token))
-                known.append(each)
+        for item in reported:
+            if (item.kind, item.token) not in self._seen:
+                self._seen.add((item.kind, item.token))
+                known.append(item)
         return known
 
-    def _more(self, participant: str, what: str, count: int, listed: int) -> None:
+    def _more(self, participant: str, noun: str, count: int, listed: int) -> None:
         if count > listed:
-            self.notes.append(f"{participant} knows of {count} {what} after the epoch; {listed} are listed")
+            self.notes.append(f"{participant} knows of {count} {noun} after the epoch; {listed} are listed")
 
 
 def add_check_routes(app: web.Application, service: RunningCoordinator, reader: LedgerReader) -> None:

@@ -1,4 +1,4 @@
-"""Retention in the API: its rules, a round of the collector on request, and how the collector is doing."""
+"""The route that garbage-collects the store on request, and the retention part of the status."""
 
 from __future__ import annotations
 
@@ -14,22 +14,24 @@ if TYPE_CHECKING:
     from coordinator.runtime.api.running import RunningCoordinator
 
 COLLECT_SECONDS_MAX: Final = 3_600.0
-"""The round goes on after that; only its report is lost."""
+"""Request timeout. The collection continues after it; only its report is lost."""
 
 
 class StoreCollection:
-    """The handler."""
+    """Handler for ``POST /v1/store/gc``."""
 
     def __init__(self, service: RunningCoordinator) -> None:
         self._service = service
 
     async def collect(self, request: web.Request) -> web.Response:
-        """Remove from the store what [retention](docs/reference/storage.md#retention) does not keep. The leader also does this by itself.
+        """Delete everything that [retention](docs/reference/storage.md#retention) does not keep.
+
+        The leader also does this automatically.
 
         Body:
-            dry_run: true: only say what would go.
+            dry_run: true: only report what would be deleted.
             thorough: true: repack each pack that has any dead chunk.
-            give_up: Numbers of epochs that go whatever the rules say.
+            give_up: Numbers of epochs to delete regardless of the rules.
             *: With ``dry_run``: rules such as ``keep_last``, to see what they would remove.
 
         Returns:
@@ -44,12 +46,18 @@ class StoreCollection:
         if not service.leads:
             return await service.forward.pass_on(request, seconds_max=COLLECT_SECONDS_MAX)
         body = await read_object(request, {"dry_run": bool, "thorough": bool, "give_up": list, **RULE_KEYS})
-        dry_run, give_up = body.pop("dry_run", False), body.pop("give_up", [])
+        dry_run = body.pop("dry_run", False)
+        give_up = body.pop("give_up", [])
         thorough = body.pop("thorough", False)
-        if any(type(each) is not int for each in give_up):
-            raise ApiError(400, "bad-value", "give_up is a list of epochs' numbers")
+        if any(type(epoch) is not int for epoch in give_up):
+            raise ApiError(400, "bad-value", "give_up must be a list of epoch numbers")
         if body and not dry_run:
-            raise ApiError(400, "bad-value", "other rules are only for a dry run", "`cleancut policy set` sets them")
+            raise ApiError(
+                400,
+                "bad-value",
+                "retention rules can be overridden only for a dry run",
+                "`cleancut policy set` sets them",
+            )
         rules = service.ledger.state.retention_in_force.changed(body) if body else None
         result = await service.driver.ask(
             lambda name: CollectRequested(
@@ -61,12 +69,13 @@ class StoreCollection:
 
 
 def retention_status(service: RunningCoordinator) -> dict[str, Any]:
-    """How retention is doing."""
-    state, kept = service.ledger.state, service.ledger.retirement.kept()
+    """The status of retention."""
+    state = service.ledger.state
+    kept = service.ledger.retirement.kept()
     return {
         "on": not state.retention_in_force.keep_all,  # whether old epochs are removed
         "kept": len(kept),  # epochs that can be restored
-        "oldest": kept[0].epoch if kept else None,  # of them
+        "oldest": kept[0].epoch if kept else None,  # the oldest epoch that can be restored
         "horizon": state.horizon,  # input, steps and outputs before this epoch may be forgotten
         # why the collector's last round failed; null: it did not, or no leader answers
         "trouble": (service.leads and service.driver.leader.collector.trouble) or None,

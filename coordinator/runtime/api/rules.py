@@ -1,4 +1,8 @@
-"""Users' rules in the API: their verdicts, their alerts, and what an operator decides about them."""
+"""Routes and alerts for rules: user-defined invariants that are evaluated over all agents of an epoch.
+
+A verdict is "held" (satisfied), "broken" or "unknown". Separately, a rule with ``holds`` set withholds outputs until it
+is satisfied or an operator releases them.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class RuleRequests:
-    """The handlers."""
+    """Handlers for ``/v1/rules``."""
 
     def __init__(self, service: RunningCoordinator, reader: LedgerReader) -> None:
         self._service = service
@@ -41,7 +45,7 @@ class RuleRequests:
         return json_answer({"rules": [rule(ledger, name) for name in sorted(ledger.state.rules)]})
 
     async def release(self, request: web.Request) -> web.Response:
-        """Let the outputs go that a rule holds back, up to the newest epoch. It holds later ones as before.
+        """Release the outputs that a rule withholds, up to the newest epoch. Later outputs are still withheld.
 
         Returns:
             ``rule``: its name, and ``through``: that epoch.
@@ -56,7 +60,7 @@ class RuleRequests:
         return json_answer({"rule": result["rule"], "through": result["through"]})
 
     async def forget(self, request: web.Request) -> web.Response:
-        """Remove a rule whose hosts have gone. The outputs that it holds leave.
+        """Remove a rule that no running participant has. Its withheld outputs are released.
 
         Returns:
             ``rule``: its name.
@@ -81,7 +85,7 @@ def _name(request: web.Request) -> str:
 
 
 def rule(ledger: Ledger, name: str) -> dict[str, Any]:
-    """A rule, and how it stands."""
+    """A rule and its current verdict."""
     record = ledger.state.rules[name]
     state, epoch, says = ledger.rules.standing(record)
     saved = ledger.savepoints.get(savepoint_of(name))
@@ -95,19 +99,22 @@ def rule(ledger: Ledger, name: str) -> dict[str, Any]:
         "last_held": record.held or None,  # the last epoch in which it has held; null: none
         "released_through": record.let_go or None,  # an operator has let outputs go up to this epoch; null: never
         "savepoint": saved and savepoint_of(name),  # the last epoch in which it held before a breach; null: none
-        "verdicts": [span(each) for each in record.spans],  # the newest 50 runs of equal verdicts, oldest first
+        "verdicts": [span(verdicts) for verdicts in record.spans],  # the newest 50 runs of equal verdicts, oldest first
         "breach": breach(ledger, record),  # the newest one; null: there is none
     }
 
 
 def breach(ledger: Ledger, record: RuleRecord) -> dict[str, Any] | None:
-    """When a rule was broken. One of the tasks that had a turn in this time has done it."""
-    broken = max((each.first for each in record.spans if each.state == BROKEN), default=0)
-    held = max((each.last for each in record.spans if each.state == HELD and each.last < broken), default=0)
-    first = next((each for each in record.spans if each.state == BROKEN and each.first > held), None)
+    """The time window in which a rule was broken. The cause is a task that had a turn in that window."""
+    broken = max((verdicts.first for verdicts in record.spans if verdicts.state == BROKEN), default=0)
+    held = max(
+        (verdicts.last for verdicts in record.spans if verdicts.state == HELD and verdicts.last < broken), default=0
+    )
+    first = next((verdicts for verdicts in record.spans if verdicts.state == BROKEN and verdicts.first > held), None)
     if first is None:
         return None
-    before, after = ledger.epochs.get(held), ledger.epochs.get(first.first)
+    before = ledger.epochs.get(held)
+    after = ledger.epochs.get(first.first)
     return {
         "epoch": first.first,  # the first in which it was broken
         "since_ms": before.started_at // 1_000_000 if before else None,  # when it has last held; null: not known
@@ -116,7 +123,7 @@ def breach(ledger: Ledger, record: RuleRecord) -> dict[str, Any] | None:
 
 
 def span(record: VerdictSpan) -> dict[str, Any]:
-    """Epochs in a row with the same verdict."""
+    """Consecutive epochs with the same verdict."""
     return {
         "state": record.state,  # held, broken or unknown
         "first": record.first,  # epoch
@@ -128,15 +135,23 @@ def span(record: VerdictSpan) -> dict[str, Any]:
 
 
 def rule_alerts(ledger: Ledger) -> Iterator[tuple[str, Alert]]:
-    """An alert for each rule that is not known to hold, with a host of it."""
+    """Yield (host, alert) for each rule that is broken or unknown."""
     for name, record in sorted(ledger.state.rules.items()):
-        (state, epoch, says), hosts = ledger.rules.standing(record), ledger.rules.live_hosts(record)
+        (state, epoch, says) = ledger.rules.standing(record)
+        hosts = ledger.rules.live_hosts(record)
         if state == HELD or (hosts and not epoch):
             continue
         how = {BROKEN: "is broken", UNKNOWN: "is not known"}[state]
-        first = record.spans[-1].first if hosts else 0
-        when = f" in epoch {epoch}" + f", since epoch {first}" * (first < epoch) if hosts else ""
-        detail = f"{name} {how}{when}" + ", and holds outputs back" * record.holds + f": {says}" * bool(says)
+        detail = f"{name} {how}"
+        if hosts:
+            detail += f" in epoch {epoch}"
+            first = record.spans[-1].first
+            if first < epoch:
+                detail += f", since epoch {first}"
+        if record.holds:
+            detail += ", and holds outputs back"
+        if says:
+            detail += f": {says}"
         yield (hosts or record.hosts)[0], Alert(kind=RULE_BROKEN if state == BROKEN else RULE_UNKNOWN, detail=detail)
 
 

@@ -1,4 +1,4 @@
-"""What the routes know of the coordinator that serves them."""
+"""The interface through which HTTP routes use the coordinator that serves them."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ class Connections(Protocol):
 
 
 class RunningCoordinator(Protocol):
-    """One running coordinator; `coordinator.runtime.service.Service` is."""
+    """A running coordinator, such as `coordinator.runtime.service.Service`."""
 
     config: CoordinatorConfig
     keys: ClusterKeys
     clock: Clock
     store: ObjectStore
     ledger: Ledger
-    """Follows the replicated log, on the loop that serves."""
+    """The local replica of the cluster metadata, updated on the serving event loop."""
     changes: Changes
     events: EventLog
     driver: Driver
@@ -60,7 +60,7 @@ class RunningCoordinator(Protocol):
 
     @property
     def listener(self) -> Connections:
-        """Takes the API's connections."""
+        """The listener that accepts API connections."""
         ...
 
     @property
@@ -75,7 +75,7 @@ class RunningCoordinator(Protocol):
 
     @property
     def live(self) -> LiveView | None:
-        """What only a leader knows; None elsewhere."""
+        """The leader's unreplicated state; None on a follower."""
         ...
 
     def sealed_for(self, record: EpochRecord) -> int:
@@ -89,7 +89,7 @@ class RunningCoordinator(Protocol):
 
     @property
     def leader_url(self) -> str | None:
-        """Where the leader answers, if it is another one."""
+        """The leader's API URL, if another coordinator is the leader."""
         ...
 
     def coordinators(self) -> list[Mapping[str, Any]]:
@@ -105,15 +105,15 @@ class RunningCoordinator(Protocol):
         ...
 
     async def change_group(self, name: str, seat: Seat | None) -> None:
-        """Add a coordinator with this seat, or remove it. Raises `Refused` or `Unreachable`."""
+        """Add a coordinator with the addresses in `seat`, or remove it if None. Raises `Refused` or `Unreachable`."""
         ...
 
     def raft_numbers(self) -> dict[str, int]:
-        """Numbers of the group's status."""
+        """Raft statistics for the metrics."""
         ...
 
     def unready(self) -> list[str]:
-        """Why this coordinator cannot do its part; empty: it can."""
+        """The reasons why this coordinator is not ready; empty if it is."""
         ...
 
     def probe_store(self) -> None:

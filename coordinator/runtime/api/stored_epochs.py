@@ -32,10 +32,10 @@ if TYPE_CHECKING:
 
 READ_SECONDS_MAX: Final = 60.0
 WAITING_MAX: Final = 4
-"""Verifications and reads of large agents, of which one runs."""
+"""Maximum queue length for verifications and reads of large agents, which run one at a time."""
 CHANNELS_LISTED_MAX: Final = 200
 IN_THREAD_BYTES_MAX: Final = 256 << 10
-"""So much state is decoded in less time than lies between two of Raft's heartbeats."""
+"""State up to this size decodes within one Raft heartbeat interval, so it needs no child process."""
 
 
 class StoredEpochs:
@@ -59,10 +59,11 @@ class StoredEpochs:
         """The manifest of a committed epoch, with the agents, channels and packs that follow from its local snapshots.
 
         Query:
-            stored: ``true``: the signed bytes, as they lie in the store.
+            stored: ``true``: return the signed bytes exactly as stored.
 
         Returns:
-            The [manifest](docs/design/formats.md#the-store). The header ``Cleancut-Manifest`` has the digest of the stored bytes.
+            The [manifest](docs/design/formats.md#the-store). The header ``Cleancut-Manifest`` has the digest of the
+            stored bytes.
         """
         await self._reader.fresh(request)
         record = self._committed(request)
@@ -83,13 +84,14 @@ class StoredEpochs:
         )
 
     async def verify(self, request: web.Request) -> web.StreamResponse:
-        """Check a committed epoch against what lies in the store. The status is 200 also if something is wrong.
+        """Verify a committed epoch's objects in the store. The status is 200 even if damage is found.
 
         Body:
-            deep: false: do not read the packs. Without it they are read.
+            deep: false: do not read the packs. Default: true.
 
         Returns:
-            `protocol.offline.findings.VerifyReport`, and ``other_secret``: whether all is as it was sealed, and only the secret has changed since.
+            `protocol.offline.findings.VerifyReport`, and ``other_secret``: whether all is as it was sealed, and only
+            the secret has changed since.
         """
         body = await read_object(request, {"deep": bool})
         await self._reader.fresh(request)
@@ -115,7 +117,7 @@ class StoredEpochs:
 
         if self._waiting >= WAITING_MAX:
             raise ApiError(
-                429, "busy", "too many verifications and large reads wait already", headers={"Retry-After": "5"}
+                429, "busy", "too many verifications and large reads are queued", headers={"Retry-After": "5"}
             )
         self._waiting += 1
         demand_kept = partial(self._demand_kept, job.epoch)
@@ -123,10 +125,10 @@ class StoredEpochs:
             async with self._decoding:
                 if large and has_child(job):
                     return await answer_by_child(request, job, demand_kept)
-                found = await self._in_thread(job)
-            if found.get("ok") is False:
+                result = await self._in_thread(job)
+            if result.get("ok") is False:
                 demand_kept()
-            return json_answer(found)
+            return json_answer(result)
         finally:
             self._waiting -= 1
 
@@ -141,7 +143,8 @@ class StoredEpochs:
     async def _in_thread(self, job: Job) -> dict[str, Any]:
         from coordinator.runtime.api.decoding import SECONDS_MAX, document
 
-        service, seconds = self._service, READ_SECONDS_MAX if job.agent else SECONDS_MAX
+        service = self._service
+        seconds = READ_SECONDS_MAX if job.agent else SECONDS_MAX
         return await service.driver.in_thread(lambda: document(job, service.store, service.keys), seconds)
 
     async def agents(self, request: web.Request) -> web.Response:
@@ -158,10 +161,10 @@ class StoredEpochs:
         return json_answer(await self._service.driver.in_thread(read, READ_SECONDS_MAX))
 
     async def work(self, request: web.Request) -> web.Response:
-        """What the team had left to do in a committed epoch, in any mailbox, turn or channel.
+        """Show the pending work of a committed epoch, in any mailbox, turn or channel.
 
         Query:
-            timers: 1: timers count also if they are not due.
+            timers: 1: also count timers that are not due.
 
         Returns:
             `work_document`.
@@ -170,7 +173,9 @@ class StoredEpochs:
         from protocol.offline.work import work_in
 
         await self._reader.fresh(request)
-        record, store, timers = self._committed(request), self._service.store, request.query.get("timers") == "1"
+        record = self._committed(request)
+        store = self._service.store
+        timers = request.query.get("timers") == "1"
         work = await self._service.driver.in_thread(
             lambda: work_in(store, sealed_manifest(store, record.epoch, record.manifest), timers=timers),
             READ_SECONDS_MAX,
@@ -193,23 +198,23 @@ class StoredEpochs:
         store = self._service.store
         if busy:
             stored = StoredEpoch(store, sealed_manifest(store, record.epoch, record.manifest))
-            waiting = ((name, each) for name in stored.rows for each in stored.unfiled(name) if each.mailbox_count)
-            agents = nsmallest(AGENTS_LISTED, waiting, key=lambda each: each[1].id)
+            waiting = ((name, agent) for name in stored.rows for agent in stored.unfiled(name) if agent.mailbox_count)
+            agents = nsmallest(AGENTS_LISTED, waiting, key=lambda pair: pair[1].id)
         else:
             reader = self._epoch_reader(record)
             agents = [(reader.host_of(agent), reader.agent_snapshot(agent)) for agent in reader.agents()]
         rows = []
-        for host, found in agents:
+        for host, snapshot in agents:
             rows.append(
                 {
-                    "agent": found.id,  # its id
+                    "agent": snapshot.id,  # its id
                     "participant": host,  # that hosted it
-                    "state_version": found.state_version,  # of the saved state
-                    "running": found.running,  # whether a turn was running
-                    "dead": found.dead,  # whether it had stopped
-                    "mailbox_count": found.mailbox_count,  # messages that it had not handled
-                    "timers_count": found.timers_count,  # timers that were set
-                    "dead_letters_count": found.letters_count,  # that it kept
+                    "state_version": snapshot.state_version,  # of the saved state
+                    "running": snapshot.running,  # whether a turn was running
+                    "dead": snapshot.dead,  # whether it had stopped
+                    "mailbox_count": snapshot.mailbox_count,  # messages that it had not handled
+                    "timers_count": snapshot.timers_count,  # timers that were set
+                    "dead_letters_count": snapshot.letters_count,  # that it kept
                 }
             )
         return {"epoch": record.epoch, "agents": rows}
@@ -224,7 +229,7 @@ class StoredEpochs:
         return await self._of_agent(request, self._committed(request), None)
 
     async def changes(self, request: web.Request) -> web.StreamResponse:
-        """What differs in one agent between two committed epochs.
+        """Show how one agent differs between two committed epochs.
 
         Returns:
             `coordinator.runtime.api.decoding.changes_page`.
@@ -241,9 +246,9 @@ class StoredEpochs:
         Query:
             agent: ``kind/name``.
             field: Only this field of the state.
-            key: Only the entry with this key: a text as it is, or any key as JSON.
-            limit: At most so many entries of each map and list, maps sorted by key, or so many changes. Without it all.
-            offset: Leave out so many entries first.
+            key: Only the entry with this key: a plain string, or any key as JSON.
+            limit: Maximum number of changes, or of entries per list and map (sorted by key). Default: all.
+            offset: Number of entries to skip.
         """
         from protocol.offline.state_pages import Page
 
@@ -262,7 +267,8 @@ class StoredEpochs:
         if since is not None:
             job = msgspec.structs.replace(job, since=(Epoch(since.epoch), since.manifest))
         size = await self._service.driver.in_thread(
-            lambda: sum(self._bytes_of(each, agent) for each in (record, since) if each is not None), READ_SECONDS_MAX
+            lambda: sum(self._bytes_of(epoch, agent) for epoch in (record, since) if epoch is not None),
+            READ_SECONDS_MAX,
         )
         if size > IN_THREAD_BYTES_MAX:
             return await self._in_turn(request, job, large=True)
@@ -271,11 +277,18 @@ class StoredEpochs:
     def _bytes_of(self, record: EpochRecord, agent: str) -> int:
         """Size of an agent in the store, before compression. Blocks."""
         try:
-            found = self._epoch_reader(record).agent_snapshot(agent)
+            snapshot = self._epoch_reader(record).agent_snapshot(agent)
         except UnknownAgent:
             return 0
-        parts = [found.mailbox, found.timers, found.letters, found.outputs, found.journal, found.questions]
-        parts += [segment for each in found.fields for segment in each.segments]
+        parts = [
+            snapshot.mailbox,
+            snapshot.timers,
+            snapshot.letters,
+            snapshot.outputs,
+            snapshot.journal,
+            snapshot.questions,
+        ]
+        parts += [segment for field in snapshot.fields for segment in field.segments]
         return sum(ref.bytes for part in parts for ref in part)
 
     async def channels(self, request: web.Request) -> web.Response:
@@ -284,14 +297,15 @@ class StoredEpochs:
         Query:
             source: With ``target``: only the channel between these participants.
             target: See ``source``.
-            limit: At most so many messages of each channel, up to 1,000. Without it 20.
-            offset: Leave out so many of each first.
+            limit: Maximum number of messages of each channel, up to 1,000. Default: 20.
+            offset: Number of messages to skip in each channel.
 
         Returns:
             ``epoch``; ``channels``: a list of `channel`, the fullest first and at most 200; ``count``: all of them.
         """
         await self._reader.fresh(request)
-        record, first = self._committed(request), query_number(request, "offset", 0, 1 << 62)
+        record = self._committed(request)
+        first = query_number(request, "offset", 0, 1 << 62)
         wanted = slice(first, first + query_number(request, "limit", 20, CONSULT_ROWS_MAX))
         only = request.query.get("source"), request.query.get("target")
         rows, count = await self._service.driver.in_thread(
@@ -304,23 +318,23 @@ class StoredEpochs:
     ) -> tuple[list[dict[str, Any]], int]:
         """The fullest channels, and the number of all. Blocks."""
         reader = self._epoch_reader(record)
-        found = [
+        cuts = [
             (cut, target)
             for target in reader.members
             if only[1] in {None, target}
             for cut in reader.incoming(target)
             if only[0] in {None, cut.source}
         ]
-        found.sort(key=lambda each: -each[0].messages)
-        return [channel(reader, cut, target, wanted) for cut, target in found[:CHANNELS_LISTED_MAX]], len(found)
+        cuts.sort(key=lambda pair: -pair[0].messages)
+        return [channel(reader, cut, target, wanted) for cut, target in cuts[:CHANNELS_LISTED_MAX]], len(cuts)
 
 
 def channel(reader: EpochReader, cut: IncomingCut, target: str, wanted: slice) -> dict[str, Any]:
     """One channel at the cut."""
     from protocol.offline.reader import shown_message
 
-    found = reader.channel(cut.source, target)[wanted] if cut.messages else []
-    messages = page_of(map(shown_message, found), len(found)).rows
+    in_flight = reader.channel(cut.source, target)[wanted] if cut.messages else []
+    messages = page_of(map(shown_message, in_flight), len(in_flight)).rows
     return {
         "source": cut.source,  # participant
         "target": target,  # participant
@@ -333,13 +347,13 @@ def work_document(work: Work) -> dict[str, Any]:
     """The work in an epoch."""
     return {
         "epoch": work.epoch,  # its number
-        "left": work.left,  # the first pieces of work, in words; empty: the team was quiet
+        "left": work.left,  # descriptions of the first pending items; empty if all agents were idle
         "inputs": work.inputs,  # changes whenever outside input reaches an agent
     }
 
 
 def add_stored_routes(app: web.Application, service: RunningCoordinator, reader: LedgerReader) -> None:
-    """What reads the store."""
+    """Register the routes that read stored epochs."""
     stored = StoredEpochs(service, reader)
     app.router.add_get("/v1/epochs/{epoch}/manifest", stored.manifest)
     app.router.add_post("/v1/epochs/{epoch}/verify", stored.verify)

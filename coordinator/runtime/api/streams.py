@@ -1,8 +1,8 @@
-"""What agents stream for a call from outside: as server-sent events, or page by page.
+"""Routes that deliver what an agent streams during an external call, as server-sent events or in pages.
 
-The agent's host keeps the stream. The leader asks it for pages and writes them as events, and another coordinator relays
-those. Each goes on from the last id, so an open stream outlasts an election, and the restart of the participant. A host
-writes the events of its own agents in the same way, and ends the answer when the agent leaves.
+The agent's host buffers the stream. The leader polls it for pages and writes them as events, which a follower relays.
+Each hop resumes from the last event id, so an open stream survives elections and participant restarts. A host serves
+its own agents' events the same way, and ends the response when the agent moves.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 PAGES_WAITING_MAX: Final = 4_096
 _END: Final = "end"
-"""Id of the last event. A browser comes back with it, and is told that there is no more."""
+"""Id of the final event. A browser that reconnects with it gets 204, which stops further reconnects."""
 _LAST_READS_MAX: Final = 25
 _KEEPALIVE: Final = b": keep-alive\n\n"
 
@@ -45,7 +45,7 @@ class _Call(NamedTuple):
 
 
 class StreamRequests:
-    """The handlers."""
+    """Handlers for streams."""
 
     def __init__(self, way: Way, replies: ReplyRequests) -> None:
         self._way = way
@@ -54,46 +54,53 @@ class StreamRequests:
         self._pace = Pace()
 
     async def by_token(self, request: web.Request) -> web.StreamResponse:
-        """What is streamed for the call with this token, and then its reply.
+        """Stream the items of the call with this token, followed by its reply.
 
         Returns:
-            [Server-sent events](docs/reference/long-turns.md#streams-over-http). With ``wait``: `StreamRequests.stream_page`.
+            [Server-sent events](docs/reference/long-turns.md#streams-over-http). With ``wait``:
+            `StreamRequests.stream_page`.
         """
-        token, _ = request.match_info["token"], last_id(request)
+        token = request.match_info["token"]
+        last_id(request)  # reject an invalid event id early
         if not token.isprintable():
-            raise ApiError(400, "bad-value", f"{token[:40]!a} is no token")
+            raise ApiError(400, "bad-value", f"{token[:40]!a} is not a valid token")
         with self._replies.room():
             if self._way.reaches():
-                found = await self._way.find(token, asyncio.get_running_loop().time() + ASK_SECONDS)
+                call = await self._way.find(token, asyncio.get_running_loop().time() + ASK_SECONDS)
             else:
                 answer = await self._of_leader(request, f"/v1/streams/{quote(token, safe='')}?wait=0s", ASK_SECONDS)
                 if answer.status != 200:
                     return answer
-                found = document_of(answer)
-        demand_agent(request, found["agent"])
-        return await self.serve(request, found["agent"], found["message"], wait_wanted(request))
+                call = document_of(answer)
+        demand_agent(request, call["agent"])
+        return await self.serve(request, call["agent"], call["message"], wait_wanted(request))
 
     async def by_message(self, request: web.Request) -> web.StreamResponse:
-        """What is streamed for the call with this message id, and then its reply. Only the agent's host is asked.
+        """Stream the items of the call with this message id, followed by its reply. Only the agent's host is queried.
 
         Returns:
-            [Server-sent events](docs/reference/long-turns.md#streams-over-http). With ``wait``: `StreamRequests.stream_page`.
+            [Server-sent events](docs/reference/long-turns.md#streams-over-http). With ``wait``:
+            `StreamRequests.stream_page`.
         """
-        agent, message = checked_agent(request.match_info["agent"]), request.match_info["message"]
+        agent = checked_agent(request.match_info["agent"])
+        message = request.match_info["message"]
         if not re.fullmatch("[0-9a-f]{32}", message):
-            raise ApiError(400, "bad-value", f"{message[:40]!a} is no id of a message")
+            raise ApiError(400, "bad-value", f"{message[:40]!a} is not a valid message id")
         return await self.serve(request, agent, message, wait_wanted(request))
 
     async def serve(self, request: web.Request, agent: str, message: str, wait: float | None) -> web.StreamResponse:
         """Answer with one page, or without `wait` with all events.
 
         Query:
-            raw: 1: items and the reply as participants read them, in base64.
+            raw: 1: items and the reply in the participants' wire encoding, as base64.
             called: The call's token. An alert names it if a rollback undoes the call.
             once: 1: the call had no token, so its agent need not keep the reply any longer.
         """
-        raw, called, once = query_flag(request, "raw"), request.query.get("called", ""), query_flag(request, "once")
-        call, after = _Call(agent, message, raw, called, once), last_id(request)
+        raw = query_flag(request, "raw")
+        called = request.query.get("called", "")
+        once = query_flag(request, "once")
+        call = _Call(agent, message, raw, called, once)
+        after = last_id(request)
         if after == _END:
             return web.Response(status=204)
         if wait is not None:
@@ -110,7 +117,7 @@ class StreamRequests:
             if first.status in {404, 421}:
                 return first
             response = events_response()
-            with suppress(ConnectionError, TimeoutError):  # the listener comes back with its Last-Event-ID
+            with suppress(ConnectionError, TimeoutError):  # the client reconnects with its Last-Event-ID
                 await response.prepare(request)
                 while after != _END and not self._way.closed:
                     if self._way.reaches(call.agent):
@@ -122,18 +129,20 @@ class StreamRequests:
             return response
 
     async def _relay(self, request: web.Request, response: web.StreamResponse, call: _Call, after: str) -> str:
-        """Pass the leader's events on while this coordinator follows. Returns the id of the last one."""
-        way, loop = self._way, asyncio.get_running_loop()
+        """Relay the leader's events while this coordinator is a follower. Returns the last event id."""
+        router = self._way
+        loop = asyncio.get_running_loop()
         path = f"/v1/agents/{quote(call.agent, safe='')}/streams/{call.message}"
         path += f"?raw={call.raw:d}&once={call.once:d}&called={quote(call.called, safe='')}"
         written = loop.time()
-        while not way.reaches(call.agent) and not way.closed:
-            coming = way.forward.events(request, f"{path}&after={after}", KEEPALIVE_SECONDS + GRACE_SECONDS)
+        while not router.reaches(call.agent) and not router.closed:
+            upstream = router.forward.events(request, f"{path}&after={after}", KEEPALIVE_SECONDS + GRACE_SECONDS)
             try:
-                async with aclosing(coming):
-                    async for frames in coming:
+                async with aclosing(upstream):
+                    async for frames in upstream:
                         await write_events(response, frames)
-                        ids, written = re.findall(rb"(?m)^id: (.*)$", frames), loop.time()
+                        ids = re.findall(rb"(?m)^id: (.*)$", frames)
+                        written = loop.time()
                         after = ids[-1].decode() if ids else after
             except ApiError as error:
                 await write_events(response, _frame(_failed(error)))
@@ -150,7 +159,8 @@ class StreamRequests:
         """Write events while the agent is reached from here. Returns the id of the last one."""
         reply = asyncio.create_task(self._end(call), name="reply to a stream")
         page: asyncio.Task[web.Response] | None = None
-        loop, in_vain = asyncio.get_running_loop(), 0
+        loop = asyncio.get_running_loop()
+        failed_reads = 0
         written = loop.time()
         try:
             while self._way.reaches(call.agent) and not self._way.closed:
@@ -161,13 +171,15 @@ class StreamRequests:
                     continue
                 reached = page.result().status == 200
                 events = document_of(page.result())["events"] if reached else []
-                in_vain += ended and not reached
-                if ended and not events and (reached or in_vain >= _LAST_READS_MAX):
+                failed_reads += ended and not reached
+                # Send the reply only after a page requested after it was empty, so that no item is skipped.
+                if ended and not events and (reached or failed_reads >= _LAST_READS_MAX):
                     await write_events(response, _frame(reply.result()))
                     return _END
                 if events or loop.time() - written >= KEEPALIVE_SECONDS:
                     await write_events(response, b"".join(map(_frame, events)) or _KEEPALIVE)
-                    after, written = events[-1]["id"] if events else after, loop.time()
+                    after = events[-1]["id"] if events else after
+                    written = loop.time()
                 if not reached:
                     await asyncio.sleep(PAUSE_SECONDS)
         finally:
@@ -177,7 +189,7 @@ class StreamRequests:
         return after
 
     async def _end(self, call: _Call) -> dict[str, Any]:
-        """The last event."""
+        """Wait for the call's outcome and return it as the final event."""
         while True:
             end = asyncio.get_running_loop().time() + ASK_SECONDS
             try:
@@ -209,7 +221,7 @@ class StreamRequests:
         listener = Listener(call.agent, bytes.fromhex(call.message), after, call.raw, waits=seconds > 0)
         events = await self._way.read(listener, seconds)
         if events is None:
-            text = f"the participant of {call.agent} is away or starts"
+            text = f"the participant of {call.agent} is unavailable or starting"
             raise ApiError(503, "not-connected", text, "try again", headers={"Retry-After": "1"})
         return json_answer(
             {
@@ -225,19 +237,21 @@ class StreamRequests:
 
 
 def last_id(request: web.Request) -> str:
-    """Where a listener is.
+    """Return the id of the last event that the client received.
 
     Query:
-        after: Only events after the one with this id. The header ``Last-Event-ID`` goes before it.
+        after: Only events after the one with this id. The ``Last-Event-ID`` header takes precedence.
     """
-    found = request.headers.get("Last-Event-ID") or request.query.get("after", "")
-    if found not in {"", _END} and not EVENT_ID.fullmatch(found):
-        raise ApiError(400, "bad-value", f"{found[:60]!a} is no id of an event", "leave it out to read from the start")
-    return found
+    event_id = request.headers.get("Last-Event-ID") or request.query.get("after", "")
+    if event_id not in {"", _END} and not EVENT_ID.fullmatch(event_id):
+        raise ApiError(
+            400, "bad-value", f"{event_id[:60]!a} is not a valid event id", "leave it out to read from the start"
+        )
+    return event_id
 
 
 def document_of(answer: web.Response) -> dict[str, Any]:
-    """What an answer says."""
+    """Decode the JSON body of a response."""
     assert isinstance(answer.body, bytes), "answers are made of bytes"
     return dict(json.loads(answer.body))
 

@@ -1,4 +1,8 @@
-"""What a takeover would undo, and what rollbacks have undone at processes that are gone (`protocol.control.answered`)."""
+"""Reports answered calls that a rollback has undone, or that a takeover would undo (`protocol.control.answered`).
+
+In a takeover, a lost participant's agents move to another host. Without access to its turn log, the cluster must roll
+back to an epoch, which undoes calls whose clients already have a reply.
+"""
 
 from __future__ import annotations
 
@@ -20,20 +24,21 @@ LISTED_MAX: Final = 100
 
 def answered_calls(service: RunningCoordinator) -> AnsweredCalls:
     """The calls that were answered through this coordinator, brought up to date with the ledger."""
-    calls, lineage = service.driver.hub.answered, service.ledger.lineage
+    calls = service.driver.hub.answered
+    lineage = service.ledger.lineage
     for line in undone_lines(calls.settle(lineage.ancestry, lineage.recovery_epoch, service.clock.now())):
         log.warning("%s", line)
     return calls
 
 
 def undone_at_the_gone(service: RunningCoordinator) -> dict[str, list[Alert]]:
-    """Participant -> alerts about its processes that have ended. One that runs reports its own."""
+    """Return alerts about undone calls of ended sessions, by participant. A live session reports its own."""
     live = {record.session for record in service.ledger.state.participants.values() if record.live}
-    found: dict[str, list[AnsweredCall]] = {}
+    by_participant: dict[str, list[AnsweredCall]] = {}
     for call in answered_calls(service).undone(service.clock.now()):
         if call.session not in live:
-            found.setdefault(call.participant, []).append(call)
-    return {participant: undone_alerts(calls) for participant, calls in found.items()}
+            by_participant.setdefault(call.participant, []).append(call)
+    return {participant: undone_alerts(calls) for participant, calls in by_participant.items()}
 
 
 def takeover(service: RunningCoordinator) -> dict[str, Any] | None:
@@ -42,8 +47,10 @@ def takeover(service: RunningCoordinator) -> dict[str, Any] | None:
     members = ledger.state.topology.members
     if ledger.policy.durability != "turn" or ledger.policy.recovery == "off" or len(members) < 2:
         return None
-    if all((record := ledger.state.participants.get(each.id)) is not None and record.shared_log for each in members):
-        return None  # others go on from these logs (`coordinator.leader.stand_ins`)
+    if all(
+        (record := ledger.state.participants.get(member.id)) is not None and record.shared_log for member in members
+    ):
+        return None  # other hosts can resume from shared logs (`coordinator.leader.stand_ins`)
     by_session = Counter((call.participant, call.session) for call in answered_calls(service).unsaved.values())
     for member in members:
         if (reported := service.driver.hub.restart_of(member.session)) is not None:

@@ -1,7 +1,7 @@
-"""A coordinator's way to the agents' hosts, for those who do not go there themselves.
+"""Routes input, replies and streams through the leader, for clients that do not contact hosts directly.
 
-The leader has the control connections; another coordinator passes the request on, once. The leader's machine and the ledger have
-no part in it.
+Only the leader has control connections to the hosts, so a follower forwards the request once. These requests change
+neither the leader's state machine nor the ledger.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ if TYPE_CHECKING:
 
 DEPLOY_WAITING_MAX: Final = 1_024
 _LOOK_SECONDS: Final = 1.0
-"""A listener that waits looks so often whether its agent has moved."""
+"""How often a waiting stream reader checks whether its agent has moved."""
 
 
 class ThroughLeader:
-    """A `coordinator.runtime.api.way.Way`."""
+    """The coordinator's implementation of `coordinator.runtime.api.way.Way`."""
 
     waiting_max = REPLY_WAITING_MAX
     relays = True
@@ -72,8 +72,8 @@ class ThroughLeader:
     def cluster(self) -> tuple[str, ClusterKeys, list[Member]]:
         self._reader.demand_ready()
         service = self._service
-        lost = {each.id for each in service.ledger.participants.lost_members()}
-        members = [each for each in service.ledger.state.topology.members if each.id not in lost]
+        lost = {member.id for member in service.ledger.participants.lost_members()}
+        members = [member for member in service.ledger.state.topology.members if member.id not in lost]
         return service.config.cluster, service.keys, members
 
     def reaches(self, agent: str = "") -> bool:
@@ -87,11 +87,13 @@ class ThroughLeader:
     async def hand_over(
         self, request: web.Request, agent: AgentId, make: Callable[[int, int], Ingest], size: int
     ) -> tuple[str, Ingested]:
-        hub, leaving, end = self._service.driver.hub, 0, asyncio.get_running_loop().time() + DEPLOY_SECONDS_MAX
+        hub = self._service.driver.hub
+        leaving = 0
+        end = asyncio.get_running_loop().time() + DEPLOY_SECONDS_MAX
         while True:
             member = await self._host(agent, but=leaving, end=end)
             if member is None:
-                hint = "`cleancut participants` says who is here" if not was_passed_on(request) else ""
+                hint = "`cleancut participants` lists the hosts" if not was_passed_on(request) else ""
                 details = {"starting": True} if self._is_starting() else {}
                 raise ApiError(404, "no-agent", f"no participant hosts {agent}", hint, details=details)
             answer = await hub.ingests.hand_over(hub, member.session, partial(make, member.session), size)
@@ -101,20 +103,23 @@ class ThroughLeader:
 
     def _is_starting(self) -> bool:
         """Whether an agent that nobody hosts may well have a host in a moment."""
-        members, hub = self._service.ledger.state.topology.members, self._service.driver.hub
-        return not (members and self._all_are_there() and all(hub.connected(each.session) for each in members))
+        members = self._service.ledger.state.topology.members
+        hub = self._service.driver.hub
+        return not (members and self._all_are_there() and all(hub.connected(member.session) for member in members))
 
     async def _host(self, agent: AgentId, *, but: int, end: float) -> Member | None:
-        """The member that hosts an agent. While it is handed over, or the session `but` has it, wait until the time `end`."""
+        """Return the agent's host. Waits until `end` while the agent is in a handover or still at session `but`."""
         ledger = self._service.ledger
-        version, member, away = -1, None, False
+        version = -1
+        member: Member | None = None
+        away = False
 
         def settled() -> bool:
             nonlocal version, member, away
             state = ledger.state
             if version != state.topology.version:
                 version = state.topology.version
-                member = next((each for each in state.topology.members if each.holds(agent)), None)
+                member = next((candidate for candidate in state.topology.members if candidate.holds(agent)), None)
                 if member is None:
                     away = any(part.holds(agent) for part in state.suspended)
                 else:
@@ -133,27 +138,29 @@ class ThroughLeader:
         return member
 
     async def ask(self, what: ReadReply) -> dict[str, Any]:
-        found = await self._ask(self._session_of(what.agent), what)
-        if "unsaved" in found:
-            answered_calls(self._service).add(what.message, msgspec.convert(found["unsaved"], AnsweredCall))
-        return found
+        outcome = await self._ask(self._session_of(what.agent), what)
+        if "unsaved" in outcome:
+            answered_calls(self._service).add(what.message, msgspec.convert(outcome["unsaved"], AnsweredCall))
+        return outcome
 
     async def find(self, token: str, end: float) -> dict[str, Any]:
         """Ask all participants who has the call with a token."""
         while True:
             topology = self._service.ledger.state.topology
-            version, what = topology.version, ReadReply(token=token)
+            version = topology.version
+            what = ReadReply(token=token)
             answers = await asyncio.gather(*(self._ask(member.session, what) for member in topology.members))
-            if found := next((each for each in answers if "agent" in each), None):
-                return found
-            states = {each["state"] for each in answers}
+            if call := next((answer for answer in answers if "agent" in answer), None):
+                return call
+            states = {answer["state"] for answer in answers}
+            # An agent that moved during the queries could have been missed at both hosts.
             unchanged = version == self._service.ledger.state.topology.version
             if PENDING not in states and unchanged and self._all_are_there():
                 if NO_REPLY in states:
                     raise no_reply()
                 raise ApiError(404, "no-input", f"no agent has an input with the token {token[:80]!a}", "post it again")
             if asyncio.get_running_loop().time() >= end or not self._service.leads:
-                text = "a participant that may have this input is away or starts"
+                text = "a participant that may have this input is unavailable or starting"
                 raise ApiError(503, "not-found-yet", text, "try again", headers={"Retry-After": "1"})
             await asyncio.sleep(PAUSE_SECONDS)
 
@@ -167,19 +174,19 @@ class ThroughLeader:
         topology = self._service.ledger.state.topology
         if self._version != topology.version:
             self._version = topology.version
-            self._sessions = {each: member.session for member in topology.members for each in member.agents}
+            self._sessions = {hosted: member.session for member in topology.members for hosted in member.agents}
         by_shard = (member.session for member in topology.members if agent in member.shards)
         return self._sessions.get(agent) or next(by_shard, 0)
 
-    async def _ask(self, session: int, what: ReadReply) -> dict[str, Any]:
+    async def _ask(self, session: int, query: ReadReply) -> dict[str, Any]:
         """Ask one participant. Without an answer the call counts as pending."""
         hub = self._service.driver.hub
         try:
             answer = await hub.asks.ask(
                 hub,
                 session,
-                lambda number: Consult(session=session, request=number, what=what),
-                what.wait_ms / 1000 + GRACE_SECONDS,
+                lambda number: Consult(session=session, request=number, what=query),
+                query.wait_ms / 1000 + GRACE_SECONDS,
             )
         except ApiError:
             return {"state": PENDING}
@@ -189,9 +196,10 @@ class ThroughLeader:
         if not (session := self._session_of(listener.agent)):
             return None
         if session not in self._readers:
-            self._readers = {number: each for number, each in self._readers.items() if each.waiting}
+            self._readers = {number: reader for number, reader in self._readers.items() if reader.waiting}
             self._readers[session] = StreamReader(self._service.driver.hub, session)
-        loop, future = asyncio.get_running_loop(), self._readers[session].read(listener)
+        loop = asyncio.get_running_loop()
+        future = self._readers[session].read(listener)
         end = loop.time() + seconds
         try:
             while seconds and not future.done():

@@ -1,4 +1,4 @@
-"""Undo, redo and copy over the API. Each is a call of the agent, and a preview is made of reads."""
+"""Routes for undo, redo and copy. Each is sent to the agent as a call; a preview uses only read-only calls."""
 
 from __future__ import annotations
 
@@ -28,21 +28,22 @@ ORDER_SECONDS: Final = 60.0
 
 
 class UndoRequests:
-    """The handlers."""
+    """Handlers for undo, redo and copy."""
 
     def __init__(self, way: Way, messages: AgentMessages) -> None:
-        self._way, self._messages = way, messages
+        self._way = way
+        self._messages = messages
 
     async def undo(self, request: web.Request) -> web.Response:
-        """Bring an agent back to [before an input](docs/reference/undo.md), with those that have worked for it.
+        """Revert an agent to [before an input](docs/reference/undo.md), along with the agents that worked on it.
 
         Body:
-            before: The token of the input. Without it the newest.
+            before: The token of the input. Default: the newest.
             check: Change nothing, and answer with a preview.
             alone: Leave all other agents as they are.
             overwrite: Also revert files that somebody else has changed since.
-            when_busy: If the agent has other work: ``refuse`` this order (the default), ``cancel`` that work, or ``wait``.
-            token: A name for this order. Given again, it has no effect and gets the same answer.
+            when_busy: If the agent has other work: ``refuse`` the undo (default), ``cancel`` that work, or ``wait``.
+            token: Idempotency key. A repeated request has no effect and gets the same response.
 
         Returns:
             `UndoReport`.
@@ -50,11 +51,11 @@ class UndoRequests:
         body = await read_object(
             request, {"before": str, "check": bool, "alone": bool, "overwrite": bool, "when_busy": str, "token": str}
         )
-        order = Undo(body.get("before", ""), body.get("alone", False), body.get("overwrite", False))
-        return await self._answer(request, request.match_info["agent"], order, body)
+        command = Undo(body.get("before", ""), body.get("alone", False), body.get("overwrite", False))
+        return await self._answer(request, request.match_info["agent"], command, body)
 
     async def redo(self, request: web.Request) -> web.Response:
-        """Take an agent's last undo back.
+        """Revert an agent's last undo.
 
         Body:
             check: Change nothing, and answer with a preview.
@@ -88,16 +89,16 @@ class UndoRequests:
         body = await read_object(request, {"to": str, "before": str, "timers": bool, "token": str})
         if "to" not in body:
             raise ApiError(400, "bad-value", "to is needed: the id of the new agent")
-        order = Copy(checked_agent(request.match_info["agent"]), body.get("before", ""), body.get("timers", True))
-        return await self._answer(request, body["to"], order, body)
+        command = Copy(checked_agent(request.match_info["agent"]), body.get("before", ""), body.get("timers", True))
+        return await self._answer(request, body["to"], command, body)
 
     async def _answer(
-        self, request: web.Request, agent: str, order: Undo | Redo | Copy, body: dict[str, Any]
+        self, request: web.Request, agent: str, command: Undo | Redo | Copy, body: dict[str, Any]
     ) -> web.Response:
-        """Carry an order out, or look what it would do.
+        """Execute or preview a command.
 
         Refusals:
-            tied: Another agent cannot go along. The preview names it.
+            tied: A dependent agent cannot be reverted. The preview names it.
             not-kept: The agent does not keep this input.
             no-undo: Its kind has no ``undo=``.
             nothing-to-redo: It has handled a message since its last undo.
@@ -105,21 +106,22 @@ class UndoRequests:
             agent-exists: The name for the copy is in use, or its folder is not empty.
             does-not-fit: The kept state or files cannot be loaded.
         """
-        agent, ask = checked_agent(agent), partial(self._look, request)
-        when_busy = "wait" if isinstance(order, Copy) else body.get("when_busy", "refuse")
+        agent = checked_agent(agent)
+        ask = partial(self._look, request)
+        when_busy = "wait" if isinstance(command, Copy) else body.get("when_busy", "refuse")
         if when_busy not in {"wait", "cancel", "refuse"}:
             raise ApiError(400, "bad-value", "when_busy must be wait, cancel or refuse")
         if body.get("before") == "" or not (body.get("before", "") + body.get("token", "")).isprintable():
-            raise ApiError(400, "bad-value", "a token is a printable text, and not empty")
+            raise ApiError(400, "bad-value", "a token must be a non-empty printable string")
         if not self._way.reaches():
             return await self._way.forward.pass_on(request, body=body, seconds_max=2 * ORDER_SECONDS, lasting=True)
         try:
-            if not isinstance(order, Copy):
+            if not isinstance(command, Copy):
                 if body.get("check"):
-                    return json_answer(msgspec.to_builtins(await preview(agent, order, ask)))
+                    return json_answer(msgspec.to_builtins(await preview(agent, command, ask)))
                 if not body.get("token") and when_busy != "wait":
-                    await demand_possible(agent, order, ask)
-            answer = await self._call(request, agent, order, token=body.get("token", ""), when_busy=when_busy)
+                    await demand_possible(agent, command, ask)
+            answer = await self._call(request, agent, command, token=body.get("token", ""), when_busy=when_busy)
             return json_answer(msgspec.to_builtins(read_answer(answer, UndoReport)))
         except Refused as error:
             raise ApiError(409, error.code, str(error)) from None
@@ -132,22 +134,25 @@ class UndoRequests:
                 raise
             raise Refused(error.code, error.message) from None
 
-    async def _call(self, request: web.Request, agent: str, order: Undo | Redo | Copy | Look, **more: str) -> object:
-        data, messages = encode(order), self._messages
-        given = {"type": order.__cleancut_message__[0], "version": 1, "encoded": base64.b64encode(data), **more}
+    async def _call(self, request: web.Request, agent: str, command: Undo | Redo | Copy | Look, **more: str) -> object:
+        data = encode(command)
+        messages = self._messages
+        given = {"type": command.__cleancut_message__[0], "version": 1, "encoded": base64.b64encode(data), **more}
         with messages.replies.room():
-            _, taken = await messages.hand_over(request, checked_agent(agent), given, len(data), call=True)
+            _, accepted = await messages.hand_over(request, checked_agent(agent), given, len(data), call=True)
             end = asyncio.get_running_loop().time() + ORDER_SECONDS
-            found = document_of(await messages.replies.reply(agent, taken.message, end, raw=True, known=taken.reply))
-        if found["reply"] is None:
-            why = found["last_error"] or "`cleancut status` says what holds it up"
+            outcome = document_of(
+                await messages.replies.reply(agent, accepted.message, end, raw=True, known=accepted.reply)
+            )
+        if outcome["reply"] is None:
+            why = outcome["last_error"] or "`cleancut status` says what holds it up"
             raise ApiError(
                 504,
                 "not-done-yet",
-                f"{agent} has the order, and has not ended it: {why}",
+                f"{agent} accepted the command but has not finished it: {why}",
                 "ask again with the same token",
             )
-        return msgspec.msgpack.decode(decode_answer(base64.b64decode(found["reply"])).value)
+        return msgspec.msgpack.decode(decode_answer(base64.b64decode(outcome["reply"])).value)
 
 
 def add_undo_routes(app: web.Application, way: Way, messages: AgentMessages) -> None:

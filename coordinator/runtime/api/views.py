@@ -1,7 +1,7 @@
-"""JSON documents of the API, made from the ledger and from what only the leader knows.
+"""Builds the API's JSON documents from a ledger replica and the leader's unreplicated state.
 
-These are functions over one replica's state. Heartbeats and phases of participants are not replicated, so a follower's documents
-have null there. The comment behind a key says what it means: `make docs` puts it into the reference.
+Heartbeats and participant phases are not replicated, so those fields are null on a follower. The comment on each key is
+its documentation: `make docs` copies it into the reference.
 """
 
 from __future__ import annotations
@@ -28,20 +28,23 @@ if TYPE_CHECKING:
 
 NS_PER_MS = 1_000_000
 STUCK_AFTER_SECONDS = 3
-"""A sealed epoch commits in a hundredth of this time, and still earlier than this if another leader has to take over."""
+"""About a hundred times the usual delay from seal to commit, and longer than a leader failover."""
 CHANNELS_LISTED_MAX = 20_000
-"""Channels that one answer lists. A thousand members have a million, and to list them would stall the coordinator for seconds."""
+"""Channels that one answer lists.
+
+A thousand members have a million, and to list them would stall the coordinator for seconds.
+"""
 
 
 class LiveView(Protocol):
     """What only the leader knows."""
 
     def schedule(self) -> dict[str, object] | None:
-        """What the policy has chosen; None: it starts no epochs."""
+        """The current epoch schedule; None if epochs are manual."""
         ...
 
     def heartbeat_age_ms(self, session: int) -> int | None:
-        """Since the session was last heard; None: not known here."""
+        """Time since the session's last heartbeat; None if unknown."""
         ...
 
     def with_reports(self, record: EpochRecord) -> EpochRecord:
@@ -69,7 +72,7 @@ class LiveView(Protocol):
         ...
 
     def recovery_waits_ms(self) -> int | None:
-        """Time until recovery goes on by itself; None: time alone changes nothing."""
+        """Time until recovery proceeds automatically; None if it is not waiting on a timer."""
         ...
 
     def recovery(self) -> tuple[str, str]:
@@ -92,30 +95,30 @@ def epoch_short(record: EpochRecord, live: LiveView | None = None, ledger: Ledge
     undone = ledger is not None and ledger.lineage.ancestry.undone(record.incarnation, record.epoch - 1)
     return {
         "epoch": record.epoch,  # its number
-        "names": list(names),  # that it has as a savepoint
+        "names": list(names),  # its savepoint names
         "state": record.state,  # started, sealed, committed or aborted
-        "undone": undone,  # whether a rollback has gone back to before it, so that the present does not come from it
+        "undone": undone,  # whether a rollback to an earlier epoch has undone it
         "retired": record.retired,  # whether retention has removed it; lists leave such epochs out
         "reason": record.reason,  # why it was started
-        "started_at_ms": milliseconds(record.started_at),  # by the wall clock
+        "started_at_ms": milliseconds(record.started_at),  # wall-clock time
         "ended_at_ms": milliseconds(record.ended_at) if record.ended_at else None,  # null while it is open
-        "duration_ms": duration,  # until now if it is open, null if that is not known here
-        "term": record.terms[-1],  # of the leader that has it, or ended it
-        "terms": list(record.terms),  # of all leaders that had it
-        "incarnation": record.incarnation,  # in which it was taken
+        "duration_ms": duration,  # elapsed time if it is open; null if unknown
+        "term": record.terms[-1],  # term of the last leader that ran it
+        "terms": list(record.terms),  # terms of all leaders that ran it
+        "incarnation": record.incarnation,  # the incarnation in which it was taken
         "topology": record.topology,  # version of its topology
         "members_count": record.members_count,  # participants in it
         "reported_count": record.reported_count,  # participants whose part is stored
         "state_bytes": record.state_bytes,  # size of the agents' state
-        "new_bytes": record.new_bytes,  # written for it
-        "in_flight": record.in_flight,  # messages that were on their way
+        "new_bytes": record.new_bytes,  # bytes written for it
+        "in_flight": record.in_flight,  # number of in-flight messages
         "manifest": record.manifest or None,  # digest; null before the seal
         "abort": _abort(record),  # null if it was not aborted
     }
 
 
 def epoch_full(record: EpochRecord, live: LiveView | None = None, ledger: Ledger | None = None) -> dict[str, Any]:
-    """All that is known of one epoch."""
+    """The details of one epoch."""
     if live is not None:
         record = live.with_reports(record)
     phases = {name: round(ns / NS_PER_MS, 3) for name, ns in sorted(record.phases.items())}
@@ -144,8 +147,8 @@ def _member(record: EpochRecord, name: str, member: MemberRecord, live: LiveView
         phase = next((note.phase for note in record.abort.waiting if note.participant == name), None)
     return {
         "session": member.session,  # of the participant
-        "phase": phase,  # how far its part is, or was when the epoch aborted
-        # after the start of the epoch; null: it has not reported
+        "phase": phase,  # its current phase, or its phase when the epoch aborted
+        # time from the start of the epoch to its report; null if it has not reported
         "reported_ms": milliseconds(member.waited_ns) if reported else None,
         "snapshot": member.snapshot or None,  # digest of its part
         "state_bytes": member.state_bytes,  # size of its agents' state
@@ -163,20 +166,20 @@ def _abort(record: EpochRecord) -> dict[str, Any] | None:
     if why is None:
         return None
     return {
-        "participant": why.participant or None,  # who was the cause; null: nobody alone
-        "phase": why.phase,  # in which it happened
-        "cause": why.cause,  # in words
+        "participant": why.participant or None,  # the participant that caused it; null if no single one did
+        "phase": why.phase,  # the phase in which it aborted
+        "cause": why.cause,  # description
         "waiting": [  # who had not reported
             {
                 "participant": note.participant,  # its id
                 "phase": note.phase,  # how far its part was
                 "waited_ms": milliseconds(note.waited_ns),  # since the start of the epoch
-                "open_channels": list(note.open_channels),  # whose marker had not come; the first ones
-                "open_count": note.open_count,  # how many they were
+                "open_channels": list(note.open_channels),  # the first channels whose marker had not arrived
+                "open_count": note.open_count,  # total number of such channels
             }
             for note in why.waiting
         ],
-        "waiting_count": why.waiting_count,  # how many had not; the longest waits are listed
+        "waiting_count": why.waiting_count,  # number that had not reported; only the longest waits are listed
     }
 
 
@@ -210,7 +213,7 @@ def savepoint(ledger: Ledger, name: str) -> dict[str, Any]:
     """A savepoint."""
     record = ledger.state.savepoints[name]
     epoch = ledger.epochs.get(record.epoch)
-    assert epoch is not None, "what has a name stays in the ledger"
+    assert epoch is not None, "a savepoint's epoch stays in the ledger"
     return {
         "name": name,  # of the savepoint
         "epoch": record.epoch,  # that it names
@@ -231,17 +234,17 @@ def participant(record: ParticipantRecord, live: LiveView | None) -> dict[str, A
         # whether it is connected; null if that is not known here
         "up": live.connected(record.session) if live is not None and known else None,
         "address": without_key(record.address),  # where other participants reach it
-        "agents": list(record.agents),  # that it hosts
-        "declared": list(record.declared),  # that its program brought
+        "agents": list(record.agents),  # agents that it hosts
+        "declared": list(record.declared),  # agents that its program declares
         "shards": (record.shards if record.state != LEFT else NO_SHARDS).counts(),  # by kind: how many of 1024 it has
-        "kinds": list(record.kinds),  # of agents that it takes from others
+        "kinds": list(record.kinds),  # agent kinds that it can take over
         "agent_versions": dict(sorted(record.agent_versions.items())),  # kind -> version of the saved state
         "targets": None if record.targets is None else list(record.targets),  # participants that it sends to; null: all
         "build": record.build,  # version of its program
-        # since it was last heard
+        # time since its last heartbeat
         "heartbeat_age_ms": live.heartbeat_age_ms(record.session) if live is not None and known else None,
-        "joined_at_ms": milliseconds(record.registered_at),  # by the wall clock
-        "ended_at_ms": milliseconds(record.ended_at) if record.ended_at else None,  # null if it is there
+        "joined_at_ms": milliseconds(record.registered_at),  # wall-clock time
+        "ended_at_ms": milliseconds(record.ended_at) if record.ended_at else None,  # null while it is live
         "joined_at": milliseconds(record.registered_at),  # older name of `joined_at_ms`
         "ended_at": milliseconds(record.ended_at) if record.ended_at else None,  # older name of `ended_at_ms`
         "cause": record.cause or None,  # why it is lost
@@ -290,7 +293,7 @@ def stuck(ledger: Ledger, live: LiveView | None, sealed_for: SealedFor) -> list[
 
     These are the ones that the leader names, and those that were sealed long ago.
     """
-    found = []
+    rows = []
     for record in ledger.epochs.open():
         if record.state != SEALED:
             continue
@@ -299,13 +302,14 @@ def stuck(ledger: Ledger, live: LiveView | None, sealed_for: SealedFor) -> list[
         if not why and seconds >= STUCK_AFTER_SECONDS:
             why = f"it was sealed {seconds} s ago"
         if why:
-            found.append({"epoch": record.epoch, "why": why})
-    return found
+            rows.append({"epoch": record.epoch, "why": why})
+    return rows
 
 
 def counts(ledger: Ledger, live: LiveView | None, sealed_for: SealedFor) -> dict[str, Any]:
-    """Epochs in numbers."""
-    state, last = ledger.state, ledger.epochs.newest_committed()
+    """Epoch statistics."""
+    state = ledger.state
+    last = ledger.epochs.newest_committed()
     return {
         "newest": state.epoch,  # number of the newest epoch
         "newest_committed": state.committed,  # number of the newest committed epoch
@@ -321,11 +325,11 @@ def counts(ledger: Ledger, live: LiveView | None, sealed_for: SealedFor) -> dict
 def rollback(record: RollbackRecord) -> dict[str, Any]:
     """One rollback: the beginning of an incarnation."""
     return {
-        "incarnation": record.incarnation,  # that it begins
-        "epoch": record.epoch,  # to which everybody goes back; 0: the start
+        "incarnation": record.incarnation,  # the incarnation that it starts
+        "epoch": record.epoch,  # the target epoch; 0: the initial state
         "state": record.state,  # fencing, restoring, done, failed or superseded
-        "cause": record.cause,  # in words
-        "automatic": record.automatic,  # nobody asked for it
+        "cause": record.cause,  # description
+        "automatic": record.automatic,  # whether recovery started it, rather than an operator
         "topology": record.topology,  # version of its topology
         "terms": list(record.terms),  # of all leaders that had it
         "members_count": record.members_count,  # participants in it
@@ -341,16 +345,16 @@ def rollback(record: RollbackRecord) -> dict[str, Any]:
         "map": dict(record.renames),  # agent of the epoch -> its name since
         "dropped": list(record.dropped),  # agents that were given up
         "fences": dict(sorted(record.fences.items())),  # stores and sinks -> whether they refuse older writers
-        "started_at_ms": milliseconds(record.started_at),  # by the wall clock
+        "started_at_ms": milliseconds(record.started_at),  # wall-clock time
         "ended_at_ms": milliseconds(record.ended_at) if record.ended_at else None,  # null while it is under way
         "waited_ms": milliseconds(record.waited_ns),  # until all agents had a host
         "fence_ms": milliseconds(record.fenced_ns),  # until all stores and sinks had the fence
-        "took_ms": milliseconds(record.took_ns),  # in all
+        "took_ms": milliseconds(record.took_ns),  # total duration
         # null if it has not failed
         "failure": {
-            "participant": record.participant,  # that could not take its part
+            "participant": record.participant,  # the participant that failed to restore
             "kind": record.why,  # corrupt, unfit, store or entered
-            "cause": record.failure,  # in words
+            "cause": record.failure,  # description
         }
         if record.failure
         else None,
@@ -362,20 +366,24 @@ def recovery(ledger: Ledger, live: LiveView | None) -> dict[str, Any]:
     state = ledger.state
     record = ledger.state.rollback
     if live is not None:
-        doing, why = live.recovery()
+        phase, why = live.recovery()
     elif state.stopped:
-        doing, why = "stopped", state.stopped
+        phase = "stopped"
+        why = state.stopped
     elif record is not None and record.running:
-        doing, why = "restoring", record.cause
+        phase = "restoring"
+        why = record.cause
     elif ledger.policy.recovery != "off" and ledger.participants.lost_members():
-        doing, why = "waiting", f"{ledger.participants.lost_members()[0].id} is lost"
+        phase = "waiting"
+        why = f"{ledger.participants.lost_members()[0].id} is lost"
     else:
-        doing, why = "running", ""
-    waits_ms = live.recovery_waits_ms() if live is not None and doing == "waiting" else None
+        phase = "running"
+        why = ""
+    waits_ms = live.recovery_waits_ms() if live is not None and phase == "waiting" else None
     return {
-        "state": doing,  # running, waiting, restoring, stopped or failed
-        "why": why or None,  # in words
-        "since_ms": milliseconds(_recovery_since(ledger, doing)) or None,  # when that began; null while it is running
+        "state": phase,  # running, waiting, restoring, stopped or failed
+        "why": why or None,  # description
+        "since_ms": milliseconds(_recovery_since(ledger, phase)) or None,  # when that began; null while it is running
         # when the pause ends, or others may take the agents over; null: time alone changes nothing
         "until_ms": None if waits_ms is None else milliseconds(time.time_ns()) + waits_ms,
         "epoch": ledger.lineage.recovery_epoch,  # to which the next rollback would go
@@ -384,29 +392,30 @@ def recovery(ledger: Ledger, live: LiveView | None) -> dict[str, Any]:
     }
 
 
-def _recovery_since(ledger: Ledger, doing: str) -> int:
-    """By the ledger's times, so that a new leader says the same. 0: not known."""
-    state, record = ledger.state, ledger.state.rollback
-    if doing in {"running", "stopped"}:
-        return state.stopped_at if doing == "stopped" else 0
+def _recovery_since(ledger: Ledger, phase: str) -> int:
+    """Return when the phase started, or 0 if unknown. Uses the ledger's times, so that it survives a failover."""
+    state = ledger.state
+    record = ledger.state.rollback
+    if phase in {"running", "stopped"}:
+        return state.stopped_at if phase == "stopped" else 0
     if record is not None and (record.running or record.failure):
         return record.ended_at or record.started_at
     lost = (state.participants.get(member.id) for member in ledger.participants.lost_members())
-    return min((each.ended_at or each.registered_at for each in lost if each is not None), default=0)
+    return min((member.ended_at or member.registered_at for member in lost if member is not None), default=0)
 
 
 def participant_counts(ledger: Ledger, live: LiveView | None) -> dict[str, Any]:
-    """Participants in numbers."""
-    here = {record.id: record.session for record in ledger.participants.all() if record.live}
+    """Participant statistics."""
+    sessions = {record.id: record.session for record in ledger.participants.all() if record.live}
     lost = [record for record in ledger.participants.listed() if record.state == LOST]
-    expected = {*here, *(member.id for member in ledger.participants.lost_members())}
+    expected = {*sessions, *(member.id for member in ledger.participants.lost_members())}
     expected.update(part.participant for part in ledger.state.suspended if part.agents)
     if ledger.policy.recovery == "off":
         expected.update(record.id for record in lost if record.agents)
-    up = {name for name, session in here.items() if live is None or live.connected(session)}
+    up = {name for name, session in sessions.items() if live is None or live.connected(session)}
     return {
         "participants": {
-            "count": len(here),  # without those that have left or are lost
+            "count": len(sessions),  # without those that have left or are lost
             "up": None if live is None else len(up),  # connected; null if no leader answers
             "members": len(ledger.state.topology.members),  # that have accepted the topology
         },
@@ -414,7 +423,7 @@ def participant_counts(ledger: Ledger, live: LiveView | None) -> dict[str, Any]:
         "participants_down": sorted(expected - up),  # ids of those that are expected and not up
         # ids of all that are lost, also if others have their agents now
         "participants_lost": [record.id for record in lost],
-        # those of them that the cluster goes on without, until they come back or are forgotten
+        # lost participants that the cluster no longer waits for, until they return or are forgotten
         "participants_replaced": [replaced(record) for record in lost if record.id not in expected],
     }
 
@@ -424,9 +433,9 @@ def replaced(record: ParticipantRecord) -> dict[str, Any]:
     return {
         "id": record.id,  # of the participant
         "address": without_key(record.address),  # where it was reached
-        "lost_at_ms": milliseconds(record.ended_at),  # by the wall clock
+        "lost_at_ms": milliseconds(record.ended_at),  # wall-clock time
         "cause": record.cause,  # why it is lost
-        # whether it fell silent while its connection was open, as a host does that is cut off
+        # whether it went silent with its connection open, as in a network partition
         "may_run": record.cause.startswith("silent"),
     }
 
@@ -441,7 +450,7 @@ def incarnations(ledger: Ledger) -> dict[str, Any]:
 
 
 def fork_of(origin: OriginRecord) -> dict[str, Any]:
-    """What the cluster is a fork of."""
+    """The origin of a forked cluster."""
     return {
         "cluster": origin.cluster,  # the original
         "epoch": origin.epoch,  # from which this one began
@@ -462,11 +471,11 @@ def status(
     """The whole cluster at a glance.
 
     Args:
-        ledger: Of this coordinator.
-        live: What only the leader knows.
-        coordinators: As `RunningCoordinator.coordinators` has them.
-        leader: Who leads; None: nobody.
-        version: Of this build.
+        ledger: This coordinator's replica.
+        live: The leader's unreplicated state.
+        coordinators: The result of `RunningCoordinator.coordinators`.
+        leader: The leader's id, if there is one.
+        version: This build's version.
         sealed_for: Nanoseconds since an epoch was sealed.
     """
     from coordinator.policy import is_struggling
@@ -476,7 +485,8 @@ def status(
         "cluster": state.cluster,  # its name
         "term": state.term,  # of the leader
         "leader": leader,  # id of the coordinator that leads; null: nobody
-        "coordinators": coordinators,  # id, address, up, leader, and applied: entries of the log; disk_full while the journal of the one that answers waits for room
+        # id, address, up, leader, applied (log entries), and disk_full while the responder's journal is out of space
+        "coordinators": coordinators,
         "incarnation": state.incarnation,  # the present one
         "fork_of": None if state.origin is None else fork_of(state.origin),  # null if it is no fork
         "recovery": recovery(ledger, live),  # what recovery is doing
@@ -484,7 +494,7 @@ def status(
         "epochs": counts(ledger, live, sealed_for),  # in numbers
         **participant_counts(ledger, live),
         "policy": ledger.policy.document(),  # the settings of the policy
-        # what the policy has chosen: interval_ms, why, and idle (no epoch until something changes); null: manual, or no leader
+        # interval_ms, why, and idle (no epoch until something changes); null if epochs are manual or there is no leader
         "schedule": None if live is None else live.schedule(),
         # whether more epochs in a row have aborted than the policy tolerates
         "struggling": is_struggling(ledger.policy, state.failures),

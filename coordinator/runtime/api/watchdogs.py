@@ -1,4 +1,8 @@
-"""Takes the word of participants' watchdogs that their processes are busy, not dead."""
+"""Receives watchdog reports, which keep a busy participant from being declared lost.
+
+A watchdog is a participant's child process. It reports while the participant's event loop is too blocked to send
+heartbeats.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ if TYPE_CHECKING:
     from coordinator.runtime.api.running import RunningCoordinator
 
 PASS_ON_SECONDS_MAX: Final = 0.5
-"""The watchdog says nothing new to this coordinator while it waits for the answer."""
+"""Short, because the watchdog sends this coordinator no new report until it has a response."""
 
 
 def add_watchdog_route(app: web.Application, service: RunningCoordinator) -> None:
@@ -32,16 +36,17 @@ def add_watchdog_route(app: web.Application, service: RunningCoordinator) -> Non
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise ApiError(400, "bad-body", printable(error)) from None
         record = service.ledger.state.participants.get(message.participant)
+        # A recovery worker runs inside another host, and authenticates with that host's token.
         host = record.stands_in if record is not None and record.live else ""
         names = message.participant, host or message.participant
         if not any(is_named(name, request.get(PARTICIPANT_KEY) or "*") for name in names):
-            raise ApiError(403, "wrong-token", f"this token is {request[PARTICIPANT_KEY]}'s")
+            raise ApiError(403, "wrong-token", f"this token belongs to {request[PARTICIPANT_KEY]}")
         service.driver.hub.said_busy(message.participant)
         if service.leads and record is not None and record.live and record.boot_id == message.boot_id:
             service.driver.hub.busy(record.session, message)
             service.driver.feed(ParticipantBusy(session=record.session))
         elif service.leader_url is not None:
-            with suppress(ApiError):  # the watchdog says it again in a moment
+            with suppress(ApiError):  # the watchdog reports again shortly
                 await service.forward.pass_on(request, seconds_max=PASS_ON_SECONDS_MAX)
         return json_answer({})
 

@@ -1,7 +1,7 @@
-"""What the routes for input, replies and streams need: a way to the agents' hosts.
+"""The interface through which the input, reply and stream routes reach an agent's host.
 
-Coordinators and hosts serve these routes with the same code. A coordinator's way leads over the leader's control connections
-(`through_leader`). A host's way ends in its own process (`at_host`).
+Coordinators and hosts serve these routes with the same code. A coordinator routes over the leader's control connections
+(`through_leader`); a host delivers within its own process (`at_host`).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def checked_agent(text: str) -> AgentId:
-    """An agent id from a request."""
+    """Validate an agent id from a request. Raises `ApiError`."""
     try:
         return agent_id(text)
     except IllegalName as error:
@@ -33,23 +33,25 @@ def checked_agent(text: str) -> AgentId:
 
 
 class Way(Protocol):
+    """Routes requests to the participants that host the agents."""
+
     waiting_max: int
-    """Requests that may wait for replies and streams."""
+    """Maximum number of requests waiting for replies and streams."""
     relays: bool
-    """Whether an open stream goes on through `forward` when its agent is not reached from here any more."""
+    """Whether an open stream continues through `forward` once its agent is no longer reachable from here."""
 
     @property
     def forward(self) -> LeaderClient:
-        """Gets the requests for agents that are not reached from here."""
+        """The client that forwards requests for agents that are not reachable from here."""
         ...
 
     @property
     def closed(self) -> bool:
-        """Whether this server ends."""
+        """Whether this server is shutting down."""
         ...
 
     def cluster(self) -> tuple[str, ClusterKeys, list[Member]]:
-        """Its name, its keys, and the members that are not known to be lost."""
+        """Return the cluster's name, its keys, and the members that are not known to be lost."""
         ...
 
     def reaches(self, agent: str = "") -> bool:
@@ -63,11 +65,11 @@ class Way(Protocol):
     async def hand_over(
         self, request: web.Request, agent: AgentId, make: Callable[[int, int], Ingest], size: int
     ) -> tuple[str, Ingested]:
-        """Give an input to the agent's host, and return its id and answer. `make` gets a session and a request's number."""
+        """Deliver an input, and return the host's id and response. `make(session, request_id)` builds the message."""
         ...
 
     async def ask(self, what: ReadReply) -> dict[str, Any]:
-        """How a call stands. Without an answer it counts as pending."""
+        """Return the state of a call. It counts as pending if the host does not respond."""
         ...
 
     async def find(self, token: str, end: float) -> dict[str, Any]:

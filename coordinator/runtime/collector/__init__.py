@@ -1,1 +1,1 @@
-"""What the collector does in the store. `coordinator.leader.collector` decides when."""
+"""The store I/O of garbage collection. `coordinator.leader.collector` schedules it."""

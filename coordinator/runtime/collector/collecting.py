@@ -1,4 +1,4 @@
-"""Runs the collector's jobs in slices on threads, and tells people what its rounds did."""
+"""Runs the store's garbage collection jobs in slices on worker threads, and logs the result of each round."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.collector")
 
 _STEPS_AT_ONCE: Final = 8
-"""So many requests fit into one attempt's time even on a slow store."""
+"""Store requests per slice: few enough to finish within the timeout even on a slow store."""
 
 
 class Collecting:
     """The driver's side of the collector.
 
     Args:
-        store: The cluster's.
-        in_thread: Runs blocking work on threads that no epoch needs. Raises `TimeoutError`.
-        for_history: The same on other threads. If objects of the history hang, old epochs must still go, or the store fills up.
+        store: The cluster's object store.
+        in_thread: Runs blocking work on threads that epochs do not use. Raises `TimeoutError`.
+        for_history: Likewise, on separate threads, so that hanging history I/O cannot block the deletion of old epochs.
     """
 
     def __init__(self, store: ObjectStore, in_thread: _InThread, for_history: _InThread) -> None:
@@ -44,11 +44,12 @@ class Collecting:
         self.counts = dict.fromkeys(("rounds", "failures", "epochs", "objects", "repacked", "freed_bytes"), 0)
 
     async def run(self, job: Job) -> Outcome:
-        """Do one job."""
+        """Run one job and return its outcome."""
         from coordinator.runtime.collector.work import StoreWork
 
         self._work = self._work or StoreWork(self._store, repack_bytes_min=self.repack_bytes_min)
-        steps, outcome = self._work.steps(job), None
+        steps = self._work.steps(job)
+        outcome = None
         in_thread = self._for_history if isinstance(job, Tidy) else self._in_thread
         try:
             while outcome is None:
@@ -56,12 +57,12 @@ class Collecting:
         except TimeoutError:
             outcome = Failed("the store does not answer")
         except Exception as error:
-            # The cause lies in the store. If it ended the process, every later leader would end by it, too.
+            # The cause is in the shared store, so crashing here would crash every later leader too.
             log.exception("the collector has failed")
             return Failed(ascii(error))
         if isinstance(job, Tidy) and isinstance(outcome, Failed):
             self.counts["failures"] += 1
-            log.warning("the history is not tidied, and it is tried again: %s", outcome.cause)
+            log.warning("history compaction failed and will be retried: %s", outcome.cause)
         return outcome
 
     def ended(self, round_: RoundEnded) -> None:
@@ -71,7 +72,7 @@ class Collecting:
         if not result["ok"]:
             self.counts["failures"] += 1
             level = logging.DEBUG if round_.again else logging.WARNING
-            log.log(level, "the store is not cleaned, and it is tried again: %s", result["sentence"])
+            log.log(level, "store cleanup failed and will be retried: %s", result["sentence"])
             return
         for name in ("epochs", "objects", "repacked"):
             self.counts[name] += len(result[name])

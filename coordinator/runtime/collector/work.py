@@ -1,7 +1,10 @@
-"""Carries out the collector's jobs. Each is a generator that blocks on the store and yields between requests, so it can be given up.
+"""Mark-and-sweep garbage collection of the object store.
 
-A pack that is mostly dead is replaced under its key, because signed manifests name it. Each chunk is still checked by
-its own digest, and a reader that has the old index opens the pack again.
+Each job is a generator that blocks on the store and yields between requests, so that it can be abandoned.
+
+A pack is an object that holds many chunks of state. One that is mostly garbage is rewritten under the same key, because
+signed manifests refer to it. Each chunk is still verified by its own digest, and a reader with the old index reopens
+the pack. A sleeper file lists the chunks of agents that are not in memory.
 """
 
 from __future__ import annotations
@@ -53,7 +56,7 @@ _PREFIXES: Final = (EPOCHS_PREFIX, SNAPSHOTS_PREFIX, PACKS_PREFIX, FENCES_PREFIX
 _OURS: Final = re.compile(
     r"(epochs|fences)/\d{20}\.json|(snapshots|packs/[0-9a-f]{2})/[0-9a-f]{64}|probes/(.+-)?[0-9a-f]{8,}"
 )
-"""Files that people have put into the store are left alone."""
+"""Keys that Cleancut creates. Other files in the store are left alone."""
 _TEMPORARY: Final = "/.tmp-"
 _NAMED_MAX: Final = 20
 _LISTED_AT_ONCE: Final = 16
@@ -66,16 +69,19 @@ class _HasLeftovers(Protocol):
 
 
 class StoreWork:
-    """The jobs on one store."""
+    """Runs collector jobs against one store."""
 
     def __init__(self, store: ObjectStore, *, repack_bytes_min: int = REPACK_BYTES_MIN) -> None:
         self._store = store
         self._repack_bytes_min = repack_bytes_min
         self._dense: dict[str, tuple[int, int]] = {}
-        """Pack -> its live chunks and `_Marks.filed` when it was last found not worth repacking. This saves reading its index again."""
+        """Pack -> its live chunks and `_Marks.filed` when it was last found not worth repacking.
+
+        This saves reading its index again.
+        """
 
     def steps(self, job: Job) -> Generator[None, None, Outcome]:
-        """Do a job."""
+        """Run a job, yielding between store requests."""
         try:
             match job:
                 case ListStore():
@@ -112,7 +118,8 @@ class StoreWork:
         stored: set[int] = set(filter(None, map(epoch_of_key, job.listed)))
         if max(stored, default=0) > job.through:
             return Failed(
-                f"the store holds epoch {max(stored)}, and the coordinators know none after {job.through}. If they have "
+                f"the store holds epoch {max(stored)}, and the coordinators know none after "
+                f"{job.through}. If they have "
                 "lost their data, stop them and run `cleancut recover`"
             )
         if job.thorough and not getattr(self._store, "atomic_replace", True):
@@ -132,7 +139,7 @@ class StoreWork:
             return _refusal(damaged)
         for snapshot in job.snapshots:
             yield from marks.add(walk_snapshot(marks.store, snapshot, seen=marks.seen))
-        # This ledger has not committed these. So a manifest there is sealed, or another ledger's, and is not ours to delete.
+        # This ledger has not committed these epochs. A manifest is either sealed or another ledger's, so keep it.
         for epoch in sorted((job.uncommitted & stored) | skipped):
             marks.keys.add(manifest_key(epoch))
             with suppress(ObjectMissing, ObjectCorrupt, UnsupportedVersion):  # a tombstone names nothing
@@ -147,7 +154,7 @@ class StoreWork:
     def _mark_forgotten(
         self, job: Mark, epochs: list[int], marks: _Marks
     ) -> Generator[None, None, dict[int, SnapshotError]]:
-        """The rules also hold for epochs that the ledger does not know any more. Returns the damaged ones that they keep."""
+        """Apply retention to epochs that the ledger no longer lists. Returns those that are retained but damaged."""
         tombstones: list[str] = []
         unreadable: dict[int, SnapshotError] = {}
         started_at: dict[int, int] = {}
@@ -177,7 +184,9 @@ class StoreWork:
     def _mostly_dead(self, job: Mark, marks: _Marks) -> Generator[None, None, tuple[Repack, ...]]:
         if not getattr(self._store, "atomic_replace", True):
             return ()
-        found, dense, sparse = [], {}, {}
+        repacks = []
+        dense = {}
+        sparse = {}
         for pack, live in marks.chunks.items():
             size = job.listed.get(pack_key(pack), -1)
             if size < (0 if job.thorough else self._repack_bytes_min):
@@ -195,18 +204,18 @@ class StoreWork:
                         sparse[pack] = use
                         continue
                 elif repacking := _repacking(job, pack, entries, live):
-                    found.append(repacking)
+                    repacks.append(repacking)
                     continue
             dense[pack] = use
         yield from marks.add_filed(sparse.keys())
         for pack, use in sparse.items():
             yield
             if repacking := _repacking(job, pack, PackReader.open(self._store, pack).entries, marks.chunks[pack]):
-                found.append(repacking)
+                repacks.append(repacking)
             else:
                 dense[pack] = use
         self._dense = dense
-        return tuple(found)
+        return tuple(repacks)
 
     # --- changing -----------------------------------------------------------------------------------------------------
 
@@ -228,7 +237,8 @@ class StoreWork:
 
 
 def _repacking(job: Mark, pack: str, entries: tuple[PackEntry, ...], live: set[str]) -> Repack | None:
-    size, after = job.listed[pack_key(pack)], repacked_size(entry for entry in entries if entry.digest in live)
+    size = job.listed[pack_key(pack)]
+    after = repacked_size(entry for entry in entries if entry.digest in live)
     worth = 2 * after < size or (job.thorough and len(live) < len(entries))
     return Repack(pack, frozenset(live), size - after) if worth else None
 
@@ -239,13 +249,14 @@ def _refusal(damaged: dict[int, SnapshotError]) -> Failed:
     more = f" So are {len(others)} more." if others else ""
     options = " ".join(f"--give-up {epoch}" for epoch in epochs[:_NAMED_MAX]) + " ..." * (len(epochs) > _NAMED_MAX)
     return Failed(
-        f"epoch {first} is kept and damaged, so what it needs is not known: {damaged[first]}.{more} Put back what "
-        f"`cleancut store check` names, or give up what is damaged: `cleancut store gc {options}`"
+        f"epoch {first} is kept and damaged, so its objects cannot be determined: {damaged[first]}.{more} "
+        "Restore the objects that "
+        f"`cleancut store check` lists, or abandon the damaged epochs: `cleancut store gc {options}`"
     )
 
 
 class _CachedReads:
-    """Neighbouring epochs share most layers of their local snapshots. Each is asked for once."""
+    """A read cache: neighbouring epochs share most layers of their local snapshots."""
 
     def __init__(self, store: ObjectStore) -> None:
         self._store = store
@@ -258,16 +269,17 @@ class _CachedReads:
     def get(self, key: str, *, size_max: int) -> bytes:
         if key not in self._objects:
             if self._bytes > _CACHED_BYTES_MAX:
-                self._objects, self._bytes = {}, 0
+                self._objects = {}
+                self._bytes = 0
             self._objects[key] = self._store.get(key, size_max=size_max)
             self._bytes += len(self._objects[key])
         return self._objects[key]
 
 
 class _Marks:
-    """All that is named.
+    """The objects and chunks that are reachable from retained epochs.
 
-    Unless the marks are to be `exact`, the records in sleeper files are not read. Each file lists their packs, and these all stay.
+    Unless `exact` is set, the records in sleeper files are not read, and every pack that such a file lists is kept.
     """
 
     def __init__(self, store: ObjectStore, *, exact: bool) -> None:
@@ -290,7 +302,7 @@ class _Marks:
             self._files[ref.chunks] = ref
 
     def add_filed(self, packs: KeysView[str]) -> Iterator[None]:
-        """Mark each chunk of these packs that a record in a sleeper file names, whether that record counts or not."""
+        """Mark every chunk of these packs that a sleeper file refers to, even from a superseded record."""
         for ref in self._files.values() if packs else ():
             file = stored_view(ChunkReader(self._uncached), ref).file
             for page in () if packs.isdisjoint(file.packs()) else range(len(file.firsts)):
@@ -301,7 +313,7 @@ class _Marks:
                             self.chunks[chunk.pack].add(chunk.digest)
 
     def add_table(self, epoch: int) -> None:
-        """A manifest may have its members in itself. An idle epoch after it names their table, so that must not be deleted late."""
+        """Mark the member table even if the manifest inlines it, since a later idle epoch may refer to it."""
         outline = read_outline(self.store, epoch)
         if outline.parts and (table := member_table(outline.members)):
             self.keys.add(snapshot_key(digest(table)))

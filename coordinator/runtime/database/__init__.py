@@ -1,1 +1,1 @@
-"""The coordinators of ``Participant(database=)``: one thread in each worker, with the ledger in the rows of a database."""
+"""Database mode (``Participant(database=)``): each worker runs a coordinator thread; the ledger is in PostgreSQL."""

@@ -1,7 +1,8 @@
-"""Drives `coordinator.election`. To the leader's driver and to the API it is what `RaftGroup` is in a cluster with Raft.
+"""Leader election and log replication through PostgreSQL: the counterpart of `RaftGroup` in database mode.
 
-It runs in rounds, on the coordinator's event loop. A follower's round reads the rows, and takes the lease if that is free.
-A leader's round writes all commands that wait, or only renews the lease.
+It drives the state machine in `coordinator.election` in rounds, on the coordinator's event loop. A follower's round
+reads new log entries and takes the leader lease if it is free. A leader's round writes the pending commands, or just
+renews the lease. Each worker also renews its seat: an expiring row that advertises its API URL.
 """
 
 from __future__ import annotations
@@ -40,18 +41,18 @@ class RowGroup:
     Args:
         rows: The database.
         ledger: The replica. Only this changes it.
-        holder: The worker's id, a dot, and what makes it a name for `Election`.
+        holder: The name under which this process holds the lease: ``<worker id>.<boot id>``.
         now: The driver's clock.
-        thread: Runs the statements.
-        applied: Learns of each entry, of its result, and whether it may be old, as after a start or a pause.
-        leadership: Learns whether this coordinator leads, and the term; also after each round.
-        candidate: It takes the lease when that is free. Otherwise it only follows.
+        thread: Runs the SQL statements.
+        applied: Called with each entry, its result, and whether it is applied late, as after a start or a pause.
+        leadership: Called with (is leader, term) on every change and after each round.
+        candidate: Whether to take the lease when it is free, rather than only follow.
         first_policy: Applies until the ledger has a policy.
-        probe: Finds out whether anybody listens at a URL.
-        was_contacted: Whether another worker has asked this leader for a session lately.
+        probe: Checks whether a URL accepts connections.
+        was_contacted: Whether another worker recently asked this leader for a session.
 
     Attributes:
-        trouble: Why the last round has failed; "": it has not.
+        trouble: The error of the last round; empty if it succeeded.
     """
 
     def __init__(
@@ -98,7 +99,7 @@ class RowGroup:
 
     @property
     def other_leader(self) -> Head | None:
-        """The row, if another coordinator leads as far as this one knows."""
+        """The lease row, if another coordinator is known to hold the lease."""
         return None if self.election.is_free else self.election.head
 
     @property
@@ -119,8 +120,9 @@ class RowGroup:
 
     @property
     def whereabouts(self) -> Whereabouts:
-        """For this coordinator's worker."""
-        head, own = self.election.head, self.election.url
+        """The leader's URL, the term and all known coordinator URLs, for the local worker."""
+        head = self.election.head
+        own = self.election.url
         leader = head.url if self.leads or self.other_leader else ""
         return Whereabouts(
             leader, head.term, tuple(dict.fromkeys(filter(None, (leader, own, *sorted(self.rows.seats)))))
@@ -141,9 +143,9 @@ class RowGroup:
         """Return once the replica has everything that is committed now. Raises `Unreachable`."""
         await self._wait_for_round(self._barriers, None, timeout)
 
-    async def _wait_for_round(self, waiting: dict[asyncio.Future[bool], T], what: T, seconds: float) -> None:
+    async def _wait_for_round(self, waiting: dict[asyncio.Future[bool], T], payload: T, seconds: float) -> None:
         done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        waiting[done] = what
+        waiting[done] = payload
         self._wake.set()
         try:
             with suppress(TimeoutError):
@@ -152,12 +154,12 @@ class RowGroup:
                         return
         finally:
             waiting.pop(done, None)
-        raise Unreachable(self.trouble or f"{self.rows.where} has not confirmed it")
+        raise Unreachable(self.trouble or f"{self.rows.where} has not confirmed the request")
 
     # --- rounds -------------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Take part until `end`. It outlasts a database that is away, and raises all other errors of `LedgerRows`."""
+        """Run rounds until `end` is called. Retries through database outages; raises other errors of `LedgerRows`."""
         try:
             while not self._ending:
                 self._wake.clear()
@@ -172,23 +174,25 @@ class RowGroup:
             self._resign()
             if self._probing is not None:
                 self._probing.cancel()
-        with suppress(StoreError):  # the lease and the seat run out by themselves
+        with suppress(StoreError):  # the lease and the seat expire anyway
             if (write := self.election.release(self._now())) is not None:
                 await self._in_thread(self.rows.write, write)
             elif self._candidate:
-                # The worker may end because its log has lost commits. Then only this process can testify to that.
+                # The worker may be exiting because its log lost commits, which only this process can detect and record.
                 await self._in_thread(self.rows.look, self.election.wanted)
             if self._sits_until:
                 await self._in_thread(self.rows.rise, self.election.holder)
 
     def end(self) -> None:
-        """Have `run` give the lease up, and return."""
+        """Make `run` release the lease and return."""
         self._ending = True
         self._wake.set()
 
     async def _try_round(self) -> int:
-        """Returns the time until the next one."""
-        election, barriers = self.election, list(self._barriers)
+        """Run one round, and return the nanoseconds until the next."""
+        # A round satisfies only the barriers that were requested before it started.
+        election = self.election
+        barriers = list(self._barriers)
         try:
             is_current = await (self._lead() if self.leads else self._follow())
             if election.url and self._now() >= self._sits_until:
@@ -196,12 +200,12 @@ class RowGroup:
                 await self._in_thread(self.rows.sit, election.holder, election.url)
         except StoreError as error:
             if not self.trouble:
-                log.warning("this worker's coordinator waits for the database: %s", error)
+                log.warning("this worker's coordinator cannot use the database and will retry: %s", error)
             self.trouble = str(error)
             self._resign()
             return 0
         if self.trouble:
-            log.warning("this worker's coordinator has the database again")
+            log.warning("this worker's coordinator has reconnected to the database")
         self.trouble = ""
         self._tell()
         if not is_current:
@@ -210,13 +214,13 @@ class RowGroup:
         return election.pause_ns(self._now())
 
     async def catch_up(self) -> None:
-        """Read what the replica lacks. Not while `run` runs. Raises as `LedgerRows.look`."""
+        """Read and apply missing entries. Must not overlap with `run`. Raises as `LedgerRows.look`."""
         while True:
             asked_at = self._now()
-            found = await self._in_thread(self.rows.look, self.election.wanted)
+            fetched = await self._in_thread(self.rows.look, self.election.wanted)
             old = self.election.is_behind(self._now())
-            if self.election.looked(found, asked_at, self._now()):
-                return self._apply(found.dump, found.entries, old=old)
+            if self.election.looked(fetched, asked_at, self._now()):
+                return self._apply(fetched.dump, fetched.entries, old=old)
 
     async def _follow(self) -> bool:
         await self.catch_up()
@@ -232,7 +236,8 @@ class RowGroup:
 
     async def _lead(self) -> bool:
         taken = list(islice(self._proposed, LEDGER_ROWS_AT_ONCE_MAX))
-        entries, confirmed = [self._proposed.pop(each) for each in taken], False
+        entries = [self._proposed.pop(future) for future in taken]
+        confirmed = False
         try:
             if confirmed := await self._write(self.election.append(self._now(), entries, self._ledger.dump)):
                 self._apply(None, entries, old=False)
@@ -252,7 +257,8 @@ class RowGroup:
             election.own_worker(self._now(), has_session=own in workers, others_have=bool(workers - {own, leader}))
 
     async def _count_others(self) -> None:
-        state, url = self._ledger.state, self.election.url
+        state = self._ledger.state
+        url = self.election.url
         heard = self._was_contacted() or any(
             record.live and state.leader not in {record.id, record.stands_in} for record in state.participants.values()
         )
@@ -263,7 +269,9 @@ class RowGroup:
         self.election.count_others(self._now(), seats=len(others), heard=heard, reaches_one=reaches_one)
         if not self.leads:
             log.warning(
-                "no other worker reaches this one at %s, so it lets them lead: see listen=, advertise= and http=", url
+                "no other worker reaches this one at %s, so it is stepping down as leader: check "
+                "listen=, advertise= and http=",
+                url,
             )
             self._resign()
             if (write := self.election.release(self._now())) is not None:
@@ -289,6 +297,7 @@ class RowGroup:
         if not confirmed or (until := self.election.leads_until) is None:
             self._resign()
         else:
+            # Resign on a timer, so that a hanging statement cannot keep this leader active beyond its lease.
             self._stop_timer()
             self._lapse = asyncio.get_running_loop().call_later((until - self._now()) / 1e9, self._resign)
         return confirmed
@@ -319,6 +328,6 @@ class RowGroup:
 
 
 def _answer(waiting: Sequence[asyncio.Future[bool]], *, done: bool) -> None:
-    for each in waiting:
-        if not each.done():
-            each.set_result(done)
+    for future in waiting:
+        if not future.done():
+            future.set_result(done)

@@ -1,7 +1,8 @@
 """Finds workers that run and reach the database, but have not joined the cluster.
 
-Such a worker usually cannot reach the leader, so the only trace of it is the seat that it renews in the database. A
-seat counts once it has been renewed without a session. That leaves out workers that are starting or were just killed.
+Such a worker usually cannot reach the leader, so its only trace is its seat: the heartbeat row that every worker renews
+in the database. An alert is raised once a seat is renewed without a session, which excludes workers that are starting
+or were just killed.
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
-"""Lets a cluster go on in a database that was put back or copied, by the rules of `coordinator.ledger.recovery`. Blocks.
+"""Recovers a cluster whose database was restored from a backup, copied, or lost commits. All functions block.
 
-The ledger and the mark change in one statement, which counts only if neither has changed since they were read. So several workers may
-try at once, and an attempt may be killed at any time. A copy gets its ``fork.json`` before that, so it never runs without one.
+The rules are in `coordinator.ledger.recovery`. The mark is the record by which workers detect a different or older
+database. It changes together with the ledger in one compare-and-swap statement, so several workers may try at once, and
+an attempt may be killed at any time. A copy gets its ``fork.json`` first, so it never runs without one.
+
+Recovery opens a gap: a period in which steps may have run that the database has no record of.
 """
 
 from __future__ import annotations
@@ -41,24 +44,27 @@ log = logging.getLogger("cleancut.service")
 RECOVER: Final = f"""
 WITH marked AS ({MARK} AND (SELECT beat FROM cleancut_cluster FOR UPDATE) = %(old_beat)s RETURNING one),
 commands AS (DELETE FROM cleancut_commands USING marked), seats AS (DELETE FROM cleancut_seats USING marked)
-UPDATE cleancut_cluster SET {", ".join(f"{name} = %({name})s" for name in Head._fields)}, dump = %(dump)s, store = %(store)s
+UPDATE cleancut_cluster SET {", ".join(f"{name} = %({name})s" for name in Head._fields)}, \
+dump = %(dump)s, store = %(store)s
 FROM marked RETURNING beat"""
 _ONE_GAP: Final = "UPDATE cleancut_ledgers SET gap = %(gap)s WHERE cluster = %(cluster)s AND (gap <> '' OR %(due)s)"
-"""A log that finds the same loss has opened a gap of its own, or will. Under one name, one command closes both."""
+"""Gives the gaps that participant logs open for the same loss one name, so that one command closes them all."""
 
 
 def recover_if_older(pool: Pool, cluster: Cluster, store: ObjectStore, *, at: int) -> None:
-    """What a worker does before it takes part. No operator is needed, since the database is at a known address.
+    """Recover before a worker joins, if the database may have lost commits.
 
-    If this attempt does not count, and no other has, the first look at the ledger makes the worker start again.
+    No operator is needed, since the database is at a known address. If no attempt succeeds, the first read of the
+    ledger fails and the worker starts over.
     """
     read = Witness(pool, partial(read_members, pool, cluster.name)).check()
     if read.now.mark.older:
-        made = recover_rows(pool, cluster, store, read, at=at)
-        if made is not None and (gap := made.ledger.state.gaps.open) is not None:
+        recovered = recover_rows(pool, cluster, store, read, at=at)
+        if recovered is not None and (gap := recovered.ledger.state.gaps.open) is not None:
             log.warning(
-                "%s may have lost commits in a failover or a restore. The cluster goes on from what it has, and steps that it does "
-                "not know are resolved or in doubt. When you have checked that time: `cleancut effects close-gap %s`",
+                "%s may have lost commits in a failover or a restore. The cluster continues from the "
+                "remaining data, and unrecorded steps "
+                "are resolved or in doubt. After checking that period, run `cleancut steps close-gap %s`",
                 pool.where,
                 gap.name,
             )
@@ -83,45 +89,52 @@ def recover_rows(
     roll_back: bool = False,
     progress: Progress = lambda *_: None,
 ) -> Recovered | None:
-    """End all sessions, let the numbers leap, and open a gap. None: the rows have changed since `read`, and stay as they are.
+    """End all sessions, advance the counters past any lost values, and open a gap.
+
+    Returns None, leaving the rows untouched, if they have changed since `read`.
 
     Args:
-        pool: Leads to the database.
-        cluster: What that has said, with the name of `store`.
-        store: For a copy, one that its original does not use.
-        read: The mark, as the caller has judged it.
+        pool: Database connections.
+        cluster: The cluster's settings from the database, including the URL of `store`.
+        store: The object store. A copy must not share the original's.
+        read: The mark as the caller read it.
         at: Wall clock, ns.
-        copy: The original lives on. This cluster is in dry-run from now on, and so needs no gap.
+        copy: The original cluster still exists. This one switches to dry-run, and so needs no gap.
         roll_back: Begin a new incarnation, above all that sinks may have seen in the lost time.
         progress: Called between epochs.
     """
-    found, keys, now = LedgerRows(pool).look(None), cluster.keys, read.now
-    own = ledger_of(found, cluster.name)
-    # A bucket has gone on after the dump, and the logs do not reach its epochs.
+    fetched = LedgerRows(pool).look(None)
+    keys = cluster.keys
+    now = read.now
+    own = ledger_of(fetched, cluster.name)
+    # An external store may hold epochs that are newer than the database dump and its logs.
     behind = bool(read_traces(store, keys, read_fork(store, keys)).unknown_to(own.state))
-    made = make_anew(store, keys, cluster.name, [own], progress, at=at, put_back=behind or roll_back)
-    state = made.ledger.state
+    recovered = make_anew(store, keys, cluster.name, [own], progress, at=at, put_back=behind or roll_back)
+    state = recovered.ledger.state
     forget_addresses(state)
     dry_run = state.origin is not None and state.origin.dry_run
     if copy and not dry_run:
-        _put_in_dry_run(made.ledger, cluster, store)
+        _put_in_dry_run(recovered.ledger, cluster, store)
     elif not dry_run:
         mark_older_database(state, at=at)
-    dump = made.ledger.dump()
+    dump = recovered.ledger.dump()
     addresses = (now.address,) if copy else tuple(dict.fromkeys((*now.mark.addresses, now.address)))
     mark = encode(Mark(now.site, addresses, recovered=state.session, dry_run=copy or dry_run))
-    head = begun_anew(found.head, dump)._asdict()
+    head = begun_anew(fetched.head, dump)._asdict()
     pool.run(RECOVER, mark=mark, old_beat=now.beat, dump=dump, store=cluster.store, **read.unchanged, **head)
-    # The statement's own answer would not do: one whose answer was lost is sent again, and then finds another mark.
+    # Re-read the mark: if the response was lost, the pool retried the statement, and the retry matched no row.
     if Witness(pool).read().now.mark.recovered != state.session:
         return None
     if state.gaps.open is not None and state.participants and has_table(pool, "cleancut_ledgers"):
         pool.run(_ONE_GAP, gap=state.gaps.open.name, cluster=cluster.name, due=behind or now.mark.older)
-    return made
+    return recovered
 
 
 def _put_in_dry_run(ledger: Ledger, cluster: Cluster, store: ObjectStore) -> None:
-    """Make the cluster a fork of itself. It keeps its identity, so that its logs and the results of its steps still count."""
+    """Make the cluster a fork of itself.
+
+    It keeps its identity, so that its logs and the results of its steps still count.
+    """
     state = ledger.state
     base = state.epochs.get(ledger.lineage.recovery_epoch)
     epoch, manifest = (state.epoch, digest(b"")) if base is None else (base.epoch, base.manifest)

@@ -1,4 +1,9 @@
-"""The statements on the ledger's rows. Each is a transaction of its own, so a frozen worker holds no lock."""
+"""The SQL for the coordinators' log and leader lease. Each statement commits alone, so a frozen worker holds no lock.
+
+``cleancut_cluster`` has one row with the lease and a ledger snapshot (the dump); its ``beat`` counts writes.
+``cleancut_commands`` holds the log entries. ``cleancut_seats`` has an expiring row with each worker's API URL. The
+stamp that statements return lets a `Witness` detect a database failover or restore.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +37,8 @@ FROM cleancut_cluster"""
 WRITE: Final = f"""
 WITH allowed AS (
   UPDATE cleancut_cluster
-  SET {", ".join(f"{name} = %({name})s" for name in Head._fields)}, dump = coalesce(%(dump)s::text, dump), renewed = now(),
+  SET {", ".join(f"{name} = %({name})s" for name in Head._fields)}, \
+dump = coalesce(%(dump)s::text, dump), renewed = now(),
     format = greatest(format, {DATA_FORMAT})
   WHERE (term, holder, beat) = (%(old_term)s, %(old_holder)s, %(old_beat)s) AND {UNSAFE} = ''
   AND (%(stamp)s::text IS NULL OR {STAMP} = %(stamp)s) RETURNING one
@@ -43,18 +49,19 @@ WITH allowed AS (
 SELECT EXISTS (SELECT FROM allowed), {UNSAFE}, {LEADERS_SEATS}, {STAMP}"""
 SIT: Final = f"""
 WITH gone AS (
-  DELETE FROM cleancut_seats WHERE id IN (SELECT id FROM cleancut_seats WHERE id <> %(id)s AND NOT {SEAT_IS_FRESH} FOR UPDATE SKIP LOCKED)
+  DELETE FROM cleancut_seats WHERE id IN \
+(SELECT id FROM cleancut_seats WHERE id <> %(id)s AND NOT {SEAT_IS_FRESH} FOR UPDATE SKIP LOCKED)
 ) INSERT INTO cleancut_seats VALUES (%(id)s, %(url)s, now()) ON CONFLICT (id) DO UPDATE SET seen = now()"""
 RISE: Final = "DELETE FROM cleancut_seats WHERE id = %(id)s"
 
 
 class LedgerRows:
-    """All methods block, and raise `StoreError`.
+    """Reads and writes the ledger's tables. All methods block, and raise `StoreError`.
 
     Args:
-        pool: Leads to the database.
-        cluster: The one that the caller belongs to; None: any will do, also a copy.
-        testifies: It notes in the database what it has found out about that (`Witness.check`).
+        pool: Database connections.
+        cluster: The expected cluster. None accepts any, even a copy.
+        testifies: Whether to record the findings of `Witness.check` in the database.
         member: The worker for which it answers a roll call after a failover.
 
     Attributes:
@@ -74,10 +81,10 @@ class LedgerRows:
         self.seats: tuple[str, ...] = ()
 
     def look(self, after: int | None) -> Found:
-        """The entries after this one. None: the dump, and the entries after that.
+        """Read the entries after number `after`. With None, read the dump and the entries after it.
 
         Raises:
-            ConfigError: A later version has the cluster.
+            ConfigError: A newer version of Cleancut wrote the data.
             FencedError: The database has another cluster or store by now, or lacks what this process has seen.
             RecoveryError: The rows are damaged.
         """
@@ -87,19 +94,23 @@ class LedgerRows:
         if version > DATA_FORMAT:
             raise ConfigError("database", too_new(self.where, version))
         if self._digest not in {None, digest}:
-            raise FencedError(f"{self.where} has another cluster or store than when this process joined")
+            raise FencedError(f"{self.where} now holds another cluster or store than the one that this process joined")
         if self._must_repeat(stamp, Head(*head).beat):
             return self.look(after)
-        found, self.seats = Found(Head(*head), dump, entries), tuple(seats)
-        if after is None and not found.is_whole:
+        fetched = Found(Head(*head), dump, entries)
+        self.seats = tuple(seats)
+        if after is None and not fetched.is_whole:
             raise RecoveryError(
-                f"{self.where}: rows of cleancut_commands are missing, or do not fit cleancut_cluster: "
-                "put all tables back from the same backup"
+                f"{self.where}: rows of cleancut_commands are missing, or do not match cleancut_cluster: "
+                "restore all tables from the same backup"
             )
-        return found
+        return fetched
 
     def write(self, write: Write) -> bool:
-        """Whether it is confirmed. If not, it may have counted all the same: the pool repeats one whose answer is lost."""
+        """Compare-and-swap the lease row and append entries. Returns whether the write is confirmed.
+
+        An unconfirmed write may still have committed, because the pool retries a statement whose response was lost.
+        """
         old = {f"old_{name}": getattr(write.before, name) for name in ("term", "holder", "beat", "last")}
         known = self._witness and self._witness.stamp
         confirmed, unsafe, seats, stamp = self._pool.run(
@@ -119,7 +130,7 @@ class LedgerRows:
         return bool(confirmed)
 
     def _must_repeat(self, stamp: str, beat: int) -> bool:
-        """Whether a statement has met another server or mark, which has now proved to be in order."""
+        """Whether to retry a statement because the stamp changed. Raises if the server may have lost commits."""
         if self._witness is None or self._witness.follows(stamp, beat):
             return False
         if self._witness.check().now.mark.older:
@@ -128,11 +139,11 @@ class LedgerRows:
         return True
 
     def sit(self, holder: str, url: str) -> None:
-        """List a coordinator's API for a while, and take those off the list that have not been heard of."""
+        """Create or renew a coordinator's seat, and delete expired seats."""
         self._pool.run(SIT, id=holder, url=url)
 
     def rise(self, holder: str) -> None:
-        """Undo `sit`."""
+        """Delete a coordinator's seat."""
         self._pool.run(RISE, id=holder)
 
 
@@ -143,20 +154,20 @@ def read_ledger(pool: Pool, cluster: str) -> Ledger:
 
 def read_members(pool: Pool, cluster: str) -> tuple[str, ...]:
     """The workers that may have committed something after the ledger's last entry. Blocks."""
-    found = LedgerRows(pool).look(None)
-    records = ledger_of(found, cluster).state.participants.values()
+    fetched = LedgerRows(pool).look(None)
+    records = ledger_of(fetched, cluster).state.participants.values()
     members = {record.stands_in or record.id for record in records if record.live}
-    if found.head.holder:
+    if fetched.head.holder:
         # The leader writes the ledger even while its own worker has no session.
-        members.add(found.head.holder.rpartition(".")[0])
+        members.add(fetched.head.holder.rpartition(".")[0])
     return tuple(sorted(members))
 
 
-def ledger_of(found: Found, cluster: str) -> Ledger:
-    """The ledger in a dump and its entries."""
+def ledger_of(fetched: Found, cluster: str) -> Ledger:
+    """Rebuild a ledger from a dump and the entries after it."""
     ledger = Ledger(cluster)
-    if found.dump:
-        ledger.load(found.dump)
-    for entry in found.entries:
+    if fetched.dump:
+        ledger.load(fetched.dump)
+    for entry in fetched.entries:
         understood(ledger.apply(entry))
     return ledger

@@ -1,6 +1,6 @@
-"""One coordinator of a cluster in a database, as the routes of the API see it.
+"""Assembles a coordinator for database mode, where the ledger and the leader lease are in PostgreSQL.
 
-Each worker runs one. A command makes one, too: to read while no worker runs, or to lead for a moment.
+Each worker runs one. A CLI command also creates one, to read while no worker runs or to lead briefly.
 """
 
 from __future__ import annotations
@@ -72,24 +72,25 @@ log = logging.getLogger("cleancut.service")
 POLICY: Final = msgspec.structs.replace(FIRST_POLICY, durability="turn", takeover_after_ns=MILLISECOND_NS)
 """A lost worker is not waited for, since its next process has another id."""
 RELEASE_SECONDS_MAX: Final = 2.0
-"""For giving the lease up. After so long the closed port frees it anyway."""
+"""Time allowed for releasing the lease. After that, the other workers notice the closed port anyway."""
 _NOWHERE: Final = Path("/nonexistent/cleancut")
-"""In place of the files that only other coordinators have."""
+"""Placeholder for paths that database mode does not use."""
 
 
 class DatabaseService:
-    """A `coordinator.runtime.api.running.RunningCoordinator`. Making it opens the store, and blocks.
+    """Implements `coordinator.runtime.api.running.RunningCoordinator`. The constructor opens the store, and blocks.
 
     Args:
-        url: Of the database.
-        cluster: What that has said.
-        name: Of this coordinator, for people.
-        candidate: It takes the lease when that is free. Otherwise it writes nothing.
-        command: It leads for a command. So a restore waits for the workers' start, and the store is cleaned only on request.
-        policy: For a ledger that has none yet.
+        url: The database URL.
+        cluster: The cluster's settings, read from the database.
+        name: This coordinator's display name.
+        candidate: Whether it takes the lease when that is free. Otherwise it writes nothing.
+        command: Whether it runs in a CLI command. Restores then wait for the workers to start, and the store is cleaned
+            only on request.
+        policy: The initial policy of a new ledger.
 
     Attributes:
-        failure: Why it has ended by itself; None: it has not.
+        failure: The error that stopped it, if any.
     """
 
     access: AccessCounts
@@ -111,7 +112,8 @@ class DatabaseService:
             data_dir=_NOWHERE,
             secret_file=_NOWHERE,
         )
-        self.secret, self.keys = cluster.secret, cluster.keys
+        self.secret = cluster.secret
+        self.keys = cluster.keys
         self.store = open_store(config.store, cluster.name, writable=candidate)
         fork = read_fork(self.store, self.keys)
         self._traces = read_traces(self.store, self.keys, fork) if candidate else None
@@ -119,12 +121,15 @@ class DatabaseService:
         self.caught_up = False
         self.failure: SnapshotError | None = None
         self.measure: Callable[[], Awaitable[Measures]] | None = None
-        """Asks the worker's participant."""
+        """Collects the metrics of the worker's participant."""
         boot_id = secrets.token_hex(8)
-        self.clock, self.changes, self.events = Clock(), Changes(), EventLog(boot_id)
+        self.clock = Clock()
+        self.changes = Changes()
+        self.events = EventLog(boot_id)
         self.ledger = Ledger(cluster.name)
         self._historian = LedgerEvents(self.ledger, self.events)
-        self._pool, self._thread = Pool(url, tables=TABLES), ThreadPoolExecutor(1, "cleancut-ledger")
+        self._pool = Pool(url, tables=TABLES)
+        self._thread = ThreadPoolExecutor(1, "cleancut-ledger")
         if candidate and not command:
             recover_if_older(self._pool, cluster, self.store, at=self.clock.wall())
         self._url = url
@@ -172,10 +177,10 @@ class DatabaseService:
         self._runner: web.AppRunner | None = None
         self._rounds: asyncio.Task[None] | None = None
 
-    # --- life ---
+    # --- lifecycle ---
 
     async def api(self) -> web.Server:
-        """Set the routes up. The result serves connections."""
+        """Build the routes once, and return the server that handles connections."""
         if self._runner is None:
             raise_open_files()
             app = build_app(self)
@@ -188,7 +193,7 @@ class DatabaseService:
 
     @web.middleware
     async def _look_first(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Behind a load balancer, a client must find at one worker what it has just done at another."""
+        """Catch up before serving, so that clients behind a load balancer read their own writes."""
         reads_ledger = request.path.startswith("/v1/") and request.path != "/v1/participant"
         if reads_ledger and self.caught_up and not (self.group.leads or self.group.trouble):
             with suppress(Unreachable):
@@ -220,12 +225,12 @@ class DatabaseService:
         return "" if port is None else str(address)
 
     async def start(self) -> None:
-        """Read the ledger, and take part from now on. Call `close` after an error, too."""
+        """Read the ledger and join the election. Call `close` even if this fails."""
         self._receipts.collect(self._url)
         await self.group.catch_up()
         if self._traces is not None and (unknown := self._traces.unknown_to(self.ledger.state)):
             raise RecoveryError(
-                f"{self._pool.where} is older than its store, or another cluster's: {unknown}. If it was put back, "
+                f"{self._pool.where} is older than its store, or another cluster's: {unknown}. If it was restored, "
                 "run `cleancut recover --database URL`; if it is a copy, add --copy"
             )
         self.caught_up = True
@@ -235,7 +240,7 @@ class DatabaseService:
         watch = asyncio.create_task(self._watch_outsiders(), name="outsiders")
         try:
             await self.group.run()
-        except Exception as error:  # noqa: BLE001 - a driver's edge: a replica that cannot follow must end
+        except Exception as error:  # noqa: BLE001 - top-level handler: a replica that cannot follow must end
             self.fail(error)
         finally:
             watch.cancel()
@@ -254,14 +259,14 @@ class DatabaseService:
     def fail(self, error: BaseException) -> None:
         """Stop taking part, so that another coordinator leads."""
         if not isinstance(error, SnapshotError):
-            log.critical("the coordinator ends because of a defect", exc_info=error)
+            log.critical("the coordinator is exiting because of an internal error", exc_info=error)
             error = Refused("internal", f"the coordinator has failed: {error!r}")
         self.failure = self.failure or error
         self.group.end()
         self.changes.changed()
 
     async def close(self) -> None:
-        """Give the lease up, and end."""
+        """Release the lease and shut down."""
         self.listener.stop_listening()
         await self._copies.close()
         self.group.end()
@@ -304,7 +309,7 @@ class DatabaseService:
         self._copies.changed()
         self.changes.changed()
 
-    # --- what the API asks ---
+    # --- interface for the API routes ---
 
     @property
     def leads(self) -> bool:
@@ -336,22 +341,23 @@ class DatabaseService:
         return max(0, self.clock.wall() - record.sealed_at) if known is None else known
 
     def coordinators(self) -> list[Mapping[str, Any]]:
-        """The leader, or else this one. The others have no vote, and come and go with their workers."""
-        leader, election = self.leader_id, self.group.election
+        """List only the leader, or this coordinator if there is none. Followers have no vote."""
+        leader = self.leader_id
+        election = self.group.election
         url = (election.head.url if leader else election.url).removeprefix("https://")
         seat = {"id": leader or self.config.id, "address": url or self._pool.where}
         return [{**seat, "up": True, "leader": bool(leader), "applied": election.head.last}]
 
     def coordinator_urls(self) -> tuple[str, ...]:
-        """None: the database tells them."""
+        """Return no URLs: workers discover each other through the database."""
         return ()
 
     def removals(self) -> dict[str, int]:
-        """There is no group."""
+        """Not applicable: there is no Raft group."""
         return {}
 
     async def change_group(self, name: str, seat: object) -> None:
-        """There is no group."""
+        """Not applicable: there is no Raft group."""
         raise ApiError(409, "one-database", "each worker of this cluster is a coordinator", "start or stop a worker")
 
     def raft_numbers(self) -> dict[str, int]:
@@ -359,7 +365,7 @@ class DatabaseService:
         return {}
 
     def unready(self) -> list[str]:
-        """Why this coordinator cannot do its part; empty: it can."""
+        """The reasons why this coordinator is not ready; empty if it is."""
         return [*self.group.unready, *([] if self.leader_id else ["no leader"])]
 
     def probe_store(self) -> None:
@@ -379,12 +385,12 @@ class _Listeners:
 
     @property
     def turned_away(self) -> int:
-        return sum(each.turned_away for each in self._all)
+        return sum(listener.turned_away for listener in self._all)
 
     async def add(self, listener: Listener) -> Address:
         self._all.append(listener)
         return await listener.start()
 
     def stop_listening(self) -> None:
-        for each in self._all:
-            each.stop_listening()
+        for listener in self._all:
+            listener.stop_listening()

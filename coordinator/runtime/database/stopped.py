@@ -1,4 +1,4 @@
-"""The coordinator that a command makes while no worker of a database runs."""
+"""The temporary coordinator that a CLI command creates while no worker of a database is running."""
 
 from __future__ import annotations
 
@@ -15,26 +15,27 @@ if TYPE_CHECKING:
 
 
 class StoppedService(DatabaseService):
-    """It answers from the rows, and writes nothing unless it is `leading`. The history's routes read the `stored_logs`."""
+    """Serves the API from the database, read-only unless `leading`. The history routes read `stored_logs`."""
 
     def __init__(self, url: str, cluster: Cluster, stored_logs: object, *, leading: bool) -> None:
         super().__init__(url, cluster, candidate=leading, command=True)
-        self.stored_logs, self._leading = stored_logs, leading
+        self.stored_logs = stored_logs
+        self._leading = leading
         self.forward = NoLeader("no worker of this database runs, and only a worker can do this", "start one")
 
     async def begin(self, seconds: float) -> None:
-        """Read the ledger, and get the lease if that is wanted. Raises `SnapshotError`."""
+        """Read the ledger and, if `leading`, acquire the lease. Raises `SnapshotError`."""
         await self.start()
         if self._leading:
             await self.changes.wait_until(lambda: self.leads or self.failure is not None, seconds)
             if not self.leads:
-                raise self.failure or Refused("in-use", "a worker or another command has begun to lead; try again")
+                raise self.failure or Refused("in-use", "a worker or another command has become the leader; try again")
 
     @property
     def leader_id(self) -> str | None:
-        """The rows still name a leader that was killed."""
+        """This coordinator, if it leads. The lease row is ignored, since it may name a killed worker."""
         return self.config.id if self.leads else None
 
     def coordinators(self) -> list[Mapping[str, Any]]:
-        """This one counts only while it leads."""
-        return [{**each, "up": self.leads} for each in super().coordinators()]
+        """List this coordinator, as up only while it leads."""
+        return [{**row, "up": self.leads} for row in super().coordinators()]

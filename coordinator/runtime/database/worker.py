@@ -1,4 +1,4 @@
-"""Runs a worker's coordinator on a thread of its own, so that it goes on while a handler holds the agents' event loop."""
+"""Runs a worker's coordinator on its own thread, so that a handler that blocks the agents' loop cannot stall it."""
 
 from __future__ import annotations
 
@@ -36,16 +36,16 @@ async def start(
     port: ApiPort | None,
     tell: Callable[[Whereabouts], None],
 ) -> RunningWorker:
-    """Begin to take part in the election.
+    """Start the worker's coordinator and join the leader election.
 
     Args:
-        url: Of the database.
-        cluster: What that has said.
+        url: The database URL.
+        cluster: The cluster's settings, read from the database.
         name: The worker's id.
-        durability: For a new cluster.
-        hosts: Where the worker listens, and where the others reach it.
-        port: Where its program wants the API.
-        tell: Learns of each change, on the caller's event loop.
+        durability: The durability mode, if the cluster is new.
+        hosts: The worker's bind host and advertised host.
+        port: The API port that the application asked for.
+        tell: Called on the caller's event loop when the leader, the coordinator URLs or the health changes.
 
     Raises:
         SnapshotError: The database, the store or a port cannot be used.
@@ -80,13 +80,15 @@ class WorkerCoordinator:
         self._thread.submit(self._watch(tell))
 
     def add_metrics(self, measure: Callable[[], Measures]) -> None:
-        async def there() -> Measures:
+        async def measure_on_loop() -> Measures:
             return measure()
 
-        self.service.measure = lambda: asyncio.wrap_future(asyncio.run_coroutine_threadsafe(there(), self._loop))
+        self.service.measure = lambda: asyncio.wrap_future(
+            asyncio.run_coroutine_threadsafe(measure_on_loop(), self._loop)
+        )
 
     async def close(self) -> None:
-        """End."""
+        """Shut down."""
         await asyncio.to_thread(self._close)
 
     def _close(self) -> None:
@@ -109,10 +111,11 @@ class WorkerCoordinator:
         return self.service.group.whereabouts._replace(failure=self.service.failure, unready=self.service.group.unready)
 
     async def _watch(self, tell: Callable[[Whereabouts], None]) -> None:
-        told = None
+        reported = None
 
-        def has_news() -> bool:
-            return self._whereabouts() != told
+        def has_changed() -> bool:
+            return self._whereabouts() != reported
 
-        while await self.service.changes.wait_until(has_news, math.inf):
-            self._loop.call_soon_threadsafe(tell, told := self._whereabouts())
+        while await self.service.changes.wait_until(has_changed, math.inf):
+            reported = self._whereabouts()
+            self._loop.call_soon_threadsafe(tell, reported)

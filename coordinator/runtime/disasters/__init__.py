@@ -1,1 +1,1 @@
-"""What coordinators and commands do about data that is lost, or has come back old (P12)."""
+"""Disaster recovery: backups, and handling of coordinator data that is lost or restored from an older copy."""

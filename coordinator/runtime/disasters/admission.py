@@ -1,9 +1,9 @@
-"""Whether a coordinator may begin with the data that it has.
+"""Decides whether a coordinator may start with its local data, by comparing that with the object store.
 
-* The store has a ledger from `cleancut recover`: the coordinator begins with that one.
-* Its folder is empty, and the store shows a past: it takes its data from the others, and does not vote until then. If too
-  few of them have data, it ends. Empty coordinators that elected each other would replace the log of the one that is whole.
-* The group's ledger knows less than the store shows: it ends, before it has led.
+* If the store has a ledger written by `cleancut recover`, the coordinator starts from it.
+* If its folder is empty but the store shows earlier activity, it fetches the log from its peers and does not vote until
+  then. If too few peers have data, it exits: empty coordinators that elected each other would overwrite the intact log.
+* If the group's ledger is older than the store, it exits before acting as leader.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.service")
 
 LEADERLESS_SECONDS: Final = 3.0
-"""A leader that is still in office can fill several empty coordinators at once. It is heard well within this time."""
-_WAY_OUT: Final = "stop all coordinators, and make their ledger anew from the store with `cleancut recover`"
+"""How long to wait for a surviving leader, which could refill several empty coordinators at once."""
+_WAY_OUT: Final = "stop all coordinators, and rebuild their ledger from the store with `cleancut recover`"
 
 
 class Admission:
-    """The start of one coordinator. The methods raise `ConfigError` if it must not go on.
+    """The startup checks of one coordinator. The methods raise `ConfigError` if it must exit.
 
     Attributes:
-        waiting: Why it has not caught up, if it has lost its data; "" otherwise.
+        waiting: Why a coordinator without data has not caught up yet; otherwise empty.
     """
 
     def __init__(self, config: CoordinatorConfig, traces: Traces) -> None:
@@ -47,12 +47,14 @@ class Admission:
 
     def prepare(self) -> CoordinatorConfig:
         """Set the data folder up, before Raft opens it. Returns the settings to start with. Blocks."""
-        config, copy = self._config, self._traces.copy
+        config = self._config
+        copy = self._traces.copy
         if copy is not None and copy.recovered_at:
             if config.join:
                 raise ConfigError(
                     "join",
-                    "after `cleancut recover` the settings found the group anew: give all coordinators the same peers, and none join",
+                    "after `cleancut recover` the group is recreated from the settings: give all "
+                    "coordinators the same peers, and do not set join",
                 )
             recovered = Ledger(config.cluster)
             recovered.load(copy.ledger)
@@ -60,19 +62,24 @@ class Admission:
             try:
                 if raft_folder.begin_with(config, copy):
                     log.warning(
-                        "begins with the ledger of `cleancut recover`, from epoch %d", recovered.lineage.recovery_epoch
+                        "starting with the ledger of `cleancut recover`, from epoch %d",
+                        recovered.lineage.recovery_epoch,
                     )
             except OSError as error:
-                raise ConfigError("data_dir", f"{config.data_dir} cannot take the recovered ledger: {error}") from None
-        nothing = Ledger(config.cluster).state
-        if not raft_folder.is_empty(config) or not self._traces.unknown_to(nothing):
+                raise ConfigError(
+                    "data_dir", f"cannot write the recovered ledger to {config.data_dir}: {error}"
+                ) from None
+        empty_state = Ledger(config.cluster).state
+        if not raft_folder.is_empty(config) or not self._traces.unknown_to(empty_state):
             return config
         if len(config.members) == 1:
-            self.check(nothing, ". If coordinators were added and still run, remove this one and add it again instead")
+            self.check(
+                empty_state, ". If coordinators were added and still run, remove this one and add it again instead"
+            )
         return dataclasses.replace(config, rejoin=True)
 
     def check(self, state: LedgerState, advice: str = "") -> None:
-        """This is the group's ledger, with all that was committed."""
+        """Reject a ledger that is older than the store. `state` must include all committed entries."""
         if unknown := self._traces.unknown_to(state):
             raise ConfigError(
                 "data_dir",
@@ -81,8 +88,9 @@ class Admission:
             )
 
     def watch(self, status: Mapping[str, Any], *, led: bool) -> None:
-        """This is the group's status, while this coordinator has not caught up."""
-        config, now = self._config, time.monotonic()
+        """Check the Raft status while catching up, and give up if no quorum has data."""
+        config = self._config
+        now = time.monotonic()
         if not status.get("rejoining"):
             self.waiting = ""
             return
@@ -90,9 +98,11 @@ class Admission:
             self.waiting = f"it waits for the group's log; `cleancut coordinators` must list {config.id}"
             return
         if not self.waiting:
-            self.waiting = f"it has no data, and waits to take it from the others; if theirs is lost, too, {_WAY_OUT}"
+            self.waiting = (
+                f"it has no data, and is waiting to fetch it from its peers; if theirs is lost too, {_WAY_OUT}"
+            )
             log.warning("%s: %s", config.data_dir, self.waiting)
-        # One that has ended for this reason still counts.
+        # Accumulate, so that an empty peer that has already exited still counts.
         self._empty = set() if led else {config.id, *self._empty, *status["rejoining_peers"]}
         if 2 * len(self._empty) < len(config.members):
             self._hopeful_at = now

@@ -1,16 +1,17 @@
-"""The files of a backup beside its store: settings, keys, and the participants' logs, copied while they are written.
+"""Backs up and restores the files outside the store: settings, keys, and participant logs that are being written.
 
 ::
 
-    DEST/backup.json    what the last backup that was finished holds
-    DEST/files-N/       its files; those that have not changed are hard links to the ones before
+    DEST/backup.json    the index of the last completed backup
+    DEST/files-N/       its files; unchanged ones are hard links to the previous backup's
     DEST/store/         the epochs of all backups
 
-A log's files are only appended to, replaced as a whole, or deleted. So if a folder has the same files before and after it was
-read, the copy is what a crash could have left. A SQLite database is read in one transaction.
+A log's files are only appended to, replaced as a whole, or deleted. So if a folder has the same files before and after
+it was read, the copy is what a crash could have left. A SQLite database is read in one transaction.
 
-What is copied later is newer, and must be what may be newer after a crash, too. So epochs come before all files, the
-base of a participant's turns before its log, the log before the archive of its steps, and a `FileSink`'s index before its file.
+A file that is copied later may be newer, so the order must yield a state that a crash could also leave: epochs before
+all files, a participant's base checkpoint before its log, the log before its step archive, and a `FileSink`'s index
+before its file.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
 
 INDEX_NAME: Final = "backup.json"
 BACKUP_FORMAT: Final = 2
-"""Format 1 has the same files. It was made with the promise that steps go on when its logs are back, and that is kept."""
+"""Format 1 has the same files. Its promise that steps continue once its logs are restored is still honoured."""
 _ATTEMPTS: Final = 100
 _SQLITE_HEAD: Final = b"SQLite format 3\0"
 _BESIDE_SQLITE: Final = ("-wal", "-shm", "-journal")
@@ -48,17 +49,17 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
     format: int = BACKUP_FORMAT
     cluster: str
     number: int
-    """Of its folder ``files-N``."""
+    """The N of its folder ``files-N``."""
     epoch: int
-    """The newest one; 0: there was none yet."""
+    """The newest epoch in the backup; 0 if there was none."""
     taken_at: int
     """Wall clock, ms."""
     files: dict[str, list[int]]
-    """Path -> what tells whether the original has changed."""
+    """Path -> fingerprint of the original (inode, size, modification time), to detect changes."""
 
 
 def read_index(setting: str, backup: Path) -> Index | None:
-    """None: no backup was finished there. Raises `ConfigError`."""
+    """Read a backup's index; None if no backup was completed there. Raises `ConfigError`."""
     try:
         index = msgspec.json.decode((backup / INDEX_NAME).read_bytes(), type=Index)
     except (FileNotFoundError, NotADirectoryError):
@@ -76,32 +77,34 @@ def files_of(backup: Path, number: int) -> Path:
 
 
 class FileBackup:
-    """One copy of a folder's files. The last one stays whole until `finish`.
+    """One incremental backup of a folder's files. The previous backup stays intact until `finish`.
 
     Args:
-        folder: Of the program or cluster.
-        backup: DEST.
-        last: Its index.
-        without: What is left out of the folder.
+        folder: The folder of the program or cluster.
+        backup: The destination.
+        last: The index of the previous backup.
+        without: Paths to exclude.
     """
 
     def __init__(self, folder: Path, backup: Path, last: Index | None, without: Collection[Path]) -> None:
-        self._folder, self._backup, self._last = folder, backup, last
+        self._folder = folder
+        self._backup = backup
+        self._last = last
         self._without = {path.resolve() for path in without}
         self._number = 1 if last is None else last.number + 1
         self._into = files_of(backup, self._number)
         self._files: dict[str, list[int]] = {}
         self.copied = self.bytes = 0
         self.left_out: list[Path] = []
-        """Links to folders."""
+        """Symbolic links to folders, which were skipped."""
 
     def copy(self) -> None:
-        """Raises `OSError` and `StoreError`."""
+        """Copy the files. Raises `OSError` and `StoreError`."""
         shutil.rmtree(self._into, ignore_errors=True)
         self._copy_folder(Path())
 
     def finish(self, *, cluster: str, epoch: int, taken_at: int) -> None:
-        """Make this copy the backup."""
+        """Commit the backup by writing its index, and only then delete the previous files."""
         sync(self._backup)
         index = Index(cluster=cluster, number=self._number, epoch=epoch, taken_at=taken_at, files=self._files)
         write_durably(self._backup / INDEX_NAME, msgspec.json.encode(index))
@@ -110,44 +113,47 @@ class FileBackup:
                 shutil.rmtree(old)
 
     def _copy_folder(self, relative: Path) -> None:
-        source, target = self._folder / relative, self._into / relative
+        source = self._folder / relative
+        target = self._into / relative
         target.mkdir(mode=0o700)
         is_logs = relative.parts[:1] == (LOCAL_NAME,)
         for _ in range(_ATTEMPTS):
             files = self._list(source)
-            for gone in {each.name for each in target.iterdir()} - files.keys():
+            for gone in {path.name for path in target.iterdir()} - files.keys():
                 (target / gone).unlink()
                 self._files.pop(str(relative / gone), None)
-            whole = [self._copy_file(relative / name) for name in sorted(files, key=lambda name: _rank(source / name))]
+            copied = [self._copy_file(relative / name) for name in sorted(files, key=lambda name: _rank(source / name))]
             # The log was copied before the pages of workspaces, and names none that are added now.
-            if not is_logs or (all(whole) and (source.name == WORKSPACES_NAME or self._list(source) == files)):
+            if not is_logs or (all(copied) and (source.name == WORKSPACES_NAME or self._list(source) == files)):
                 break
         else:
             raise StoreError("backup", str(source), "its files change faster than they can be copied")
         with suppress(FileNotFoundError):  # a folder of old logs may go meanwhile
-            inner = [each for each in source.iterdir() if each.is_dir() and each.resolve() not in self._without]
-            for each in sorted(inner):
-                if each.is_symlink() and not (is_logs or each.name == LOCAL_NAME):
-                    self.left_out.append(each)
+            inner = [path for path in source.iterdir() if path.is_dir() and path.resolve() not in self._without]
+            for child in sorted(inner):
+                if child.is_symlink() and not (is_logs or child.name == LOCAL_NAME):
+                    self.left_out.append(child)
                 else:
-                    self._copy_folder(relative / each.name)
+                    self._copy_folder(relative / child.name)
         sync(target)
 
     def _list(self, source: Path) -> dict[str, int]:
-        """Name -> inode, of the files that count."""
-        found = {}
+        """Return name -> inode for the files to copy."""
+        inodes = {}
         with suppress(FileNotFoundError):
             for path in source.iterdir():
                 with suppress(FileNotFoundError):
                     status = path.stat()
                     if stat.S_ISREG(status.st_mode) and path.resolve() not in self._without:
-                        found[path.name] = status.st_ino
-        beside = {name + ending for name in found for ending in _BESIDE_SQLITE}
-        return {name: inode for name, inode in found.items() if name not in beside and not name.startswith(".tmp-")}
+                        inodes[path.name] = status.st_ino
+        beside = {name + ending for name in inodes for ending in _BESIDE_SQLITE}
+        return {name: inode for name, inode in inodes.items() if name not in beside and not name.startswith(".tmp-")}
 
     def _copy_file(self, relative: Path) -> bool:
-        """False: it is gone."""
-        source, target, name = self._folder / relative, self._into / relative, str(relative)
+        """Copy or hard-link one file. Returns False if it has disappeared."""
+        source = self._folder / relative
+        target = self._into / relative
+        name = str(relative)
         try:
             status = source.stat()
             version = [status.st_ino, status.st_size, status.st_mtime_ns]
@@ -201,18 +207,19 @@ def _copy_database(source: Path, target: Path) -> None:
 
 
 def bring_back(backup: Path, index: Index, folder: Path) -> list[str]:
-    """Copy what the folder lacks, and return these names. What it has is newer, and stays.
+    """Restore the files that the folder lacks, and return their names. Existing files are newer, and are kept.
 
-    A participant's folder comes back as a whole or not at all, because logs of two ages do not fit together.
+    A participant's folder is restored entirely or not at all, because logs from different times are inconsistent.
 
     Raises:
         StoreError: The backup lacks a file.
     """
-    files, brought = files_of(backup, index.number), []
+    files = files_of(backup, index.number)
+    restored = []
     if missing := next((name for name in index.files if not (files / name).is_file()), None):
         raise StoreError("recover", str(files / missing), "the backup has lost this file")
     for name in sorted(
-        {Path(*each.parts[: 2 if each.parts[0] == LOCAL_NAME else None]) for each in map(Path, index.files)}
+        {Path(*file.parts[: 2 if file.parts[0] == LOCAL_NAME else None]) for file in map(Path, index.files)}
     ):
         target = folder / name
         if target.exists() and not (target.is_dir() and not any(target.iterdir())):
@@ -225,5 +232,5 @@ def bring_back(backup: Path, index: Index, folder: Path) -> list[str]:
             sync(path)
         new.rename(target)
         sync(target.parent)
-        brought.append(str(name))
-    return brought
+        restored.append(str(name))
+    return restored

@@ -1,4 +1,7 @@
-"""Keeps the copy of the ledger in the store up to date (`protocol.epochs.ledger_copy`). Nothing but an operator waits for it."""
+"""Maintains the copy of the ledger in the store, for disaster recovery (`protocol.epochs.ledger_copy`).
+
+The copy is written in the background. Only operator commands and shutdown wait for it.
+"""
 
 from __future__ import annotations
 
@@ -28,16 +31,16 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.driver")
 
 PAUSE_SECONDS: Final = 1.0
-"""Between two copies, so that many participants that come at once cost few."""
+"""Minimum interval between writes, so that a burst of registrations causes few."""
 RETRY_SECONDS: Final = 5.0
 WAIT_SECONDS_MAX: Final = 2.0
-"""So long an operator's answer, or the end of the process, waits for the copy."""
+"""How long an operator command or a shutdown waits for the write."""
 EPOCHS_APART: Final = 256
-"""The copy is written again after so many epochs. That mends one that is damaged, or that a deposed leader has replaced."""
+"""Rewrite the copy after this many epochs, in case it is damaged or a deposed leader has overwritten it."""
 
 
 def copy_of(state: LedgerState, *, recovered_at: int = 0) -> LedgerCopy:
-    """A copy without what only tells how the epochs went. A recovered one keeps who has reported the newest."""
+    """Build a copy without per-epoch diagnostics. A recovered ledger keeps the members of its newest epoch."""
     newest = Lineage(state).recovery_epoch
     epochs = {
         number: replace(
@@ -66,19 +69,19 @@ class LedgerCopies:
         driver.remember = self.flush
 
     def changed(self) -> None:
-        """The ledger has applied an entry. It is looked at when the leader has had it, too."""
+        """Schedule a check after an applied entry. It runs in a task, after the leader has processed the entry."""
         if self._follower is None or self._follower.done():
             self._follower = self._spawn(self._follow())
 
     async def flush(self) -> bool:
-        """Write what is missing now, and say whether the store has it. A store that hangs is not waited for."""
+        """Write pending changes now, with a timeout. Returns whether the store's copy is current."""
         if not self._is_due():
             return self._essence() == self._written
         done, _ = await asyncio.wait({self._spawn(self._write())}, timeout=WAIT_SECONDS_MAX)
         return bool(done) and not self._failed and self._driver.leader.leading
 
     async def close(self) -> None:
-        """Write what is missing, and end."""
+        """Flush pending changes and stop."""
         if not self._failed:
             await self.flush()
         for task in list(self._tasks):
@@ -93,7 +96,7 @@ class LedgerCopies:
         return task
 
     def _essence(self) -> object:
-        """What a recovery needs, and finds in no manifest."""
+        """Fingerprint the state that recovery needs and manifests lack. The copy is rewritten when it changes."""
         state = self._ledger.state
         settings = (
             state.policy,
@@ -116,12 +119,13 @@ class LedgerCopies:
         async with self._lock:
             if not self._is_due():
                 return
-            essence = self._essence()
+            fingerprint = self._essence()
             try:
                 await self._driver.in_thread(partial(self._write_copy, copy_of(self._ledger.state)))
             except (SnapshotError, TimeoutError) as error:
                 level = logging.DEBUG if self._failed else logging.WARNING
-                log.log(level, "the store's copy of the ledger is out of date, and is tried again: %s", error)
+                log.log(level, "the store's copy of the ledger is out of date; the write will be retried: %s", error)
                 self._failed = True
             else:
-                self._written, self._failed = essence, False
+                self._written = fingerprint
+                self._failed = False

@@ -1,4 +1,4 @@
-"""A ledger in the files of a coordinator's Raft, while the coordinator does not run."""
+"""Reads and writes the ledger in a coordinator's Raft files while Raft is not running."""
 
 from __future__ import annotations
 
@@ -44,17 +44,18 @@ def is_empty(config: CoordinatorConfig) -> bool:
 
 
 def begin_with(config: CoordinatorConfig, recovered: LedgerCopy) -> bool:
-    """Take the ledger that `cleancut recover` has left in the store. False: this coordinator has it already.
+    """Install the ledger that `cleancut recover` wrote to the store. Returns False if it is already installed.
 
     All coordinators write the same snapshot. Its index is the time in milliseconds, and so above any of the old log. A
     coordinator that comes back late with its old files is therefore only behind, and gets the leader's snapshot.
     """
-    folder, term = config.data_dir / RAFT_NAME, recovered.numbers.term
+    folder = config.data_dir / RAFT_NAME
+    term = recovered.numbers.term
     try:
         if not is_empty(config) and _journal(config).getCurrentTerm() >= term:
             return False
     except StoreError:
-        pass  # it is damaged, which may be why the ledger was made anew
+        pass  # the journal is damaged, which may be why the ledger was rebuilt
     new = folder.with_suffix(".new")
     shutil.rmtree(new, ignore_errors=True)
     seed(new, _identity(config), recovered.ledger, term=term, index=recovered.recovered_at // 1_000_000)
@@ -71,7 +72,8 @@ def read_ledger(config: CoordinatorConfig) -> Ledger:
     Raises:
         SnapshotError: The files are damaged.
     """
-    ledger, journal = Ledger(config.cluster), _journal(config)
+    ledger = Ledger(config.cluster)
+    journal = _journal(config)
     snapshot = read_snapshot(FolderFiles(config.data_dir / RAFT_NAME), _identity(config))
     after = 0 if snapshot is None else snapshot.last[1]
     if len(journal) and journal[0][1] > after + 1:
@@ -85,8 +87,11 @@ def read_ledger(config: CoordinatorConfig) -> Ledger:
 
 
 def agreed_ledger(configs: Iterable[CoordinatorConfig]) -> Ledger | None:
-    """The ledger of the coordinator that these would elect. None: too few have a journal, so a committed entry may be missing."""
-    found = []
+    """The ledger of the coordinator that these would elect.
+
+    None: too few have a journal, so a committed entry may be missing.
+    """
+    candidates = []
     for config in configs:
         with suppress(StoreError, OSError):
             if not is_empty(config) and len(journal := _journal(config)) and not journal.rejoining:
@@ -94,11 +99,11 @@ def agreed_ledger(configs: Iterable[CoordinatorConfig]) -> Ledger | None:
                 changed = newest_in(entries := journal[:])
                 group = changed[1] if changed else snapshot and snapshot.members
                 _, index, term = entries[-1]
-                found.append(((term, index), config, group.having("voter") if group else config.members))
-    if not found:
+                candidates.append(((term, index), config, group.having("voter") if group else config.members))
+    if not candidates:
         return None
-    _, best, voters = max(found, key=lambda each: each[0])
-    return read_ledger(best) if 2 * len({config.id for _, config, _ in found} & {*voters}) > len(voters) else None
+    _, best, voters = max(candidates, key=lambda candidate: candidate[0])
+    return read_ledger(best) if 2 * len({config.id for _, config, _ in candidates} & {*voters}) > len(voters) else None
 
 
 def _identity(config: CoordinatorConfig) -> dict[str, object]:

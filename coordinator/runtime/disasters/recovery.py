@@ -1,6 +1,6 @@
-"""Reads what is left of a cluster, and makes its ledger anew by the rules of `coordinator.ledger.recovery`. Blocks.
+"""Rebuilds a cluster's ledger from its surviving data, by the rules of `coordinator.ledger.recovery`. Blocks.
 
-The result is left in the store. Each coordinator begins with it as its snapshot, so the group needs no agreement on it.
+The caller saves the result in the store. Every coordinator starts from it as its snapshot, so no consensus is needed.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ if TYPE_CHECKING:
 
 
 class Recovered(NamedTuple):
-    """A ledger that was made anew, and what people must know of it."""
+    """A rebuilt ledger, and the losses to report to the operator."""
 
     ledger: Ledger
     damaged: dict[int, str]
-    """Newer epochs than the one from which it goes on -> what is wrong with them."""
+    """Epochs newer than the recovery epoch -> their damage."""
     lost_epochs: list[int]
     """Newer epochs that the old ledger had, and the store lacks."""
     lost_savepoints: list[str]
@@ -51,12 +51,16 @@ class Recovered(NamedTuple):
 
 
 def newest_ledger(cluster: str, own: Iterable[Ledger], copy: LedgerCopy | None) -> Ledger | None:
-    """The one that has come furthest, of the coordinators' own and the store's copy; None: nothing has happened in any."""
+    """Pick the most advanced of the coordinators' ledgers and the store's copy; None if all are empty."""
     ledgers = list(own)
     if copy is not None:
         ledgers.append(Ledger(cluster))
         ledgers[-1].load(copy.ledger)
-    return max((each for each in ledgers if each.state.session), key=lambda each: numbers_of(each.state), default=None)
+    return max(
+        (ledger for ledger in ledgers if ledger.state.session),
+        key=lambda ledger: numbers_of(ledger.state),
+        default=None,
+    )
 
 
 def read_record(store: ObjectStore, keys: ClusterKeys | None, epoch: int) -> EpochRecord:
@@ -73,15 +77,16 @@ def read_record(store: ObjectStore, keys: ClusterKeys | None, epoch: int) -> Epo
         raise ObjectCorrupt("get", key, "it was changed, or signed with another secret")
     members = sum(not row.left for row in with_members(store, manifest).members)
     record = stored_record(epoch, digest(data), manifest.incarnation, manifest.started_at, members=members)
-    record.reason, record.topology = manifest.policy, manifest.topology
+    record.reason = manifest.policy
+    record.topology = manifest.topology
     return record
 
 
 def readmission(store: ObjectStore, keys: ClusterKeys, epoch: int, *, newest: int) -> ReadmitCommand | None:
-    """What lets a cluster that runs go back to an epoch that its ledger does not keep.
+    """Build the command that lets a running cluster restore an epoch that exists only in a restored store.
 
-    None: the store has the ledger's `newest` epoch, so it is no backup, and the collector may be deleting this one. Or it
-    lacks this one, too.
+    Returns None if the store lacks the epoch, or still has the ledger's `newest` one. In that case the store is not a
+    backup, and the collector may be deleting the epoch.
     """
     if not 0 < epoch < newest or exists(store, manifest_key(newest)) or not exists(store, manifest_key(epoch)):
         return None
@@ -109,20 +114,20 @@ def make_anew(
     at: int,
     put_back: bool = False,
 ) -> Recovered:
-    """The ledger with which the cluster goes on. Nothing is written.
+    """Rebuild the ledger on the newest intact epoch. Nothing is written.
 
     Args:
-        store: The cluster's.
-        keys: The cluster's.
-        cluster: Its name.
+        store: The cluster's object store.
+        keys: Verify manifest signatures.
+        cluster: The cluster's name.
         own: The ledgers that its coordinators still have.
         progress: Called between epochs.
         at: Wall clock, ns.
-        put_back: Epochs or logs have come back from a backup.
+        put_back: Whether epochs or logs were restored from a backup.
 
     Raises:
         ObjectMissing: The store has no epoch, although there was one.
-        ObjectCorrupt: No epoch is whole.
+        ObjectCorrupt: No epoch is intact.
         StoreError: The store failed.
     """
     fork = read_fork(store, keys)
@@ -140,16 +145,16 @@ def make_anew(
             if not is_forsaken(store, number):
                 damaged[number] = f"{error.key}: {error.reason}"
     verifier = Verifier(store, keys, deep=True, stop_at_first=True, chain=False)
-    epoch = next((each for each in candidates(state, stored) if _is_whole(verifier, each, damaged)), 0)
+    epoch = next((candidate for candidate in candidates(state, stored) if _is_whole(verifier, candidate, damaged)), 0)
     if not epoch and damaged:
-        raise ObjectCorrupt("recover", store.url, f"no epoch is whole; epoch {max(damaged)}: {damaged[max(damaged)]}")
+        raise ObjectCorrupt("recover", store.url, f"no epoch is intact; epoch {max(damaged)}: {damaged[max(damaged)]}")
     if not epoch and ledger.lineage.recovery_epoch:
         raise ObjectMissing("recover", store.url, f"it lacks epoch {ledger.lineage.recovery_epoch} and all before it")
 
-    found = StoredEpoch(store, read_outline(store, epoch)) if epoch else None
-    rows = [] if found is None else [found.placement(name) for name in found.rows]
+    base = StoredEpoch(store, read_outline(store, epoch)) if epoch else None
+    rows = [] if base is None else [base.placement(name) for name in base.rows]
     if not state.session:
-        state.identity = (found.outline.identity or "") if found else ensure_format(store, cluster, create=False)
+        state.identity = (base.outline.identity or "") if base else ensure_format(store, cluster, create=False)
     if fork is not None:
         state.origin = OriginRecord(
             cluster=fork.origin_cluster, epoch=fork.epoch, manifest=fork.origin_manifest, dry_run=fork.dry_run
@@ -160,18 +165,18 @@ def make_anew(
         ledger,
         damaged={number: why for number, why in sorted(damaged.items()) if number > epoch},
         lost_epochs=[
-            each.epoch for each in ledger.retirement.kept() if epoch < each.epoch and each.epoch not in stored
+            record.epoch for record in ledger.retirement.kept() if epoch < record.epoch and record.epoch not in stored
         ],
-        lost_savepoints=sorted(name for name, each in state.savepoints.items() if each.epoch not in stored),
+        lost_savepoints=sorted(name for name, savepoint in state.savepoints.items() if savepoint.epoch not in stored),
         horizon=state.horizon if epoch < state.horizon else 0,
         knows_savepoints=knows_savepoints or not stored,
     )
     seen = traces.numbers._replace(
-        incarnation=max([traces.numbers.incarnation, *(each.incarnation for each in stored.values())]),
+        incarnation=max([traces.numbers.incarnation, *(record.incarnation for record in stored.values())]),
         epoch=max([traces.numbers.epoch, *stored]),
     )
-    whole = not (put_back or result.damaged or result.lost_epochs)
-    recover(state, stored, epoch=epoch, rows=rows, seen=seen, at=at, logs_count=whole)
+    intact = not (put_back or result.damaged or result.lost_epochs)
+    recover(state, stored, epoch=epoch, rows=rows, seen=seen, at=at, logs_count=intact)
     ledger.load(ledger.dump())
     ledger.epochs.forget_old()
     return result

@@ -1,6 +1,7 @@
-"""What the store shows of a cluster's past. A ledger that knows less has lost data, and must not lead.
+"""Reads the store's evidence of a cluster's progress. A ledger that is behind it has lost data, and must not lead.
 
-The store is read once, before the ledger is. Whatever it shows was in the ledger first, so a whole ledger is never behind it.
+The store is read once, before the ledger. Everything in it was in the ledger first, so an intact ledger is never
+behind.
 """
 
 from __future__ import annotations
@@ -26,31 +27,33 @@ _FENCE_KEY: Final = re.compile(rf"{FENCES_PREFIX}(\d{{20}})\.json")
 
 class Traces(NamedTuple):
     epoch: int
-    """The newest one with a manifest; 0: there is none, or only that with which a fork begins."""
+    """The newest epoch with a manifest, not counting a fork's initial epoch; 0 if there is none."""
     numbers: Numbers
-    """The highest that the store names."""
+    """The highest incarnation, session, epoch and term found in the store."""
     copy: LedgerCopy | None
 
     def unknown_to(self, state: LedgerState) -> str:
-        """What the store has and this ledger does not know, in words; "": nothing."""
+        """Describe what the store has that the ledger lacks; empty if the ledger is current."""
         record = state.epochs.get(self.epoch)
         if self.epoch > state.committed and (record is None or record.state != SEALED):
             known = f"knows no epoch after {state.committed}" if state.committed else "knows no epoch"
             return f"the store has epoch {self.epoch} of this cluster, and the ledger {known}"
-        for name, there, here in zip(
+        for name, in_store, in_ledger in zip(
             ("incarnation", "session", "epoch"), self.numbers, numbers_of(state), strict=False
         ):
-            if there > here:
-                return f"the store knows of {name} {there} of this cluster, and the ledger only of {name} {here}"
+            if in_store > in_ledger:
+                return (
+                    f"the store knows of {name} {in_store} of this cluster, and the ledger only of {name} {in_ledger}"
+                )
         return ""
 
 
 def read_traces(store: ObjectStore, keys: ClusterKeys, fork: Fork | None) -> Traces:
-    """Blocks, and raises `StoreError`."""
+    """Inspect the manifests, the fences and the ledger copy. Blocks, and raises `StoreError`."""
     copy = read_copy(store, keys)
     listed = sorted(filter(None, map(epoch_of_key, store.list(EPOCHS_PREFIX))), reverse=True)
     own = [epoch for epoch in listed if fork is None or epoch != fork.epoch]
-    fences = [int(found[1]) for found in map(_FENCE_KEY.fullmatch, store.list(FENCES_PREFIX)) if found]
+    fences = [int(match[1]) for match in map(_FENCE_KEY.fullmatch, store.list(FENCES_PREFIX)) if match]
     numbers = Numbers(max(fences, default=0), 0, max(own, default=0), 0)
     if copy is not None:
         numbers = Numbers(*map(max, numbers, copy.numbers))

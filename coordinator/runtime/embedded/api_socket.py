@@ -19,13 +19,13 @@ ACCEPT_QUEUE: Final = 1_024
 """Hundreds of a client's calls may connect at once."""
 _NAME: Final = "api.sock"
 _PATH_BYTES_MAX: Final = 100
-"""Systems take about so much as the address of a Unix socket."""
+"""Approximate system limit on the length of a Unix socket path."""
 _SHORT_FOLDER: Final = "/tmp"  # noqa: S108 - TMPDIR may be too long itself
 _CONNECT_SECONDS: Final = 3.0
 
 
 def bind(folder: Path) -> socket.socket:
-    """The listening end. The caller has the folder's lock. Raises `OSError`."""
+    """Create the listening socket. The caller must hold the folder's lock. Raises `OSError`."""
     remove(folder)
     listening = _open(folder, socket.socket.bind)
     listening.listen(ACCEPT_QUEUE)
@@ -38,7 +38,7 @@ def connect(folder: Path) -> socket.socket:
 
 
 def remove(folder: Path) -> None:
-    """Take the socket out of the folder."""
+    """Delete the socket file."""
     (folder / COORDINATOR_NAME / _NAME).unlink(missing_ok=True)
 
 

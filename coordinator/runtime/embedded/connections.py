@@ -1,4 +1,4 @@
-"""Control connections of participants in the same process. They follow the rules of all others, but have no time limits."""
+"""In-process control connections. They follow the WebSocket connections' protocol, without timeouts or rate limits."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ class DirectConnection(Connection):
         self._closed = closed
 
     def put(self, data: bytes) -> None:
-        """Give the participant an order, in the next turn of the event loop."""
+        """Deliver a command to the participant in the next iteration of the event loop."""
         if self.closing is None:
             self._loop.call_soon(self._received, data)
 
     def close(self, code: int, reason: str) -> None:
-        """Close after the orders that are on their way."""
+        """Close after the commands that are already scheduled."""
         self.fail(Refused("closed", f"the coordinator has closed the connection: {reason}"), code)
 
     def fail(self, error: SnapshotError, code: int = 1000) -> None:
-        """As `close`, with the error that the participant is to end with."""
+        """Close the connection, and make the participant fail with `error`."""
         if self.closing is None:
             super().close(code, str(error))
             self._loop.call_soon(self._closed, error)
@@ -52,7 +52,7 @@ class DirectConnection(Connection):
         return True
 
     def send(self, data: bytes) -> None:
-        """Take a message of the participant."""
+        """Deliver a message from the participant to the coordinator."""
         if self.closing is None:
             self._hub.take(self, data)
 

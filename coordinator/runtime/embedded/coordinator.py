@@ -1,7 +1,7 @@
-"""The ledger, the leader and the driver of every coordinator, without Raft and without a network.
+"""The standard ledger, leader and driver, running inside a participant's process without Raft or a network.
 
-There is no other coordinator, so a command counts as soon as it is kept. And coordinator and participants die together,
-so there is no lease to run out: a handler may hold the event loop for any time.
+As the only coordinator, it commits a command as soon as that is persisted. It dies together with its participants, so
+they need no leases, and a handler may block the event loop for any length of time.
 """
 
 from __future__ import annotations
@@ -50,20 +50,20 @@ class EmbeddedCoordinator(Driver):
         ledger: Empty, or as the last process left it.
         store: Object store of the cluster.
         keys: Sign manifests.
-        policy: For a ledger that has none yet.
-        identity: For a ledger that has none yet.
-        ages: Notes of when things happened.
-        fences: What must know of a rollback before it begins.
-        fork: The epoch from which a new ledger begins.
-        keep: Makes an entry durable before it is applied. Blocks. On a full disk it returns the write that waits.
-        applied: Learns of each entry and its result.
-        keep_ages: Keeps `ages` for the next process. Blocks.
-        threads: As in `Driver`.
-        collects: As in `Leader`.
+        policy: The initial policy of a new ledger.
+        identity: The cluster identity of a new ledger.
+        ages: The leader's event timestamps.
+        fences: The stores and sinks to fence before a rollback.
+        fork: The epoch from which a new ledger starts.
+        keep: Persists an entry before it is applied. Blocks, but returns the pending write if the disk is full.
+        applied: Called with each entry and its result.
+        keep_ages: Persists `ages` for the next process. Blocks.
+        threads: Creates thread pools, as in `Driver`.
+        collects: The garbage collection schedule, as in `Leader`.
 
     Attributes:
         changes: Wakes waiters after each event.
-        failure: Why the coordinator has ended by itself; None: it has not.
+        failure: The error that stopped the coordinator, if any.
     """
 
     def __init__(
@@ -120,7 +120,7 @@ class EmbeddedCoordinator(Driver):
         self._proposed: deque[Propose] = deque()
         self._applying = False
         self._unwritten: Propose | None = None
-        """The command that waits for room. Events are handled meanwhile, and later commands wait behind it."""
+        """The command waiting for disk space. Events are still handled, and later commands queue behind it."""
 
     def lead(self) -> None:
         """Begin the next term."""
@@ -136,7 +136,7 @@ class EmbeddedCoordinator(Driver):
         self.feed(ProcessEnded(session=self.ledger.state.participants[participant].session, cause=cause))
 
     def fail(self, error: SnapshotError) -> None:
-        """End, and end all participants with this error."""
+        """Stop, and fail all participants with this error."""
         self._crash(error)
 
     def feed(self, event: Event) -> None:
@@ -149,7 +149,7 @@ class EmbeddedCoordinator(Driver):
         try:
             while self._proposed and not self._dead and self._unwritten is None:
                 self._apply(self._proposed.popleft())
-        except Exception as error:  # noqa: BLE001 - a driver's edge: a failed disk or a bug ends the participants
+        except Exception as error:  # noqa: BLE001 - top-level handler: a failed disk or a bug ends the participants
             self._crash(error)
         finally:
             self._applying = False
@@ -157,42 +157,42 @@ class EmbeddedCoordinator(Driver):
 
     @property
     def cleaning_waits(self) -> bool:
-        """Whether a command waits that lets the collector free room. Any thread may ask."""
+        """Whether a pending command would let the collector free disk space. Thread-safe."""
         waiting = (self._unwritten, *self._proposed.copy())
-        return any(order is not None and order.command.kind in {"retain", "retire"} for order in waiting)
+        return any(proposal is not None and proposal.command.kind in {"retain", "retire"} for proposal in waiting)
 
     def _submit(self, order: Propose) -> None:
         self._proposed.append(order)
 
-    def _apply(self, order: Propose) -> None:
+    def _apply(self, proposal: Propose) -> None:
         try:
-            entry = self._entry(order)
+            entry = self._entry(proposal)
         except LimitExceeded as error:
             self.counts["refused"] += 1
-            self.feed(CommandRefused(id=order.command.id, reason=str(error)))
+            self.feed(CommandRefused(id=proposal.command.id, reason=str(error)))
             return
         write = self._keep(entry)
         if write is None:
-            self._apply_kept(order, entry)
+            self._apply_kept(proposal, entry)
         else:
-            self._unwritten = order
-            self._spawn(self._apply_later(order, entry, write))
+            self._unwritten = proposal
+            self._spawn(self._apply_later(proposal, entry, write))
 
-    async def _apply_later(self, order: Propose, entry: str, write: concurrent.futures.Future[bool]) -> None:
+    async def _apply_later(self, proposal: Propose, entry: str, write: concurrent.futures.Future[bool]) -> None:
         await asyncio.wrap_future(write)
         self._unwritten = None
-        self._apply_kept(order, entry)
+        self._apply_kept(proposal, entry)
 
-    def _apply_kept(self, order: Propose, entry: str) -> None:
+    def _apply_kept(self, proposal: Propose, entry: str) -> None:
         result = parse_result(self.ledger.apply(entry))
         self._applied(entry, result)
         if armed():
             self.pass_applied(entry)
-        self.command_applied(order.command.id, result)
+        self.command_applied(proposal.command.id, result)
 
     def _failed(self, error: BaseException) -> None:
         if not isinstance(error, SnapshotError):
-            log.critical("the coordinator ends because of a defect", exc_info=error)
+            log.critical("the coordinator is exiting because of an internal error", exc_info=error)
             error = Refused("internal", f"the coordinator has failed: {error!r}")
         self.failure = error
         self._direct.fail(error)

@@ -40,7 +40,7 @@ NAMED_MAX: Final = 10
 
 
 async def start(folder: Path, durability: str, port: ApiPort | None) -> RunningFolder:
-    """Begin to lead. The caller has the folder's lock.
+    """Start the folder's coordinator. The caller must hold the folder's lock.
 
     Raises:
         SnapshotError: The folder cannot be used.
@@ -60,8 +60,8 @@ class FolderCoordinator:
     def __init__(self, folder: Path, service: FolderService) -> None:
         self._folder = folder
         self._service = service
-        self.declared_before = tuple(agent for each in service.ledger.participants.all() for agent in each.declared)
-        self._sessions_before = {each.session for each in service.ledger.participants.all()}
+        self.declared_before = tuple(agent for record in service.ledger.participants.all() for agent in record.declared)
+        self._sessions_before = {record.session for record in service.ledger.participants.all()}
         self.http_address = ""
         self._thread = LoopThread()
         self._socket: socket.socket | None = None
@@ -72,20 +72,22 @@ class FolderCoordinator:
         await asyncio.wrap_future(self._thread.submit(self._start(durability, port)))
 
     def connect(self, received: Callable[[bytes], None], closed: Callable[[SnapshotError], None]) -> LocalConnection:
-        back: Callable[..., object] = asyncio.get_running_loop().call_soon_threadsafe
-        connect = partial(self._service.coordinator.connect, partial(back, received), partial(back, closed))
+        on_caller_loop: Callable[..., object] = asyncio.get_running_loop().call_soon_threadsafe
+        connect = partial(
+            self._service.coordinator.connect, partial(on_caller_loop, received), partial(on_caller_loop, closed)
+        )
         return _AcrossThreads(self._thread.loop, partial(self._connect, connect))
 
     def add_metrics(self, measure: Callable[[], Measures]) -> None:
         loop = asyncio.get_running_loop()
 
-        async def there() -> Measures:
+        async def measure_on_loop() -> Measures:
             return measure()
 
-        self._service.measure = lambda: asyncio.wrap_future(asyncio.run_coroutine_threadsafe(there(), loop))
+        self._service.measure = lambda: asyncio.wrap_future(asyncio.run_coroutine_threadsafe(measure_on_loop(), loop))
 
     async def close(self) -> None:
-        """End."""
+        """Shut down."""
         await asyncio.to_thread(self._close)
 
     def _close(self) -> None:
@@ -121,8 +123,9 @@ class FolderCoordinator:
         self._tasks.append(asyncio.create_task(self._tell_of_left_agents()))
 
     def _connect(self, connect: Callable[[], DirectConnection]) -> DirectConnection:
-        """Only now has the program's start got so far that an earlier version must no longer go on from the folder."""
-        service, connection = self._service, connect()
+        """Connect, then upgrade the store's format. A start that fails earlier leaves it usable by older versions."""
+        service = self._service
+        connection = connect()
         try:
             raise_format(service.store, service.config.cluster)
         except SnapshotError as error:
@@ -131,7 +134,8 @@ class FolderCoordinator:
 
     async def _serve(self, listening: socket.socket) -> None:
         """Load the API when the first command connects, so that a start does not wait for it."""
-        loop, wanted = self._thread.loop, asyncio.Event()
+        loop = self._thread.loop
+        wanted = asyncio.Event()
         loop.add_reader(listening, wanted.set)
         try:
             await wanted.wait()
@@ -144,9 +148,9 @@ class FolderCoordinator:
     async def _stop(self) -> None:
         coordinator = self._service.coordinator
         ledger = self._service.ledger
-        # The ledger does not note a round that finds nothing, so each run would read all epochs once more.
-        may_go = len([*ledger.retirement.kept()]) > ledger.state.retention_in_force.keep_last
-        if coordinator.failure is None and coordinator.leader.collector.behind and may_go:
+        # The ledger does not record an empty collection, so without this check every run would re-read all epochs.
+        has_surplus = len([*ledger.retirement.kept()]) > ledger.state.retention_in_force.keep_last
+        if coordinator.failure is None and coordinator.leader.collector.behind and has_surplus:
             # A program that only ever runs for a moment would never finish a round.
             await coordinator.ask(lambda request: CollectRequested(request=request), LAST_ROUND_SECONDS)
         for task in self._tasks:
@@ -158,29 +162,35 @@ class FolderCoordinator:
         await self._service.close()
 
     async def _watch(self) -> None:
-        """Tell the program why its agents do not start. There is no other process to wait for, and nobody reads a status."""
-        coordinator, told = self._service.coordinator, ""
+        """Log missing agent classes, and fail on unloadable state, since no other process can take the agents."""
+        coordinator = self._service.coordinator
+        reported = ""
 
-        def news() -> bool:
-            return bool(self._misfit()) or self._missing() != told
+        def has_changed() -> bool:
+            return bool(self._misfit()) or self._missing() != reported
 
         while not self._misfit():
-            told = self._missing()
-            if told:
+            reported = self._missing()
+            if reported:
                 log.error(
-                    "%s waits: %s. Put them back into the program, or give them up now: "
+                    "%s waits: %s. Add them to the program again, or discard them: "
                     "cleancut epoch restore latest --allow-unclaimed --yes --dir %s",
-                    self._folder, told, shlex.quote(str(self._folder)),
-                )  # fmt: skip
-            await coordinator.changes.wait_until(news, math.inf)
+                    self._folder,
+                    reported,
+                    shlex.quote(str(self._folder)),
+                )
+            await coordinator.changes.wait_until(has_changed, math.inf)
         coordinator.fail(RecoveryError(f"{self._folder}: {self._misfit()}"))
 
     async def _tell_of_left_agents(self) -> None:
-        """Name suspended agents that the program will not resume. If their kind was renamed, it begins without their state."""
-        ledger, before = self._service.ledger, self._sessions_before
+        """Warn about suspended agents that the program will not resume, for example after a kind was renamed."""
+        ledger = self._service.ledger
+        before = self._sessions_before
 
         def program() -> ParticipantRecord | None:
-            return next((each for each in ledger.participants.all() if each.session not in before), None)
+            return next(
+                (participant for participant in ledger.participants.all() if participant.session not in before), None
+            )
 
         await self._service.coordinator.changes.wait_until(lambda: program() is not None, math.inf)
         record = program()
@@ -193,15 +203,22 @@ class FolderCoordinator:
         if left:
             kind, _, name = min(left).partition("/")
             log.warning(
-                "%s keeps the state of agents that the program does not have now: %s. If you have renamed the kind, give its "
-                "class renamed_from=(%r,), and go on calling the agent %s/%s. To give them up: "
+                "%s keeps the state of agents that the program does not have now: %s. If you have "
+                "renamed the kind, give its "
+                "class renamed_from=(%r,), and keep calling the agent %s/%s. To discard them: "
                 "cleancut epoch restore latest --allow-unclaimed --yes --dir %s",
-                self._folder, ", ".join(sorted(left)[:NAMED_MAX]), kind, kind, name, shlex.quote(str(self._folder)),
-            )  # fmt: skip
+                self._folder,
+                ", ".join(sorted(left)[:NAMED_MAX]),
+                kind,
+                kind,
+                name,
+                shlex.quote(str(self._folder)),
+            )
 
     def _misfit(self) -> str:
-        """Why the program cannot load its agents; "": nothing says so."""
-        ledger, coordinator = self._service.ledger, self._service.coordinator
+        """Return why the program cannot load its agents; empty if no error is known."""
+        ledger = self._service.ledger
+        coordinator = self._service.coordinator
         if not ledger.participants.live_count:
             return ""
         troubles = map(coordinator.leader.live(coordinator.clock.now()).resume_trouble, ledger.state.suspended)
@@ -209,7 +226,7 @@ class FolderCoordinator:
         return ledger.state.stopped or damaged + why or next(filter(None, troubles), "")
 
     def _missing(self) -> str:
-        """Agents of the folder that the program does not have any more, in words."""
+        """Describe the stored agents that the program no longer hosts."""
         live = self._service.live
         if live is None or not self._service.ledger.participants.live_count:
             return ""

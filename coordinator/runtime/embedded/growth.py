@@ -1,9 +1,9 @@
-"""Makes a cluster of the folder of a program that ran alone: ``cleancut keys init NEW --from OLD``.
+"""Converts a standalone program's folder into a cluster: ``cleancut keys init NEW --from OLD``.
 
-The cluster gets copies of the secret, the store and the participant's logs. Each coordinator begins with the ledger as
-its snapshot. So it is the same cluster, and its participant comes back as after any restart.
+The secret, the store and the participant's logs are copied, and each coordinator starts with the ledger as its
+snapshot. The cluster keeps its identity, so the participant resumes as after any restart.
 
-The old folder is marked before the new one appears. If both could run, each would do the steps that are still open.
+The old folder is disabled before the new one appears. If both could run, pending steps would run twice.
 """
 
 from __future__ import annotations
@@ -51,15 +51,15 @@ if TYPE_CHECKING:
 
 
 class Growth:
-    """A context manager that has the old folder's lock.
+    """One conversion. A context manager that holds the old folder's lock.
 
     Attributes:
         cluster: The cluster's name.
         description: What the new folder's description must say, so that the program needs no other setting.
 
     Raises:
-        ConfigError: `source` is no such folder.
-        Refused: Its program runs, or it has grown before.
+        ConfigError: `source` is not the folder of a standalone program.
+        Refused: Its program is running, or it was already converted.
     """
 
     def __init__(self, source: Path, target: Path) -> None:
@@ -100,10 +100,10 @@ class Growth:
     def other_files(self) -> list[str]:
         """What the program itself keeps in the old folder. It is not copied."""
         ours = {COORDINATOR_NAME, DESCRIPTION_NAME, KEYRING_NAME, LOCAL_NAME, LOCK_NAME, SECRET_NAME, STORE_NAME}
-        return sorted(each.name for each in self._source.iterdir() if each.name not in ours)
+        return sorted(path.name for path in self._source.iterdir() if path.name not in ours)
 
     def finish(self, building: Path, store: str, data_dirs: Mapping[CoordinatorId, Path]) -> None:
-        """Fill the new folder, and give it its name. After an error the old folder is as it was.
+        """Populate the new folder and rename it into place. An error leaves the old folder unchanged.
 
         Args:
             building: The new folder, under a temporary name.
@@ -115,7 +115,7 @@ class Growth:
         with ExitStack() as undo:
             self._copy_store(building, store, undo)
             shutil.copytree(self._source / LOCAL_NAME, building / LOCAL_NAME)
-            for mark in [each for each in (building / LOCAL_NAME).rglob(ORIGINAL_NAME) if each.is_file()]:
+            for mark in [file for file in (building / LOCAL_NAME).rglob(ORIGINAL_NAME) if file.is_file()]:
                 mark.unlink()  # the old folder never runs again, so the copy lacks nothing
             shutil.copy2(self._source / SECRET_NAME, building / SECRET_NAME)
             if (self._source / KEYRING_NAME).exists():
@@ -135,7 +135,7 @@ class Growth:
         sync(self._target.parent)
 
     def _copy_store(self, building: Path, url: str, undo: ExitStack) -> None:
-        """All objects as they are stored, also those of an epoch that is still open."""
+        """Copy all objects byte for byte, including those of an open epoch."""
         taken = ConfigError("--store", f"{url} holds a cluster {self.cluster} already; name another store")
         if (folder := folder_of(url)) is not None:
             root = building / folder
@@ -145,7 +145,8 @@ class Growth:
             undo.callback(shutil.rmtree, root / self.cluster, ignore_errors=True)
             url = f"file:{root.absolute()}"
         name = cluster_name(self.cluster)
-        source, target = FilesystemStore(self._source / STORE_NAME, name), connect(url, name, writable=True)
+        source = FilesystemStore(self._source / STORE_NAME, name)
+        target = connect(url, name, writable=True)
         if any(target.list("")):
             raise taken
         probe(target)
@@ -161,7 +162,7 @@ class Growth:
             written.append(key)
 
     def _take_policy_of_clusters(self) -> None:
-        """Keep only the settings that somebody has changed."""
+        """Switch to the default policy of clusters, keeping the settings that the user has changed."""
         ledger = self._ledger
         policy = carried_over(ledger.policy, POLICY, PolicySettings())
         command = ConfigureCommand(id=("growth", 1), term=ledger.state.term, policy=policy)

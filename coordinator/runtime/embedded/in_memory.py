@@ -1,6 +1,7 @@
-"""The embedded coordinator in memory, with the calls that tests need. It decides nothing: ledger and leader do.
+"""An in-memory coordinator for tests. It wraps the production ledger and leader in convenience methods.
 
-Epochs and rollbacks begin only on request. Work on the store runs on the event loop, so no thread decides an order.
+Epochs and rollbacks start only on request. Store I/O runs on the event loop, so thread scheduling cannot affect
+ordering.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class InMemoryCoordinator(EmbeddedCoordinator):
     """
 
     lasts = False
-    """No folder or log becomes this cluster's, since the next test may use it."""
+    """The cluster is temporary, so no folder or log is bound to it: the next test may reuse them."""
 
     def __init__(
         self,
@@ -71,12 +72,12 @@ class InMemoryCoordinator(EmbeddedCoordinator):
         self.identity = ClusterIdentity(identity or mint_identity())
         self._given_ages = _GivenAges()
         if fork is not None:
-            self._given_ages.given = {epoch_started(fork.epoch): 0}  # its timers go on with the time that they had left
+            self._given_ages.given = {epoch_started(fork.epoch): 0}  # timers resume with their remaining time
         self._numbers = itertools.count(1)
         self._held: list[Propose] | None = None
-        """Topologies that wait while agents are placed for a rollback; None: none has to wait."""
+        """Topology changes deferred while a rollback is being prepared; otherwise None."""
         self._placed: Mapping[str, tuple[str, ...]] = {}
-        """What participants declare from that rollback on."""
+        """Participant -> the agents that it declares after that rollback."""
         super().__init__(
             Ledger(cluster),
             store,
@@ -90,14 +91,15 @@ class InMemoryCoordinator(EmbeddedCoordinator):
         )
 
     def message_arrived(self, connection: int, message: ToCoordinator) -> None:
-        """From the hub."""
+        """Handle a participant's message, becoming the leader on the first registration."""
         if isinstance(message, Register) and not self.leader.leading:
             self.lead()
             self.configure(durability=message.durability)
         if isinstance(message, Register) and unfit_log(
             self.ledger.state.participants.get(message.participant), message
         ):
-            # No other code is going to come. The test learns that the participant is still lost, and may restore.
+            # The participant's code cannot load its log. Production would wait for a compatible deploy, but a test has
+            # none. Register without resuming, so that the test sees it as lost and can restore.
             message = msgspec.structs.replace(message, resumes=None, unfit=None)
         super().message_arrived(connection, message)
 
@@ -115,7 +117,7 @@ class InMemoryCoordinator(EmbeddedCoordinator):
 
     async def wait_registered(self, *names: str) -> None:
         """Wait until exactly these participants have a session."""
-        await self._wait(lambda: {each.id for each in self.ledger.participants.all() if each.live} == {*names})
+        await self._wait(lambda: {record.id for record in self.ledger.participants.all() if record.live} == {*names})
 
     async def wait_members(self, *names: str) -> None:
         """Wait until exactly these participants are members and have accepted the topology."""
@@ -135,7 +137,9 @@ class InMemoryCoordinator(EmbeddedCoordinator):
             members = self.ledger.state.topology.members
             hosted = [kind for member in members for kind in member.hosts]
             return not self.ledger.state.suspended_shards() and all(
-                each.shards.count(kind) <= fair_share(hosted.count(kind)) for each in members for kind in each.hosts
+                member.shards.count(kind) <= fair_share(hosted.count(kind))
+                for member in members
+                for kind in member.hosts
             )
 
         await self._wait(
@@ -145,7 +149,10 @@ class InMemoryCoordinator(EmbeddedCoordinator):
     # --- epochs -------------------------------------------------------------------------------------------------------
 
     async def epoch(self, reason: str = "manual") -> int:
-        """Take an epoch as soon as one can start, and return its number when it is committed. Raises as `wait_epoch`."""
+        """Take an epoch as soon as one can start, and return its number when it is committed.
+
+        Raises as `wait_epoch`.
+        """
         await self._wait(lambda: not self.leader.waits_for(self.clock.now()))
         number = self.start_epoch(reason)
         await self.wait_epoch(number)
@@ -180,7 +187,7 @@ class InMemoryCoordinator(EmbeddedCoordinator):
         return read_outline(self._store, number)
 
     def follow(self, now: Callable[[], int]) -> None:
-        """Let the time of day move with the participants' clock, so that the timers in an epoch are exact."""
+        """Make the wall clock follow the participants' clock, so that the timers in an epoch are exact."""
         offset = self.clock.wall() - now()
         self.clock.wall = lambda: offset + now()  # type: ignore[method-assign]  # the driver has this very clock
 
@@ -191,16 +198,17 @@ class InMemoryCoordinator(EmbeddedCoordinator):
     # --- rules --------------------------------------------------------------------------------------------------------
 
     def verdicts(self) -> dict[str, tuple[VerdictState, int, str]]:
-        """See `Rules.standing`, by name."""
+        """Return (verdict, epoch, explanation) for each rule, by name."""
         return {name: self.ledger.rules.standing(rule) for name, rule in self.ledger.state.rules.items()}
 
     async def wait_judged(self, number: int) -> None:
         """Wait until all rules that have a host have their verdict on this epoch."""
-        rules, hosts = self.ledger.state.rules, self.ledger.rules.live_hosts
+        rules = self.ledger.state.rules
+        hosts = self.ledger.rules.live_hosts
         await self._wait(lambda: all(rule.judged >= number or not hosts(rule) for rule in rules.values()))
 
     def let_go(self, rule: str) -> None:
-        """Let the outputs go that a rule holds back.
+        """Release the outputs that a rule withholds.
 
         Raises:
             Refused: There is no such rule, or it only alerts.
@@ -233,10 +241,14 @@ class InMemoryCoordinator(EmbeddedCoordinator):
         """
         self._given_ages.given = {epoch_started(epoch): elapsed_ns}
         participants = self.ledger.participants
-        before = {each.id: each.declared for each in participants.all() if each.live and each.id in (placement or ())}
+        before = {
+            member.id: member.declared
+            for member in participants.all()
+            if member.live and member.id in (placement or ())
+        }
         placed = {name: agents for name, agents in (placement or {}).items() if name in before}
-        # Programs that declare other agents are restarted, and a rollback comes before their first topology. These
-        # participants run on, so their next topology has to wait for the rollback.
+        # In production, changing the declared agents takes a restart, and the rollback precedes the next topology. Here
+        # the participants keep running, so that topology must be deferred explicitly.
         held = self._held = []
         self._placed = placed
         names = dict(renames) if epoch else self._renames_at_the_start(dict(renames), placed)
@@ -254,7 +266,8 @@ class InMemoryCoordinator(EmbeddedCoordinator):
             self._declare(before)
             raise
         finally:
-            self._held, self._placed = None, {}
+            self._held = None
+            self._placed = {}
             self._proposed.extend(held)
             self.feed(TimerFired())
         record = self.ledger.state.rollbacks[begun["incarnation"]]
@@ -265,7 +278,7 @@ class InMemoryCoordinator(EmbeddedCoordinator):
         return {name: member.state for name, member in record.members.items()}
 
     def _renames_at_the_start(self, renames: dict[str, str], placed: Mapping[str, tuple[str, ...]]) -> dict[str, str]:
-        """A test names agents as they were at the start, and the leader as they are now."""
+        """Translate renames from the agents' initial names, which tests use, to the leader's current names."""
         now = self.ledger.lineage.names_since(0, ())
         back = {first: first for agents in placed.values() for first in agents if first in now}
         return {now.get(first, first): new for first, new in (back | renames).items() if now.get(first, first) != new}
@@ -290,7 +303,7 @@ class InMemoryCoordinator(EmbeddedCoordinator):
             )
             _accepted(parse_result(self.ledger.apply(encode_command(command, at=self.clock.wall()))), "restore-")
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- internals ---
 
     def _submit(self, order: Propose) -> None:
         if self._held is not None and isinstance(order.command, TopologyCommand):
@@ -321,7 +334,7 @@ class InMemoryCoordinator(EmbeddedCoordinator):
         await self.changes.wait_until(lambda: self.failure is not None or condition(), math.inf)
         if self.failure is not None:
             raise self.failure
-        await asyncio.sleep(0)  # orders that are on their way arrive first
+        await asyncio.sleep(0)  # let scheduled commands reach the participants first
 
 
 def _accepted(result: Result, prefix: str = "") -> Result:

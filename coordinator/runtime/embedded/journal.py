@@ -25,12 +25,12 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 COMMANDS_MAX: Final = 256
-"""After so many commands a new dump replaces the file, so that a start never has many to apply."""
+"""Compact the file after this many commands, to bound the replay at startup."""
 _LOOK_SECONDS: Final = 0.02
 
 
 class LedgerJournal:
-    """Reads a folder's ledger. Sessions in it are ended, because they were those of an earlier process. Blocks.
+    """Loads and persists a folder's ledger. Sessions of the previous process are marked as lost. Blocks.
 
     Args:
         folder: The program's folder.
@@ -80,7 +80,7 @@ class LedgerJournal:
         """Make a command durable that `ledger` is about to apply.
 
         Returns:
-            None: it is durable. On a full disk: the write, which must end before the next call.
+            None once it is durable. If the disk is full: the pending write, which must finish before the next call.
 
         Raises:
             StoreError: The disk has failed.
@@ -99,14 +99,14 @@ class LedgerJournal:
         self._journal.add(entry.encode(), len(self._journal) + 1, 0)
 
     def close(self) -> None:
-        """Let go of the file."""
+        """Close the file."""
         self._space.may_wait = False
         self._thread.shutdown()
         self._files.close()
 
 
 def write_anew(folder: Path, ledger: Ledger) -> None:
-    """Put this ledger in place of the folder's. The old file stays beside it. The caller has the folder's lock."""
+    """Replace the folder's ledger, keeping the old file beside it. The caller must hold the folder's lock."""
     with closing(FolderFiles.made(folder / COORDINATOR_NAME)) as files:
         with suppress(FileNotFoundError):
             path = folder / COORDINATOR_NAME / JOURNAL_NAME
@@ -117,8 +117,8 @@ def write_anew(folder: Path, ledger: Ledger) -> None:
 
 
 def way_out(folder: Path) -> str:
-    """What to do about a ledger that is lost, damaged or old."""
-    return f"make the ledger anew from the store: cleancut recover --dir {shlex.quote(str(folder))}"
+    """Return the hint for a ledger that is lost, damaged or outdated."""
+    return f"rebuild the ledger from the store: cleancut recover --dir {shlex.quote(str(folder))}"
 
 
 def _identity(cluster: str) -> dict[str, object]:

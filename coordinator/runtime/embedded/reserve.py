@@ -1,4 +1,7 @@
-"""Room for a few ledger entries. A program's store shares its disk with the ledger, and to free a full disk takes an entry first."""
+"""A ballast file that reserves disk space for a few ledger entries.
+
+The store shares its disk with the ledger, and deleting epochs to free a full disk first requires a ledger entry.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ _BLOCK: Final = 4 * KIB
 
 
 def make(data_dir: Path) -> None:
-    """Take the room, unless it is taken. Blocks."""
+    """Create or refill the reserve. Blocks."""
     path = data_dir / _NAME
     try:
         if not path.exists() or path.stat().st_size < _BYTES:
@@ -31,12 +34,12 @@ def make(data_dir: Path) -> None:
 
 
 def release_block(data_dir: Path) -> None:
-    """Give up only a little, since logs that wait take whatever is left over. Half stays for `release`. Blocks."""
+    """Free just one block, since blocked logs would consume any surplus. Half is kept for `release`. Blocks."""
     path = data_dir / _NAME
     if path.exists() and (size := path.stat().st_size) > _BYTES // 2:
         os.truncate(path, size - _BLOCK)
 
 
 def release(data_dir: Path) -> None:
-    """Give the room up. Blocks."""
+    """Free the entire reserve. Blocks."""
     (data_dir / _NAME).unlink(missing_ok=True)

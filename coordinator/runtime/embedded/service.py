@@ -1,7 +1,6 @@
-"""The coordinator of a program's folder, as the routes of the API see it.
+"""Assembles the coordinator for folder mode (``Participant(folder=)``), with the same HTTP API as a cluster.
 
-The program runs one that leads. While no program runs, the command makes one that only reads. So both give the answers
-that a cluster gives.
+The running program has one that leads. While the program is stopped, a CLI command creates its own, usually read-only.
 """
 
 from __future__ import annotations
@@ -61,13 +60,14 @@ NOT_RUNNING: Final = "the program of this folder does not run"
 
 
 class FolderService:
-    """A `coordinator.runtime.api.running.RunningCoordinator`. Making it reads the folder, and blocks.
+    """Implements `coordinator.runtime.api.running.RunningCoordinator`. The constructor reads the folder, and blocks.
 
     Args:
         folder: The program's folder.
-        writable: This process has the folder's lock.
-        cleaning: A command leads, to clean the store or to order a restore. The disk may be full, so it writes as little as it can.
-        ledger: That of a cluster which does not run, if the folder is a cluster's. It is only read.
+        writable: Whether this process holds the folder's lock.
+        cleaning: Whether a CLI command leads, to clean the store or request a restore. It minimizes writes, since the
+            disk may be full.
+        ledger: If the folder belongs to a stopped cluster: that cluster's ledger, which is only read.
     """
 
     access: AccessCounts
@@ -129,7 +129,7 @@ class FolderService:
         self.leader_url = None
         self._runner: web.AppRunner | None = None
         self.measure: Callable[[], Awaitable[Measures]] | None = None
-        """Asks the program's participant."""
+        """Collects the metrics of the program's participant."""
 
     def _applied(self, entry: str, result: Result) -> None:
         self._historian.applied(entry, result)
@@ -141,7 +141,7 @@ class FolderService:
             reserve.release_block(self.config.data_dir)
 
     async def api(self) -> web.Server:
-        """Set the routes up. The result serves connections."""
+        """Build the routes once, and return the server that handles connections."""
         from aiohttp import web
 
         from coordinator.runtime.api.app import build_app
@@ -174,7 +174,7 @@ class FolderService:
         return str(await self.listener.start())
 
     async def close(self) -> None:
-        """End."""
+        """Shut down."""
         if not isinstance(self.listener, _Alone):
             self.listener.stop_listening()
         if self._copies is not None:
@@ -185,7 +185,7 @@ class FolderService:
         if self._runner is not None:
             await self._runner.cleanup()
 
-    # --- what the API asks ---
+    # --- interface for the API routes ---
 
     @property
     def leads(self) -> bool:
@@ -199,7 +199,7 @@ class FolderService:
 
     @property
     def leader_id(self) -> str | None:
-        """None: the program does not run."""
+        """This coordinator's id; None while the program is stopped."""
         return COORDINATOR_ID if self.leads else None
 
     def sealed_for(self, record: EpochRecord) -> int:
@@ -208,13 +208,14 @@ class FolderService:
         return max(0, self.clock.wall() - record.sealed_at) if known is None else known
 
     def coordinators(self) -> list[Mapping[str, Any]]:
-        """The only one."""
-        up, why = self.leads, self.space.lacking
+        """List the single embedded coordinator."""
+        up = self.leads
+        why = self.space.lacking
         full = {"disk_full": why} if why else {}
         return [{"id": COORDINATOR_ID, "address": str(self._folder), "up": up, "leader": up, "applied": None, **full}]
 
     def coordinator_urls(self) -> tuple[str, ...]:
-        """There is no group."""
+        """Not applicable: there is no Raft group."""
         return ()
 
     def removals(self) -> dict[str, int]:
@@ -222,7 +223,7 @@ class FolderService:
         return {}
 
     async def change_group(self, name: str, seat: object) -> None:
-        """There is no group."""
+        """Not applicable: there is no Raft group."""
         raise ApiError(409, "one-folder", "this coordinator is part of a program", "see `cleancut keys init --from`")
 
     def raft_numbers(self) -> dict[str, int]:
@@ -230,7 +231,7 @@ class FolderService:
         return {}
 
     def unready(self) -> list[str]:
-        """Why this coordinator cannot do its part; empty: it can."""
+        """The reasons why this coordinator is not ready; empty if it is."""
         return [] if self.leads else [NOT_RUNNING]
 
     def probe_store(self) -> None:
@@ -244,7 +245,7 @@ class _NoJournal(NamedTuple):
     ledger: Ledger
 
     def keep(self, entry: str) -> None:
-        raise AssertionError(f"nobody leads, so nobody proposes {entry}")
+        raise AssertionError(f"cannot append to a read-only ledger: {entry}")
 
     def close(self) -> None:
         """No file is open."""

@@ -1,14 +1,16 @@
 """Who may do what: bearer tokens with roles, and the checks of Host and Origin.
 
-Each role has rights of its own. A participant's token opens the control connection and sends messages to agents, and does nothing else.
-A viewer reads. An operator reads and writes. A participant's token may be bound to one id; the role's own token registers any free id.
-A client calls agents and answers their questions, and `named_tokens` keeps it to the agents of its token. The role metrics reads ``/metrics``.
-Tokens are taken from the ``Authorization`` header alone. A request with a token in its URL is refused, because URLs end up in logs and
-histories (T15). Another coordinator proves a token instead of sending it (`signed_requests`).
+Each role has rights of its own. A participant's token opens the control connection and sends messages to agents, and
+does nothing else. A viewer reads. An operator reads and writes. A participant's token may be bound to one id; the
+role's own token registers any free id. A client calls agents and answers their questions, and `named_tokens` keeps it
+to the agents of its token. The role metrics reads ``/metrics``. Tokens are taken from the ``Authorization`` header
+alone. A request with a token in its URL is refused, because URLs end up in logs and histories. Another coordinator
+proves a token instead of sending it (`signed_requests`).
 
-A web page in somebody's browser must not reach a coordinator on loopback (T18). So a ``Host`` with a name that this coordinator does not
-have is refused, which prevents DNS rebinding. Addresses are accepted, because rebinding needs a name. So is a request without
-``Host``, such as HAProxy's health check, because a browser always sends one. An ``Origin`` must be the host that was asked.
+A web page in somebody's browser must not reach a coordinator on loopback. So a ``Host`` with a name that this
+coordinator does not have is refused, which prevents DNS rebinding. Addresses are accepted, because rebinding needs a
+name. So is a request without ``Host``, such as HAProxy's health check, because a browser always sends one. An
+``Origin`` must be the host that was asked.
 """
 
 from __future__ import annotations
@@ -45,7 +47,7 @@ PARTICIPANT_KEY: Final = web.RequestKey("participant", str)
 _REPLY_PATH: Final = re.compile(
     r"/v1/hosts|/v1/(inputs|streams)/.+|/v1/agents/.+/(replies|streams)/([0-9a-f]+|\{message\})"
 )
-"""Who may make a call may find its host, and read its stream and its reply. The reference asks with the route's own pattern."""
+"""Routes that a caller needs: hosts, streams and replies. The docs generator passes ``{message}`` literally."""
 _ANSWER_PATH: Final = re.compile(r"/v1/questions/[^/]+/answer")
 _TOKEN_PARAMETERS: Final = frozenset({"token", "access_token", "authorization", "auth"})
 
@@ -93,14 +95,14 @@ def access_middleware(
     named: NamedTokens | None = None,
     at_host: Callable[[web.Request], None] | None = None,
 ) -> Any:  # noqa: ANN401 (aiohttp's middleware type is a private alias)
-    """Refuse before any handler runs.
+    """Build the middleware that authenticates and authorizes a request before any handler runs.
 
     Args:
-        keys: Prove tokens.
-        hosts: Names under which the API may be addressed, besides ``localhost`` and plain addresses.
-        counts: Where refusals are counted.
-        named: Checks tokens with a name; None: there are none.
-        at_host: A participant serves the request, and checks this first.
+        keys: Verify tokens.
+        hosts: Names under which the API may be addressed, besides ``localhost`` and IP addresses.
+        counts: Counts refusals.
+        named: Checks named tokens; None if they are not supported.
+        at_host: An additional first check, when a participant serves the request.
     """
     names = frozenset({"localhost", *(host.lower() for host in hosts)})
 
@@ -125,7 +127,7 @@ def access_middleware(
             )
         origin = request.headers.get("Origin")
         if origin is not None and origin.lower() not in {f"http://{host}".lower(), f"https://{host}".lower()}:
-            raise refuse(403, "foreign-origin", f"requests from pages of {origin[:80]!a} are not taken")
+            raise refuse(403, "foreign-origin", f"cross-origin requests from {origin[:80]!a} are not allowed")
         if not _TOKEN_PARAMETERS.isdisjoint(request.query):
             raise refuse(
                 400, "token-in-url", "a token in a URL ends up in logs", "send it as `Authorization: Bearer TOKEN`"
@@ -141,7 +143,7 @@ def access_middleware(
         except ApiError as error:
             counts.refused["wrong-token"] += error.status == 401
             raise
-        # Every route names its agent in one of these two ways, or else finds it by a token and looks by itself.
+        # Routes that find their agent by an idempotency key or question id check the scope themselves.
         for agent in filter(None, (request.match_info.get("agent"), request.query.get("agent"))):
             demand_agent(request, agent)
         if grant.role == "metrics" and at_host is None:
@@ -176,14 +178,14 @@ def _check_token(
             401,
             "wrong-token",
             "the token is not one of this cluster",
-            "is the secret file the cluster's, byte for byte? `cleancut doctor` looks at it",
+            "check with `cleancut doctor` that the secret file matches the cluster's exactly",
             WWW_Authenticate="Bearer",
         )
     request[ROLE_KEY] = role
     if grant is not None:
         request[GRANT_KEY] = grant
     if role not in roles:
-        raise refuse(403, "wrong-role", f"role {role} may not do this", f"it takes {' or '.join(sorted(roles))}")
+        raise refuse(403, "wrong-role", f"role {role} may not do this", f"required role: {' or '.join(sorted(roles))}")
     if role == "participant":
         request[PARTICIPANT_KEY] = keys.participant_of(token) if grant is None else grant.name
 

@@ -1,10 +1,10 @@
-"""The audit: orders and refusals, kept in the store, so that they outlive any coordinator and need no quorum.
+"""The audit log of operator commands and refused requests. It is in the store, so it needs no quorum.
 
-* An order is one object. It is written before the order begins, and again with its outcome.
-* The refusals that one process has seen in one hour are one object, which is bounded (`protocol.audit.Tally`).
-* Age alone removes an object, so nothing can push an entry out.
-* A key begins with the time counted backwards, so a listing begins with the newest.
-* A store that fails stops no order. What is not written waits in memory, and what is lost is counted and logged.
+* A command (stored as kind ``order``) is one object, written before it starts and again with its outcome.
+* The refusals of one process in one hour are one object of bounded size (`protocol.audit.Tally`).
+* Objects are deleted only by age, so flooding cannot evict an entry.
+* Keys start with an inverted timestamp, so listings return the newest first.
+* A store failure never blocks a command. Entries are buffered in memory, and losses are counted and logged.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ log = logging.getLogger("cleancut.access")
 KEPT_DAYS: Final = 90
 HOUR_MS: Final = 3_600_000
 WAIT_SECONDS_MAX: Final = 1.0
-"""So long an order, or the end of the process, waits for the store."""
+"""How long a command or a shutdown waits for the store."""
 RETRY_SECONDS: Final = 5.0
 PAUSE_SECONDS_MAX: Final = 10.0
-"""Between two writes of an hour's refusals. The first ones follow each other sooner."""
+"""Maximum interval between writes of an hour's refusals. The first writes are more frequent."""
 UNWRITTEN_MAX: Final = 10_000
-"""Objects that wait for the store. Further orders are only in the log."""
+"""Maximum number of buffered objects. Further commands appear only in the process log."""
 READ_MAX: Final = 5_000
-"""Objects that one request reads for one kind."""
+"""Maximum number of objects that one request reads per kind."""
 PROOF_MS: Final = 120_000
-"""So long another coordinator believes that an order is recorded here."""
+"""How long the leader accepts a follower's proof that it has audited a command."""
 _OBJECT_BYTES_MAX: Final = 32 * MIB
 _AT_ONCE: Final = 16
 _ORDERS: Final = "audit/orders/"
@@ -63,7 +63,7 @@ def now_ms() -> int:
 
 
 class Found(msgspec.Struct):
-    """A part of the audit."""
+    """One page of the audit log."""
 
     entries: list[AuditEntry] = []
     """Newest first."""
@@ -74,7 +74,7 @@ class Found(msgspec.Struct):
 
 
 class Audit:
-    """One coordinator's part. `writes` is false for a command that only reads a folder."""
+    """One coordinator's audit writer. `writes` is false for a read-only CLI command."""
 
     def __init__(self, store: ObjectStore, keys: ClusterKeys, *, writes: bool = True) -> None:
         self.trouble = ""
@@ -88,12 +88,15 @@ class Audit:
         self._unwritten: dict[str, tuple[AuditEntry, ...]] = {}
         self._writer: asyncio.Task[None] | None = None
         self._written = asyncio.Event()
-        self._tally, self._tally_key, self._tally_writes = Tally(), "", 0
+        self._tally = Tally()
+        self._tally_key = ""
+        self._tally_writes = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._pruned_at, self._lost_key = 0, ""
+        self._pruned_at = 0
+        self._lost_key = ""
 
     async def order(self, entry: AuditEntry, key: str = "") -> str:
-        """Record an order; with the `key` that this has returned, record it anew."""
+        """Record a command and return its key. Pass that `key` to overwrite the record."""
         key = key or _new_key(_ORDERS, entry.at_ms)
         self._put(key, (entry,))
         await self._wait(key)
@@ -106,34 +109,36 @@ class Audit:
         hour = entry.at_ms // HOUR_MS * HOUR_MS
         if _time_of(self._tally_key) != hour:
             self._put_tally()
-            self._tally, self._tally_key, self._tally_writes = Tally(), _new_key(_REFUSALS, hour), 0
+            self._tally = Tally()
+            self._tally_key = _new_key(_REFUSALS, hour)
+            self._tally_writes = 0
         self._tally.add(entry, reported=reported)
         if self._timer is None:
             pause = min(PAUSE_SECONDS_MAX, self._tally_writes / 10)
             self._timer = asyncio.get_running_loop().call_later(pause, self._put_tally)
 
     def proof(self, caller: str, at_ms: int) -> str:
-        """Tells the leader that an order which is passed on is recorded here. No client can make it."""
+        """Sign a proof that a forwarded command is already audited. Clients cannot forge it."""
         return f"{at_ms} {self._keys.sign_manifest(f'cleancut audited {at_ms} {caller}'.encode())}"
 
     def is_proof(self, caller: str, text: str) -> bool:
         """Whether a coordinator has made this `proof` a moment ago."""
-        found = re.fullmatch(r"([0-9]{1,13}) .*", text, re.ASCII)
-        fresh = found is not None and text.isascii() and abs(now_ms() - int(found[1])) < PROOF_MS
-        return found is not None and fresh and secrets.compare_digest(text, self.proof(caller, int(found[1])))
+        match = re.fullmatch(r"([0-9]{1,13}) .*", text, re.ASCII)
+        fresh = match is not None and text.isascii() and abs(now_ms() - int(match[1])) < PROOF_MS
+        return match is not None and fresh and secrets.compare_digest(text, self.proof(caller, int(match[1])))
 
     def reader(self) -> AuditReader:
-        """Reads the store, and what has not got there yet."""
+        """Return a reader over the stored and the buffered entries."""
         tally = {self._tally_key: self._tally.entries} if self._tally_key else {}
         return AuditReader(self._store, self._keys, self._unwritten | tally)
 
     async def close(self) -> None:
-        """Write what waits, and end. A store that fails or hangs is not waited for."""
+        """Flush the buffer, with a timeout, and stop."""
         self._put_tally()
         await self._wait(next(reversed(self._unwritten), ""))
         self._writes = False
         if self._unwritten:
-            log.error("%d objects of the audit are lost, since the store has not taken them", len(self._unwritten))
+            log.error("%d objects of the audit are lost: they could not be written to the store", len(self._unwritten))
         if self._writer is not None:
             self._writer.cancel()
         self._thread.shutdown(wait=False)
@@ -157,8 +162,9 @@ class Audit:
         if not self._writes:
             return
         if key not in self._unwritten and len(self._unwritten) >= UNWRITTEN_MAX:
-            if key != self._lost_key:  # an order comes twice
-                self.lost, self._lost_key = self.lost + 1, key
+            if key != self._lost_key:  # each command is written twice; count it once
+                self.lost += 1
+                self._lost_key = key
                 log.log(logging.DEBUG if self.lost > 1 else logging.ERROR, "the audit loses entries: %s", self.trouble)
             return
         self._unwritten[key] = entries
@@ -166,14 +172,16 @@ class Audit:
             self._writer = asyncio.create_task(self._write(), name="audit")
 
     async def _write(self) -> None:
-        loop, said = asyncio.get_running_loop(), False
+        loop = asyncio.get_running_loop()
+        warned = False
         while self._unwritten:
             key, entries = next(iter(self._unwritten.items()))
             try:
                 await loop.run_in_executor(self._thread, self._write_now, key, entries)
             except Exception as error:  # noqa: BLE001 - a store of the user's may raise anything
-                log.log(logging.DEBUG if said else logging.WARNING, "the audit waits for the store: %s", error)
-                self.trouble, said = str(error) or repr(error), True
+                log.log(logging.DEBUG if warned else logging.WARNING, "the audit waits for the store: %s", error)
+                self.trouble = str(error) or repr(error)
+                warned = True
                 # It goes to the end, so that one object that is refused does not hold up the others.
                 self._unwritten[key] = self._unwritten.pop(key)
             else:
@@ -205,28 +213,28 @@ class AuditReader:
         self._unwritten = unwritten
 
     def read(self, kinds: tuple[Kind, ...], *, since: int, before: int, who: str, limit: int) -> Found:
-        """The newest entries: so many of each kind, so that no kind hides another."""
-        found = Found()
+        """Return about `limit` of the newest entries per kind, so that no kind crowds out another."""
+        page = Found()
         for kind in kinds:
             entries: list[AuditEntry] = []
             read = 0
             for reached, batch in self._batches(kind, since, before):
                 for key, part in zip(batch, side_by_side(self._store, self._read_object, batch), strict=True):
-                    if part is None and key not in found.unverified:
-                        found.unverified.append(key)
-                    wanted = (each for each in part or () if each.kind == kind and since <= each.at_ms < before)
-                    entries += (each for each in wanted if who in {"", each.name, each.role})
+                    if part is None and key not in page.unverified:
+                        page.unverified.append(key)
+                    wanted = (entry for entry in part or () if entry.kind == kind and since <= entry.at_ms < before)
+                    entries += (entry for entry in wanted if who in {"", entry.name, entry.role})
                 if len(entries) > limit or (read := read + len(batch)) >= READ_MAX:
                     # Entries of one instant stay together, since the next request begins before it.
-                    times = sorted((each.at_ms for each in entries), reverse=True)
-                    found.before[kind] = times[limit - 1] if len(entries) > limit else reached
+                    times = sorted((entry.at_ms for entry in entries), reverse=True)
+                    page.before[kind] = times[limit - 1] if len(entries) > limit else reached
                     break
-            found.entries += (each for each in entries if each.at_ms >= found.before.get(kind, 0))
-        found.entries.sort(key=lambda each: -each.at_ms)
-        return found
+            page.entries += (entry for entry in entries if entry.at_ms >= page.before.get(kind, 0))
+        page.entries.sort(key=lambda entry: -entry.at_ms)
+        return page
 
     def _batches(self, kind: Kind, since: int, before: int) -> Iterator[tuple[int, list[str]]]:
-        """Keys, newest first. With each batch: the instant from which on nothing is left to read."""
+        """Yield (time, keys), newest first. All objects at or after that time have then been yielded."""
         prefix, span = (_ORDERS, 1) if kind == "order" else (_REFUSALS, HOUR_MS)
         batch: list[str] = []
         stored = (key for key in self._store.list(prefix) if _KEY.fullmatch(key) and key not in self._unwritten)
@@ -256,7 +264,7 @@ class AuditReader:
 
 
 def genuine_documents(store: ObjectStore, keys: ClusterKeys) -> Iterator[bytes]:
-    """What these keys have signed of the audit, for the move to separate keys. Blocks."""
+    """Yield the audit documents that these keys have signed, for the migration to separate keys. Blocks."""
     for key in filter(_KEY.fullmatch, (*store.list(_ORDERS), *store.list(_REFUSALS))):
         with suppress(ObjectMissing, ObjectCorrupt, ValueError):
             signature, _, data = store.get(key, size_max=_OBJECT_BYTES_MAX).partition(b"\n")
@@ -269,8 +277,9 @@ def _new_key(prefix: str, at_ms: int) -> str:
 
 
 def _time_of(key: str) -> int:
-    """-1: it is no key of the audit."""
-    return _LAST_MS - int(found[1]) if (found := _KEY.fullmatch(key)) else -1
+    """Return the timestamp in an audit key, or -1 for any other key."""
+    match = _KEY.fullmatch(key)
+    return _LAST_MS - int(match[1]) if match else -1
 
 
 def _signed(key: str, data: bytes) -> bytes:

@@ -1,7 +1,7 @@
 """One barrier for all fresh reads that wait at the same time.
 
-A barrier is an entry of the log. It costs an fsync on each coordinator, and the journal grows by it. So the number of barriers must not
-grow with the number of readers.
+A barrier is an entry of the log. It costs an fsync on each coordinator, and the journal grows by it. So the number of
+barriers must not grow with the number of readers.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ class SharedBarrier:
     """Requests that come while a barrier is under way share the next one, because the running one began before them.
 
     Args:
-        barrier: Makes one; raises what the group raises.
+        barrier: Runs one read barrier on the replicated log.
     """
 
     def __init__(self, barrier: Callable[[], Awaitable[None]]) -> None:
@@ -29,7 +29,7 @@ class SharedBarrier:
         """Return once a barrier that began after this call has passed.
 
         Raises:
-            Refused, Unreachable: It did not.
+            Refused, Unreachable: The barrier failed.
         """
         if self._next is None:
             self._next = asyncio.get_running_loop().create_task(self._one())
@@ -39,10 +39,11 @@ class SharedBarrier:
     async def _one(self) -> None:
         if self._running is not None:
             await asyncio.wait([self._running])
-        self._running, self._next = self._next, None
+        self._running = self._next
+        self._next = None
         await self._barrier()
 
 
 def _take_outcome(task: asyncio.Task[None]) -> None:
     if not task.cancelled():
-        task.exception()  # Perhaps nobody waits any more; asyncio would complain.
+        task.exception()  # Avoid asyncio's "never retrieved" warning if all waiters have gone.

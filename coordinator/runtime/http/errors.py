@@ -1,7 +1,7 @@
-"""Answers of the API: JSON documents, and errors with a code, a sentence and a hint.
+"""JSON responses, API errors, and parsing of request bodies and query strings.
 
-Every error of the API has the same shape: ``{"error": {"code", "message", "hint"}}``. The code is a short word that stays the same, so
-programs can test it. The message is for people. The hint says what to do, or is empty.
+Every error has the shape ``{"error": {"code", "message", "hint"}}``. The code is a stable identifier for programs, the
+message is for users, and the hint gives a remedy or is empty.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ class ApiError(Exception):
 
     Attributes:
         status: HTTP status.
-        code: Stable word for programs.
-        message: Sentence for people.
+        code: Stable, machine-readable identifier.
+        message: Human-readable description.
         hint: What to do, or "".
         details: More fields of the error, for programs.
     """
@@ -93,7 +93,7 @@ def json_answer(
 
 
 def error_answer(error: ApiError) -> web.Response:
-    """The one shape of all errors."""
+    """Render an error as a JSON response."""
     document = {"error": {"code": error.code, "message": error.message, "hint": error.hint, **error.details}}
     return json_answer(document, status=error.status, headers=error.headers)
 
@@ -112,7 +112,7 @@ def as_api_error(error: Exception) -> ApiError | None:
         case ObjectCorrupt():
             return ApiError(422, "object-corrupt", str(error), "`cleancut epoch verify` says what else is damaged")
         case StoreError():
-            return ApiError(503, "store-failed", str(error), "free space or mend access; nothing needs a restart")
+            return ApiError(503, "store-failed", str(error), "free space or fix access; nothing needs a restart")
         case Refused(code="no-leader" | "not-leader" | "queue-full" | "discarded" | "stopped" | "disk-full"):
             return ApiError(503, error.code, str(error), "try again in a second", headers={"Retry-After": "1"})
         case Refused():
@@ -136,7 +136,7 @@ def as_api_error(error: Exception) -> ApiError | None:
 
 
 def errors_middleware(log: Logger) -> Any:  # noqa: ANN401 (aiohttp's middleware type is a private alias)
-    """Answer every exception of a handler in the one shape of errors. A bug is logged, and answered without its text."""
+    """Turn handler exceptions into error responses. Unexpected ones are logged, and their text is not exposed."""
 
     @web.middleware
     async def answer_errors(
@@ -150,17 +150,17 @@ def errors_middleware(log: Logger) -> Any:  # noqa: ANN401 (aiohttp's middleware
             if isinstance(error, ConnectionError) and (request.transport is None or request.transport.is_closing()):
                 # The client has gone. This is no bug: otherwise strangers could fill the log with tracebacks.
                 return error_answer(ApiError(503, "client-gone", "the client hung up"))
-            known = as_api_error(error)
-            if known is None:
+            api_error = as_api_error(error)
+            if api_error is None:
                 log.exception("request %s %s failed", request.method, request.rel_url.raw_path)
-                known = ApiError(500, "internal", "this process failed on this request", "its log has the cause")
-            return error_answer(known)
+                api_error = ApiError(500, "internal", "this process failed on this request", "its log has the cause")
+            return error_answer(api_error)
 
     return answer_errors
 
 
 def as_signed(request: web.Request, body: bytes) -> bytes:
-    """The body that was just read. Raises `ApiError` if a coordinator has signed this request with another one."""
+    """Return the body, or raise `ApiError` if it does not match the request's signature."""
     if not has_signed_body(request, body):
         raise ApiError(401, "wrong-token", "the body is not the one that was signed")
     return body
@@ -176,7 +176,7 @@ async def read_body(request: web.Request) -> bytes:
         async with asyncio.timeout(BODY_SECONDS_MAX):
             return as_signed(request, await request.read())
     except TimeoutError:
-        raise ApiError(408, "too-slow", f"the body did not come within {BODY_SECONDS_MAX:.0f} s") from None
+        raise ApiError(408, "too-slow", f"the body did not arrive within {BODY_SECONDS_MAX:.0f} s") from None
 
 
 async def read_object(request: web.Request, known: dict[str, type]) -> dict[str, Any]:
@@ -210,9 +210,9 @@ async def read_large_object(request: web.Request, known: dict[str, type], bytes_
             async for piece in request.content.iter_chunked(1 << 16):
                 data += piece
                 if len(data) > bytes_max:
-                    raise ApiError(413, "too-large", f"a body has at most {bytes_max} bytes here")
+                    raise ApiError(413, "too-large", f"the request body must be at most {bytes_max} bytes")
     except TimeoutError:
-        raise ApiError(408, "too-slow", f"the body did not come within {BODY_SECONDS_MAX:.0f} s") from None
+        raise ApiError(408, "too-slow", f"the body did not arrive within {BODY_SECONDS_MAX:.0f} s") from None
     return _checked_object(as_signed(request, bytes(data)), known, exact_json.loads)
 
 

@@ -1,8 +1,8 @@
 """The newest events of a coordinator, served as server-sent events.
 
-Each process numbers its events from 1 and keeps the newest. Every stream begins with a ``stream`` event that has the process's boot id,
-so a reader notices a restart. A reader that has missed events, because it came late or reads too slowly, gets a ``gap`` event with their
-number.
+Each process numbers its events from 1 and keeps the newest. Every stream begins with a ``stream`` event that has the
+process's boot id, so a reader notices a restart. A reader that has missed events, because it came late or reads too
+slowly, gets a ``gap`` event with their number.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ WRITE_SECONDS_MAX: Final = 20.0
 
 
 class EventLog:
-    """The ring. All methods run on the service's loop."""
+    """A ring buffer of recent events. All methods run on the service's loop."""
 
     def __init__(self, boot_id: str) -> None:
         self.boot_id = boot_id
@@ -49,7 +49,7 @@ class EventLog:
 
         Args:
             kind: ``epoch-committed`` and the like.
-            at_ms: Wall clock, for people.
+            at_ms: Wall-clock time, for display.
             details: JSON values.
         """
         self.newest += 1
@@ -58,14 +58,14 @@ class EventLog:
         self._news = asyncio.Event()
 
     def since(self, seq: int) -> tuple[int, list[dict[str, Any]]]:
-        """Events after `seq`: how many are not kept any more, and the others."""
+        """Return the number of evicted events after `seq`, and the events that are still buffered."""
         count = min(len(self._ring), max(0, self.newest - seq))
         kept = list(islice(self._ring, len(self._ring) - count, None))
         oldest = kept[0]["seq"] if kept else self.newest + 1
         return max(0, oldest - seq - 1), kept
 
     async def wait_news(self, seq: int, seconds: float) -> bool:
-        """Whether something newer than `seq` is there, after at most `seconds`."""
+        """Wait up to `seconds` for an event after `seq`, or for `close`. Returns False on timeout."""
         if self.newest > seq or self._closed:
             return True
         try:
@@ -89,7 +89,8 @@ class EventLog:
         """Serve `GET /v1/events`, from the header ``Last-Event-ID`` or from ``since`` on.
 
         Query:
-            since: Events with a higher number. The header goes before it, because a client that reconnects keeps its URL. Without both: from now on.
+            since: Only events with a higher number. The header takes precedence, because a reconnecting client keeps
+                its URL. Default: only new events.
         """
         if self.readers >= READERS_MAX:
             raise ApiError(429, "too-many-readers", f"{READERS_MAX} event streams are open already")

@@ -1,8 +1,7 @@
-"""Passes requests on to the leader, once and never twice.
+"""Forwards API requests from a follower to the leader, over at most one hop.
 
-Every coordinator takes every request. One that does not lead sends it to the leader as it came, and returns the leader's answer. The header
-`FORWARDED` marks a request that was passed on. A coordinator that gets one and does not lead answers 503. So two coordinators with old
-news never pass a request back and forth. The client's token stays here: the request is signed with it.
+The `FORWARDED` header marks a forwarded request. A follower that receives one responds 503, so coordinators with stale
+leader information cannot form a loop. The client's access token is not forwarded; it is used to sign the request.
 """
 
 from __future__ import annotations
@@ -34,18 +33,18 @@ LEADER: Final = "Cleancut-Leader"
 """On every answer: 1 if the coordinator that answered leads, else 0."""
 CONNECT_SECONDS_MAX: Final = 2.0
 ANSWER_BYTES_MAX: Final = 64 << 20
-"""An answer that is handed on; the largest is a verification of thousands of objects."""
+"""Size limit of a forwarded response. The largest is a verification of thousands of objects."""
 _KEPT_HEADERS: Final = ("Content-Type", "Allow", "Retry-After")
 
 
 class LeaderClient:
-    """Passes requests on.
+    """The HTTP client that forwards requests to the leader.
 
     Args:
         me: Id of this coordinator.
         leader_url: ``http://host:port`` of the leader; None: it is not known, or this coordinator leads.
         seconds_max: For the whole exchange.
-        tls: Checks the certificate of an HTTPS leader; None: as this machine does.
+        tls: Checks the certificate of an HTTPS leader; None uses the system trust store.
     """
 
     def __init__(
@@ -76,15 +75,15 @@ class LeaderClient:
         lasting: bool = False,
         reads: bool = False,
     ) -> web.Response:
-        """Send the request to the leader and answer what it answers.
+        """Forward the request and return the leader's response.
 
         Args:
-            request: As it came.
-            body: What to send in place of its own body.
-            seconds_max: For this exchange, if it must be shorter than others.
-            path: What to ask for in place of its own path and query.
-            lasting: It may wait for long. The caller limits these, and they take no connection from the others.
-            reads: Ask with GET and without a body, whatever the request was.
+            request: The client's request.
+            body: Replaces its body.
+            seconds_max: Overrides the default timeout.
+            path: Replaces its path and query.
+            lasting: It is a long poll. These use a separate connection pool, and the caller limits their number.
+            reads: Send a GET without a body, whatever the original method.
 
         Raises:
             ApiError: No leader known, passed on already, or the leader does not answer (503 with code
@@ -92,10 +91,16 @@ class LeaderClient:
         """
         from coordinator.runtime.http.named_tokens import AUDITED_KEY, PASSED_TOKEN_KEY
 
-        url, token = self._leader_url(), request.get(PASSED_TOKEN_KEY) or bearer_token(request)
+        url = self._leader_url()
+        token = request.get(PASSED_TOKEN_KEY) or bearer_token(request)
         if was_passed_on(request) or url is None or not token:
             raise no_leader()
-        data = b"" if reads else await read_body(request) if body is None else exact_json.dumps(body)
+        if reads:
+            data = b""
+        elif body is None:
+            data = await read_body(request)
+        else:
+            data = exact_json.dumps(body)
         headers = {FORWARDED: self._me} | ({AUDITED: request[AUDITED_KEY]} if AUDITED_KEY in request else {})
         if "Content-Type" in request.headers:
             headers["Content-Type"] = request.headers["Content-Type"]
@@ -118,7 +123,7 @@ class LeaderClient:
                 while len(answer) <= ANSWER_BYTES_MAX and not response.content.at_eof():
                     answer += await response.content.read(ANSWER_BYTES_MAX + 1 - len(answer))
                 if len(answer) > ANSWER_BYTES_MAX:
-                    raise ApiError(502, "too-large", "the leader's answer is too large to hand on")
+                    raise ApiError(502, "too-large", "the leader's response is too large to forward")
                 kept = {name: response.headers[name] for name in _KEPT_HEADERS if name in response.headers}
                 return web.Response(
                     body=bytes(answer),
@@ -127,7 +132,7 @@ class LeaderClient:
                 )
         except (TimeoutError, aiohttp.ClientError, OSError) as error:
             if isinstance(error, aiohttp.ClientConnectorError) and isinstance(error.os_error, ConnectionRefusedError):
-                raise no_leader() from None  # it has ended, and got nothing, so the client may ask again
+                raise no_leader() from None  # the request was never delivered, so it is safe to retry
             raise ApiError(
                 503,
                 "leader-unreachable",
@@ -137,8 +142,9 @@ class LeaderClient:
             ) from None
 
     async def events(self, request: web.Request, path: str, silence_max: float) -> AsyncGenerator[bytes, None]:
-        """The leader's server-sent events as they come, each whole. It ends when the leader is not reached any more."""
-        url, token = self._leader_url(), bearer_token(request)
+        """Yield complete server-sent events from the leader, until its stream ends or it becomes unreachable."""
+        url = self._leader_url()
+        token = bearer_token(request)
         if url is None or not token or self._closed:
             return
         self.forwarded += 1
@@ -159,7 +165,7 @@ class LeaderClient:
                         yield whole
 
     def give_up_others(self, leader: str) -> None:
-        """End the requests to any other URL than this leader's. A former one may never answer."""
+        """Abort pending requests to former leaders, which may never respond."""
         for limit in [limit for limit, url in self._under_way.items() if url != leader]:
             del self._under_way[limit]
             limit.reschedule(0)
@@ -207,11 +213,12 @@ def no_leader() -> ApiError:
 
 
 class NoLeader(LeaderClient):
-    """That of a command which reads what does not run. It refuses at once, since no leader will come."""
+    """Used by a CLI command on a stopped cluster. Fails immediately, since no leader will appear."""
 
     def __init__(self, why: str, way_out: str) -> None:
         super().__init__("command", lambda: None, seconds_max=0)
-        self._why, self._way_out = why, way_out
+        self._why = why
+        self._way_out = way_out
 
     async def pass_on(self, *_: object, **__: object) -> web.Response:
         """Raises `ApiError`."""

@@ -23,13 +23,16 @@ if TYPE_CHECKING:
     from coordinator.config import HttpTlsConfig
 
 CONNECTIONS_MAX: Final = PARTICIPANTS_MAX + 1_000
-"""Open TCP connections. Every participant has one; the others are for people, programs and strangers."""
+"""Maximum number of TCP connections: one per participant, plus an allowance for API clients."""
 IDLE_SECONDS_MAX: Final = HTTP_IDLE_SECONDS
 HEADER_BYTES_MAX: Final = 16 << 10
 _ACCEPT_QUEUE: Final = 512
 FILES_KEPT: Final = 256 + _ACCEPT_QUEUE
-"""Open files that are not for connections. Journal, snapshots, store and the other coordinators need some, and a journal that cannot be
-opened ends the process. asyncio accepts a whole queue of connections before the first one is refused."""
+"""Open files that are not for connections.
+
+Journal, snapshots, store and the other coordinators need some, and a journal that cannot be
+opened ends the process. asyncio accepts a whole queue of connections before the first one is refused.
+"""
 
 
 def https_context(files: HttpTlsConfig) -> ssl.SSLContext:
@@ -54,7 +57,10 @@ def https_context(files: HttpTlsConfig) -> ssl.SSLContext:
 
 
 def raise_open_files() -> None:
-    """Raise the limit of open files as far as the system allows and this process needs. A soft limit of 1,024 is common."""
+    """Raise the limit of open files as far as the system allows and this process needs.
+
+    A soft limit of 1,024 is common.
+    """
     raise_limit(CONNECTIONS_MAX + FILES_KEPT)
 
 
@@ -90,7 +96,8 @@ class Listener:
             The real address, with the port that the system chose for port 0.
 
         Raises:
-            ConfigError: The address is taken, does not belong to this machine, or needs a right that this process does not have.
+            ConfigError: The address is taken, does not belong to this machine, or needs a right that this process does
+                not have.
         """
         loop = asyncio.get_running_loop()
         self._shortage = Shortage.of(loop)
@@ -122,7 +129,7 @@ class Listener:
         return server()
 
     def stop_listening(self) -> None:
-        """Take no more connections; those that are open go on."""
+        """Stop accepting connections. Open ones are unaffected."""
         if self._server is not None:
             self._server.close()
 

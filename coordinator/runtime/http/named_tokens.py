@@ -1,4 +1,4 @@
-"""Checks named tokens, at the start of a request and for as long as it lasts."""
+"""Checks named access tokens, which are signed, scoped and revocable, both before and during a request."""
 
 from __future__ import annotations
 
@@ -19,26 +19,26 @@ if TYPE_CHECKING:
     from protocol.keys import ClusterKeys
 
 GRANT_KEY: Final = web.RequestKey("grant", Grant)
-"""Only for a named token."""
+"""The rights of the request's token. Set only for a named token."""
 PASSED_TOKEN_KEY: Final = web.RequestKey("passed token", str)
 """The leader is asked with this token in place of the request's own."""
 AUDITED_KEY: Final = web.RequestKey("audited", str)
-"""Tells the leader that this order is in the audit already."""
+"""Proof for the leader that this command is already audited."""
 LOOK_SECONDS: Final = 1.0
-"""So often the tokens of open requests are looked at again."""
+"""How often the tokens of open requests are re-checked."""
 _REMEMBERED_MAX: Final = 4_096
 """Tokens whose signature need not be checked again."""
 
 
 class NamedTokens:
-    """See the module.
+    """Verifies named tokens, and aborts requests whose token expires or is revoked.
 
     Args:
-        keys: Have the authority's public half.
-        cluster: Its name.
-        revoked: Gives name -> the instant up to which its tokens are void. Raises `ApiError` if that is not known.
-        used: Learns of each use of a good token.
-        host: Take only tickets for this process; "": take none.
+        keys: Provide the public key that verifies signatures.
+        cluster: The cluster's name.
+        revoked: Returns name -> the issue time up to which its tokens are revoked. Raises `ApiError` if unknown.
+        used: Called on each use of a valid token.
+        host: Accept only tickets (tokens bound to one host) for this process. If empty, tickets are rejected.
     """
 
     def __init__(
@@ -60,13 +60,14 @@ class NamedTokens:
             grant = grant_of(keys.public_key(), token)
             if grant is None or grant.cluster != cluster:
                 return None
-            # A scraper cannot fetch tickets. A host that passed its token on could read other metrics, and nothing else.
+            # A scraper cannot fetch tickets. A host that passed its token on could read other metrics, and nothing
+            # else.
             return grant if grant.host == host or (grant.role == "metrics" and not grant.host) else None
 
         self.grant_of = granted
 
     async def demand_good(self, grant: Grant) -> None:
-        """Raise `ApiError` if the token has ended or is revoked."""
+        """Raise `ApiError` if the token has expired or is revoked."""
         if why := grant.why_void(await self._revoked(), time.time_ns() // 1_000_000):
             raise _void(grant, why)
         self._used(grant)
@@ -74,7 +75,7 @@ class NamedTokens:
     async def watched(
         self, request: web.Request, grant: Grant, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
     ) -> web.StreamResponse:
-        """Run a handler, and end it when its token does."""
+        """Run a handler, and cancel it if its token becomes invalid."""
         if self._watcher is None or self._watcher.done():
             self._watcher = asyncio.create_task(self._watch(), name="tokens of open requests")
         limit = asyncio.timeout(None)
@@ -98,9 +99,10 @@ class NamedTokens:
             if not self._open:
                 return
             try:
-                revoked, now = await self._revoked(), time.time_ns() // 1_000_000
+                revoked = await self._revoked()
+                now = time.time_ns() // 1_000_000
                 ended = {
-                    key: _void(each, why) for key, each in self._open.items() if (why := each.why_void(revoked, now))
+                    key: _void(grant, why) for key, grant in self._open.items() if (why := grant.why_void(revoked, now))
                 }
             except ApiError as error:
                 ended = dict.fromkeys(self._open, error)
@@ -110,7 +112,7 @@ class NamedTokens:
                 limit.reschedule(0)
 
     async def close(self) -> None:
-        """End."""
+        """Shut down."""
         if self._watcher is not None:
             self._watcher.cancel()
             with suppress(asyncio.CancelledError):
@@ -118,19 +120,20 @@ class NamedTokens:
 
 
 def _void(grant: Grant, why: str) -> ApiError:
-    message, hint = f"the token of {grant.name} {why}", "ask an operator for a new one"
+    message = f"the token of {grant.name} {why}"
+    hint = "ask an operator for a new one"
     headers = {"WWW-Authenticate": "Bearer", "Cleancut-Refusal": f"wrong-token: {message}; {hint}"}
     return ApiError(401, "wrong-token", message, hint, headers=headers)
 
 
 def may_reach(request: web.Request, agent: str) -> bool:
-    """Whether the token of this request is good for an agent."""
+    """Whether the agent is within the scope of the request's token."""
     grant = request.get(GRANT_KEY)
     return grant is None or grant.covers(agent)
 
 
 def demand_agent(request: web.Request, agent: str) -> None:
-    """Refuse a request for an agent that its token is not good for. The error does not say which agent that is."""
+    """Refuse a request for an agent outside its token's scope, without revealing the agent's id."""
     if not may_reach(request, agent):
         grant = request[GRANT_KEY]
         bound = grant.agent or f"the kinds {', '.join(grant.kinds)}"

@@ -1,7 +1,7 @@
-"""One log line and one entry of the audit for each order and each refusal: who, what, and how it ended.
+"""Middleware that logs and audits each operator command (audit kind ``order``) and each refused request.
 
-Messages, answers and results are users' data, and a query may hold a token. None of them is recorded. Input that is wrong or
-comes too fast is only logged: the audit has the refusals of access.
+Messages, answers and step results are user data, and a query string may hold a token, so none of these is recorded.
+Invalid or rate-limited input is only logged; access denials are also audited.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ _BEGUN_KEY: Final = web.RequestKey("begun", tuple[str, AuditEntry])
 
 
 class OrderLog:
-    """Two middlewares: `around` stands before all others, and `ahead` behind the check of access.
+    """Two middlewares: `around` is the outermost, and `ahead` runs after the access check.
 
     Args:
         server: The id of this coordinator or participant.
-        refused: Takes a refusal.
-        audit: Takes orders. None: a participant serves no orders.
+        refused: Records a refusal.
+        audit: Records commands. None on a participant, which serves no commands.
     """
 
     def __init__(self, server: str, refused: Callable[[AuditEntry], None], audit: Audit | None = None) -> None:
@@ -53,7 +53,7 @@ class OrderLog:
 
     @web.middleware
     async def around(self, request: web.Request, handler: _Handler) -> web.StreamResponse:
-        """Record when the answer is known. Each coordinator through which an order passes logs it."""
+        """Record the outcome of a request. Every coordinator that a command passes through logs it."""
         response = None
         try:
             response = await handler(request)
@@ -64,7 +64,7 @@ class OrderLog:
 
     @web.middleware
     async def ahead(self, request: web.Request, handler: _Handler) -> web.StreamResponse:
-        """Record an order before it begins, since this process may not see its end."""
+        """Audit a command before it runs, since this process may die before it completes."""
         audit = self._audit
         if audit is not None and request.method not in {"GET", "HEAD"} and allowed_roles(request) in {WRITE, ANSWER}:
             caller = caller_of(request)
@@ -72,7 +72,8 @@ class OrderLog:
                 entry = self._entry(request, "order", _route(request), BEGUN)
                 # A client could fill the audit with answers to questions that nobody has asked.
                 key = await audit.order(entry) if request[ROLE_KEY] == "operator" else ""
-                request[_BEGUN_KEY], request[AUDITED_KEY] = (key, entry), audit.proof(caller, entry.at_ms)
+                request[_BEGUN_KEY] = (key, entry)
+                request[AUDITED_KEY] = audit.proof(caller, entry.at_ms)
         return await handler(request)
 
     def _entry(self, request: web.Request, kind: Kind, what: str, outcome: str) -> AuditEntry:
@@ -88,18 +89,19 @@ class OrderLog:
         )
 
     async def _record(self, request: web.Request, response: web.StreamResponse | None) -> None:
-        status, roles = 0 if response is None else response.status, allowed_roles(request)
+        status = 0 if response is None else response.status
+        roles = allowed_roles(request)
         denied = status in {401, 403} or (bool(roles) and ROLE_KEY not in request) or REFUSAL_KEY in request
         if not denied and request.method in {"GET", "HEAD"}:
             return
-        is_order = not denied and bool(roles) and roles != INPUT and request.get(ROLE_KEY) != "participant"
-        if not is_order and not denied and (status < 400 or status == 421):  # callers learn of a move by a 421
+        is_command = not denied and bool(roles) and roles != INPUT and request.get(ROLE_KEY) != "participant"
+        if not is_command and not denied and (status < 400 or status == 421):  # callers learn of a move by a 421
             return
         with_data = roles == INPUT or request.path.endswith(("/answer", "/settle"))
         what = _route(request)
         if WHAT_KEY in request:
             what = f"{what} {request[WHAT_KEY][:500]}"
-        elif is_order and not with_data and status != 413 and request.content.at_eof():
+        elif is_command and not with_data and status != 413 and request.content.at_eof():
             what = f"{what} {(await request.read())[:500].decode(errors='replace')}".rstrip()
         who = (
             f"{request.get(ROLE_KEY, 'unknown')} {name_of(request)}".rstrip()
@@ -109,7 +111,7 @@ class OrderLog:
             who += f" through {request.headers[FORWARDED][:64]}"
         outcome = request.get(REFUSAL_KEY) or _outcome(response, in_words=denied or not with_data)
         level = logging.INFO if 0 < status < 400 and not denied else logging.WARNING
-        if is_order:
+        if is_command:
             logger = log
         elif status == 429:
             logger = overloads
@@ -151,5 +153,5 @@ def _outcome(response: web.StreamResponse | None, *, in_words: bool) -> str:
         keys = ("epoch", "state", "outcome", "count", "ok")
         return f"done {response.status}" + "".join(f" {key}={document[key]}" for key in keys if key in document)
     error = document.get("error", {})
-    words = f": {error.get('message', '')[:300]}" if in_words else ""
-    return f"{'refused' if response.status < 500 else 'failed'} {response.status} {error.get('code', '')}{words}"
+    message = f": {error.get('message', '')[:300]}" if in_words else ""
+    return f"{'refused' if response.status < 500 else 'failed'} {response.status} {error.get('code', '')}{message}"

@@ -1,10 +1,11 @@
-"""Serves a connection to a host without aiohttp's server, as long as it brings only plain posts of messages.
+"""A fast path that serves simple message POSTs at a host without aiohttp's server.
 
-That server costs a fourth of the CPU of a call. Here the same guards and the same handler get a small stand-in for its request.
+That server accounts for a quarter of a call's CPU time. The fast path runs the same middleware and handler on a minimal
+request object.
 
-A request is *plain* if it is a ``POST`` to an agent's ``messages`` in HTTP/1.1, has one ``Content-Length`` of at most 64 kB, and
-names no header twice and none that changes how it is sent or answered. Nothing else is interpreted or refused here: with the
-first other request, the connection and all its unread bytes go to aiohttp for good.
+A request is *plain* if it is a ``POST`` to an agent's ``messages`` in HTTP/1.1, has one ``Content-Length`` of at most
+64 kB, and names no header twice and none that changes how it is sent or answered. Nothing else is interpreted or
+refused here: with the first other request, the connection and all its unread bytes go to aiohttp for good.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
 _HEAD: Final = re.compile(
-    r"POST (/v1/agents/([\w.~%/-]+)/messages(?:\?([\w=&.]+))?) HTTP/1\.1\r\n((?:[\w-]++: (?! )[ -~]++(?<! )\r\n){1,64}+)\r\n",
+    r"POST (/v1/agents/([\w.~%/-]+)/messages(?:\?([\w=&.]+))?) HTTP/1\.1\r\n"
+    r"((?:[\w-]++: (?! )[ -~]++(?<! )\r\n){1,64}+)\r\n",
     re.ASCII,
 )
 _FIELD: Final = re.compile(r"([^:]+): (.+)\r\n")
@@ -57,10 +59,14 @@ class _Request(dict[object, object]):
     writer = SimpleNamespace(output_size=0)
 
     def __init__(self, head: re.Match[str], headers: CIMultiDict[str], body: bytes, on: asyncio.Transport) -> None:
-        self.raw_path, self.headers, self.content = head[1], headers, _Body(body)
+        self.raw_path = head[1]
+        self.headers = headers
+        self.content = _Body(body)
         self.match_info = {"agent": (agent := unquote(head[2], errors="strict"))}
-        self.path, self.query = f"/v1/agents/{agent}/messages", _query(head[3] or "")
-        self.transport, self.get_extra_info = on, on.get_extra_info
+        self.path = f"/v1/agents/{agent}/messages"
+        self.query = _query(head[3] or "")
+        self.transport = on
+        self.get_extra_info = on.get_extra_info
 
     @property
     def secure(self) -> bool:
@@ -77,7 +83,7 @@ class _Request(dict[object, object]):
 
 @lru_cache(64)
 def _query(text: str) -> dict[str, str]:
-    """Of a name that comes twice, the first value counts."""
+    """Parse a query string. For a repeated name, the first value wins."""
     return dict(pair.partition("=")[::2] for pair in reversed(text.split("&")) if pair)
 
 
@@ -86,7 +92,8 @@ def _plain(data: bytes, transport: asyncio.Transport) -> tuple[_Request, int] | 
     if (head := _HEAD.match(data[:_HEAD_BYTES_MAX].decode("latin-1"))) is None:
         raise ValueError
     headers = CIMultiDict(_FIELD.findall(head[4]))
-    names, length = set(map(str.lower, headers)), headers.get("Content-Length", "")
+    names = set(map(str.lower, headers))
+    length = headers.get("Content-Length", "")
     if len(names) < len(headers) or "host" not in names or not names.isdisjoint(_NOT_PLAIN):
         raise ValueError
     if headers.get("Connection", "keep-alive").lower() != "keep-alive" or "event-stream" in headers.get("Accept", ""):
@@ -98,13 +105,13 @@ def _plain(data: bytes, transport: asyncio.Transport) -> tuple[_Request, int] | 
 
 
 class PlainPosts(asyncio.Protocol):
-    """One connection.
+    """Serves one connection on the fast path.
 
     Args:
-        handler: The route with all its middlewares.
-        headers: For each answer.
-        other: Makes aiohttp's protocol.
-        connections: Has this one as long as it is served here.
+        handler: The route, wrapped in all its middleware.
+        headers: Added to every response.
+        other: Creates aiohttp's protocol, for the fallback.
+        connections: The set of fast-path connections, in which this one registers itself.
     """
 
     def __init__(
@@ -114,7 +121,9 @@ class PlainPosts(asyncio.Protocol):
         other: Callable[[], asyncio.Protocol],
         connections: set[PlainPosts],
     ) -> None:
-        self._handler, self._other, self._connections = handler, other, connections
+        self._handler = handler
+        self._other = other
+        self._connections = connections
         self._headers = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
         self._loop = asyncio.get_running_loop()
         self._data = b""
@@ -130,7 +139,7 @@ class PlainPosts(asyncio.Protocol):
         self._idle = self._loop.call_later(HTTP_IDLE_SECONDS, self._close_if_idle)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """See `asyncio.Protocol`. A request goes on, as it does in aiohttp."""
+        """Cancel the timers. A running request continues, as it does in aiohttp."""
         self._idle.cancel()
         if self._incomplete is not None:
             self._incomplete.cancel()
@@ -145,17 +154,18 @@ class PlainPosts(asyncio.Protocol):
             self.transport.pause_reading()
             return
         try:
-            found = _plain(self._data, self.transport)
+            parsed = _plain(self._data, self.transport)
         except ValueError:
             self._hand_over()
             return
-        if found is None:
+        if parsed is None:
             self._incomplete = self._incomplete or self._loop.call_later(_REST_SECONDS, self._hand_over)
             return
         if self._incomplete is not None:
             self._incomplete.cancel()
             self._incomplete = None
-        self._data, self.task = self._data[found[1] :], asyncio.Task(self._answer(found[0]), loop=self._loop)
+        self._data = self._data[parsed[1] :]
+        self.task = asyncio.Task(self._answer(parsed[0]), loop=self._loop)
 
     def pause_writing(self) -> None:
         self._unread = True
@@ -173,7 +183,8 @@ class PlainPosts(asyncio.Protocol):
     async def _answer(self, request: _Request) -> None:
         try:
             response = await self._handler(request)
-            body, fields = response.body, list(map(": ".join, response.headers.items()))
+            body = response.body
+            fields = list(map(": ".join, response.headers.items()))
             assert "".join(fields).isprintable(), "no header has a line break"
             fields += (f"Content-Length: {len(body)}", f"Date: {_date(int(time.time()))}", self._headers)
             head = "\r\n".join([f"HTTP/1.1 {response.status} {response.reason}", *fields])

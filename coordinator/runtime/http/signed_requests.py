@@ -1,8 +1,8 @@
-"""Requests from one coordinator to another. They prove a token and do not carry it.
+"""Signs requests between coordinators, which prove possession of an access token without sending it.
 
-Behind a proxy that adds TLS, the coordinators speak plain HTTP with each other. A client's token must not travel on that way. So
-the sender uses the token as the key of a MAC over method, path and body. The receiver derives the same token from the secret.
-Whoever reads such a request can send it again, but cannot make another one.
+Behind a TLS-terminating proxy, coordinators use plain HTTP with each other, so a client's token must not be forwarded.
+The sender uses it as the key of a MAC over method, path and body, and the receiver derives the same token from the
+cluster secret. An eavesdropper can replay a request, but cannot forge a different one.
 """
 
 from __future__ import annotations
@@ -25,11 +25,12 @@ _SCHEME: Final = "Cleancut-Signed"
 
 
 def signer(token: str, body: bytes = b"") -> ClientMiddlewareType:
-    """A middleware for one request of aiohttp's client. Only there the path is known as it will be sent."""
+    """Return an aiohttp client middleware that signs one request. Only middleware sees the final encoded path."""
 
     async def sign(request: ClientRequest, send: ClientHandlerType) -> ClientResponse:
         # A token is its version, its owner and its secret part, with dots between them.
-        owner, digest = token.partition(".")[2].rpartition(".")[0], blake3(body).hexdigest()
+        owner = token.partition(".")[2].rpartition(".")[0]
+        digest = blake3(body).hexdigest()
         mac = _mac(token, request.method, request.url.raw_path_qs, digest)
         request.headers["Authorization"] = f"{_SCHEME} {owner} {digest} {mac}"
         return await send(request)

@@ -1,1 +1,1 @@
-"""The participants' control connections: orders out, reports in, and requests that have an answer."""
+"""Control connections to participants: outgoing commands, incoming reports, and request-response exchanges."""

@@ -45,13 +45,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 LISTED_MAX: Final = 100
-"""Alerts of one kind that the cluster's status names. It names as many participants whose alerts are not known."""
+"""Maximum number of alerts per kind, and of participants with unknown alerts, listed in the status."""
 KINDS_MAX: Final = 32
 """Kinds that are taken from one heartbeat."""
 
 
 class Words(NamedTuple):
-    """What people are told about a kind of alert."""
+    """The singular label, plural label and hint for a kind of alert."""
 
     one: str
     many: str
@@ -63,7 +63,7 @@ _WORDS: Final = {
     DATABASE_AWAY: Words(
         "participant waits for its database",
         "participants wait for their database",
-        "bring PostgreSQL back, promote its standby, or mend the network; {participant} then goes on by itself",
+        "restart PostgreSQL, promote its standby, or fix the network; {participant} then resumes automatically",
     ),
     BLOCKED_LOOP: Words(
         "blocked event loop",
@@ -73,7 +73,7 @@ _WORDS: Final = {
     UNREACHABLE_PEER: Words(
         "channel does not work",
         "channels do not work",
-        "messages between {participant} and {peer} wait; mend the network or the broker, "
+        "messages between {participant} and {peer} wait; fix the network or the broker, "
         "or give each an address that the other can reach, with `listen=` and `advertise=`",
     ),
     NOT_JOINED: Words(
@@ -90,12 +90,13 @@ _WORDS: Final = {
     RULE_UNKNOWN: Words(
         "rule is not known to hold",
         "rules are not known to hold",
-        "see the log of {participant}, or start it; `cleancut rules forget {rule}` removes a rule that nobody has any more",
+        "see the log of {participant}, or start it; `cleancut rules forget {rule}` removes a rule that "
+        "nobody has any more",
     ),
     FAILED_START: Words(
         "agent cannot start",
         "agents cannot start",
-        "it is tried until it succeeds; mend what it calls, or restart {participant} with corrected code",
+        "it is tried until it succeeds; fix what it calls, or restart {participant} with corrected code",
     ),
     MISSING_CODE: Words(
         "agent waits for newer code",
@@ -105,13 +106,15 @@ _WORDS: Final = {
     CANNOT_WAKE: Words(
         "agent cannot wake",
         "agents cannot wake",
-        "its messages wait; mend the store (`cleancut store check`) or the code, or give it up: `cleancut agent forget {agent}`",
+        "its messages wait; fix the store (`cleancut store check`) or the code, or give it up: "
+        "`cleancut agent forget {agent}`",
     ),
-    STOPPED: Words("stopped agent", "stopped agents", "mend the cause, then `cleancut agent resume {agent}`"),
+    STOPPED: Words("stopped agent", "stopped agents", "fix the cause, then `cleancut agent resume {agent}`"),
     DEAD_LETTERS: Words(
         "dead letter",
         "dead letters",
-        "`cleancut dead-letters list --agent {agent}` says why; mend that, then `cleancut dead-letters retry --agent {agent}`",
+        "`cleancut dead-letters list --agent {agent}` says why; fix that, then "
+        "`cleancut dead-letters retry --agent {agent}`",
     ),
     OUTPUT_IN_DOUBT: Words(
         "output in doubt",
@@ -121,13 +124,13 @@ _WORDS: Final = {
     UNDONE_CALLS: Words(
         "answered call was undone",
         "answered calls were undone",
-        "their callers may hold replies that count no more: post each again with its token, and compare; "
+        "their callers may hold replies that are no longer valid: post each again with its token, and compare; "
         "the logs of {participant} and of the leader have all tokens",
     ),
     GAP: Words(
         "gap in what a participant knows of steps",
         "gaps in what participants know of steps",
-        "check with the outside world what was done in that time, then `cleancut effects close-gap {gap}`; "
+        "check in the external systems what ran during that time, then `cleancut steps close-gap {gap}`; "
         "add --release to run the steps that only the gap has blocked",
     ),
     ASYNC_STANDBY: Words(
@@ -138,13 +141,13 @@ _WORDS: Final = {
     LOST_INPUT: Words(
         "participant may have lost input",
         "participants may have lost input",
-        "send again what {participant} had acknowledged: with its token, input that is not lost is not taken twice. "
+        "resend the input that {participant} had acknowledged, with the same tokens, so that duplicates are ignored. "
         "This alert ends after a day, or when {participant} is restarted",
     ),
     DEADLOCK: Words(
-        "circle of calls",
-        "circles of calls",
-        "the call of {agent} has failed, so that the others go on; let one of them use `ctx.send` in place of `ctx.call`",
+        "cycle of calls",
+        "cycles of calls",
+        "the call of {agent} was failed to break the deadlock; make one agent use `ctx.send` instead of `ctx.call`",
     ),
     SUSPENDED: Words(
         "suspended agent",
@@ -184,49 +187,53 @@ _WORDS: Final = {
 
 
 def words_of(kind: str) -> Words:
-    """The words for a kind, also for an unknown one."""
+    """Return the labels and hint for a kind, with a fallback for unknown kinds."""
     return _WORDS.get(kind) or Words(kind, kind, "see the log of {participant}")
 
 
 def counted(kind: str, count: int) -> str:
-    """``3 dead letters``."""
+    """Format a count with its label, such as ``3 dead letters``."""
     words = words_of(kind)
     return f"{count} {words.one if count == 1 else words.many}"
 
 
 def bounded(alerts: Alerts) -> Alerts:
-    """What a participant has sent, cut to the limits that it should have kept."""
+    """Truncate a participant's alerts to the protocol's limits."""
     totals = {kind: count for kind, count in alerts.totals.items() if count > 0 and kind == one_line(kind, 40)}
     totals = dict(list(totals.items())[:KINDS_MAX])
     listed = Alerts().plus(
         replace(
-            one, agent=one_line(one.agent), sender=one_line(one.sender), peer=one_line(one.peer), gap=one_line(one.gap)
+            item,
+            agent=one_line(item.agent),
+            sender=one_line(item.sender),
+            peer=one_line(item.peer),
+            gap=one_line(item.gap),
         )
-        for one in alerts.listed[: KINDS_MAX * ALERTS_LISTED_MAX]
-        if one.kind in totals
+        for item in alerts.listed[: KINDS_MAX * ALERTS_LISTED_MAX]
+        if item.kind in totals
     )
     return Alerts(listed=listed.listed, totals=totals)
 
 
-def alert(participant: str, found: Alert) -> dict[str, Any]:
-    """Something that holds work up, and what to do about it."""
-    hint = words_of(found.kind).hint.format(
+def alert(participant: str, reported: Alert) -> dict[str, Any]:
+    """A condition that blocks work, and its remedy."""
+    hint = words_of(reported.kind).hint.format(
         participant=participant,
-        agent=shlex.quote(found.agent),
-        peer=found.peer,
-        gap=shlex.quote(found.gap),
-        rule=shlex.quote(found.detail.partition(" ")[0]),
+        agent=shlex.quote(reported.agent),
+        peer=reported.peer,
+        gap=shlex.quote(reported.gap),
+        rule=shlex.quote(reported.detail.partition(" ")[0]),
     )
     return {
-        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, unsaved-files, incomplete-history, async-standby or retrying
-        "kind": found.kind,
-        "participant": participant,  # that reports it
-        "agent": found.agent or None,  # that it concerns; null: none
-        "count": found.count,  # messages, or 1
-        "sender": found.sender or None,  # of the first message to a missing agent
-        "peer": found.peer or None,  # the participant that is not heard
-        "gap": found.gap or None,  # the name with which a gap is closed
-        "detail": found.detail,  # the facts, in words
+        # disk-full, database-away, blocked-loop, unreachable-peer, not-joined, rule-broken, rule-unknown, failed-start, missing-code, cannot-wake, stopped, dead-letters, output-in-doubt, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, held-message, unsaved-files, incomplete-history, async-standby or retrying  # noqa: E501, RUF100 - the docs generator reads one line
+        "kind": reported.kind,
+        "participant": participant,  # the reporting participant
+        "agent": reported.agent or None,  # the affected agent, if any
+        "count": reported.count,  # number of messages, or 1
+        "sender": reported.sender or None,  # sender of the first message to a missing agent
+        "peer": reported.peer or None,  # the unreachable participant
+        "gap": reported.gap or None,  # the name with which a gap is closed
+        "detail": reported.detail,  # description
         "hint": hint,  # what to do
     }
 
@@ -243,16 +250,16 @@ def alerts(known: Mapping[str, Alerts], unknown: Mapping[str, str]) -> dict[str,
     for participant, reported in known.items():
         for kind, count in reported.totals.items():
             totals[kind] = totals.get(kind, 0) + count
-        for each in reported.listed:
-            by_kind.setdefault(each.kind, []).append((participant, each))
+        for item in reported.listed:
+            by_kind.setdefault(item.kind, []).append((participant, item))
     parts = [counted(kind, count) for kind, count in totals.items() if count]
     if unknown:
         parts.append(not_known(unknown, len(unknown)))
     return {
-        "summary": "; ".join(parts),  # in words; empty if all is known and there is no alert
+        "summary": "; ".join(parts),  # description; empty if all is known and there is no alert
         "totals": totals,  # kind -> sum of the counts of its alerts, listed or not
         # the most urgent kind first; at most 100 of each kind, and 20 of these from one participant
-        "listed": [alert(*each) for found in by_kind.values() for each in found[:LISTED_MAX]],
+        "listed": [alert(*pair) for pairs in by_kind.values() for pair in pairs[:LISTED_MAX]],
         "unknown": dict(list(unknown.items())[:LISTED_MAX]),  # participant -> why its alerts are not known
         "unknown_count": len(unknown),  # how many such participants there are
     }
@@ -268,7 +275,7 @@ class AlertEvents:
     """Makes the events ``alert-raised`` and ``alert-cleared`` by comparing each report with the one before.
 
     Args:
-        tell: Takes events: kind, and details by name.
+        tell: Called with the kind and details of each event.
     """
 
     def __init__(self, tell: Callable[[str, dict[str, Any]], None]) -> None:
@@ -279,25 +286,25 @@ class AlertEvents:
     def reported(self, source: str, document: Mapping[str, Any]) -> None:
         """Take a document of `alerts`. Its source is a participant, or "" for the whole cluster."""
         before = self._raised.pop(source, {})
-        now: dict[tuple[str, str, str | None, str | None], int] = {}
+        current: dict[tuple[str, str, str | None, str | None], int] = {}
         unlisted = Counter(document["totals"])
-        for each in document["listed"]:
-            kind = each["kind"]
-            key = kind, each["participant"], each["agent"], each["peer"]
-            now[key] = each["count"]
-            unlisted[kind] -= each["count"]
-            if key not in before or (kind == DEAD_LETTERS and each["count"] > before[key]):
-                self._tell("alert-raised", {"alert": kind, **{name: each[name] for name in each if name != "kind"}})
+        for row in document["listed"]:
+            kind = row["kind"]
+            key = kind, row["participant"], row["agent"], row["peer"]
+            current[key] = row["count"]
+            unlisted[kind] -= row["count"]
+            if key not in before or (kind == DEAD_LETTERS and row["count"] > before[key]):
+                self._tell("alert-raised", {"alert": kind, **{name: row[name] for name in row if name != "kind"}})
         for key, count in before.items():
             kind, participant, agent, peer = key
-            if key in now:
+            if key in current:
                 continue
             if unlisted[kind] <= 0 and participant not in document["unknown"]:
                 about = {"agent": agent} if peer is None else {"agent": agent, "peer": peer}
                 self._tell("alert-cleared", {"alert": kind, "participant": participant, **about})
-            elif len(now) < KINDS_MAX * LISTED_MAX:
-                now[key] = count  # it may go on, out of sight
-        if now:
-            self._raised[source] = now
+            elif len(current) < KINDS_MAX * LISTED_MAX:
+                current[key] = count  # it may still be active, just not listed
+        if current:
+            self._raised[source] = current
         if len(self._raised) > PARTICIPANTS_MAX:
             del self._raised[next(iter(self._raised))]

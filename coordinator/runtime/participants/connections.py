@@ -1,11 +1,11 @@
 """The participants' control connections: WebSockets that carry `protocol.control.messages`, one message each.
 
-A connection has three states: it is open (its token was right), it has sent its `Register`, and it is bound to the session that
-`Registered` names. There are limits in each state: for the time and number of connections that have not registered, for the size and rate
-of messages, and for what waits to be sent. A peer that breaks a rule loses this connection, with a close code that says why. Nothing else
-happens.
+A connection has three states: it is open (its token was right), it has sent its `Register`, and it is bound to the
+session that `Registered` names. There are limits in each state: for the time and number of connections that have not
+registered, for the size and rate of messages, and for what waits to be sent. A peer that breaks a rule loses this
+connection, with a close code that says why. Nothing else happens.
 
-A message's session must be the connection's own (T1, T2): a participant cannot speak for another one.
+A message's session must be the connection's own: a participant cannot speak for another one.
 
 A coordinator that does not lead answers a `Register` with where the leader is, and closes.
 """
@@ -72,13 +72,13 @@ HANDSHAKES_MAX: Final = 256
 IDLE_SECONDS_MAX: Final = 30.0
 """A bound connection without any message; its lease ran out long before."""
 BLOCKED_SECONDS: Final = 1.0
-"""A blocked loop is shown for this long after its watchdog has last told of it. That is three of its requests."""
+"""How long a blocked-loop alert outlives the watchdog's last report: three reporting intervals."""
 WRITE_SECONDS_MAX: Final = 20.0
 """One message must leave within this time, and what its size needs on a slow link."""
 WAITING_BYTES_MAX: Final = 96 * MIB
-"""Bytes of orders that wait for a slow peer: all posted input that may wait, and topologies."""
+"""Limit on the send queue of a slow peer: enough for all pending input, plus topologies."""
 MESSAGES_PER_SECOND: Final = 500
-"""Messages a second from one participant, sustained. Heartbeats are two, an epoch takes about ten. Answers to questions do not count."""
+"""Sustained rate limit per participant, excluding responses. Heartbeats use two a second, an epoch about ten."""
 MESSAGES_BURST: Final = 2_000
 
 CLOSE_MALFORMED: Final = 4000
@@ -92,16 +92,30 @@ CLOSE_FLOOD: Final = 4007
 CLOSE_IDLE: Final = 4008
 CLOSE_ORDERED: Final = 4009
 CLOSE_ENDING: Final = 1001
-"""The coordinator ends. This is WebSocket's own code for it."""
+"""WebSocket's standard "going away" code, sent on shutdown."""
 
 
 class Connection:
     """One WebSocket of one participant."""
 
     __slots__ = (
-        "_allowance", "_closing", "_last", "_news", "_waiting", "alerts", "bound_to", "ending", "id", "participant", "restart",
-        "session", "silence", "unanswered", "waiting_bytes", "workspaces",
-    )  # fmt: skip
+        "_allowance",
+        "_closing",
+        "_last",
+        "_news",
+        "_waiting",
+        "alerts",
+        "bound_to",
+        "ending",
+        "id",
+        "participant",
+        "restart",
+        "session",
+        "silence",
+        "unanswered",
+        "waiting_bytes",
+        "workspaces",
+    )
 
     def __init__(self, number: int, now: float, *, bound_to: str = "") -> None:
         self.id = number
@@ -113,17 +127,17 @@ class Connection:
         self.session = 0
         """Bound by `Registered`; 0 before."""
         self.alerts: Alerts | str = "no heartbeat yet"
-        """Those of its newest heartbeat, or why they are not known."""
+        """The alerts from its latest heartbeat, or why they are unknown."""
         self.restart: Restart | None = None
         self.ending = False
-        """That of its newest heartbeat."""
+        """Whether its latest heartbeat announced a shutdown."""
         self.workspaces = True
-        """Whether it may have any. Its first heartbeat tells."""
+        """Whether it may have workspaces. Assumed until its first heartbeat."""
         self.silence: asyncio.Timeout | None = None
         """The time limit for its next message, while that is waited for."""
         self.waiting_bytes = 0
         self.unanswered = 0
-        """Questions that were sent here and have no answer yet, also those for which nobody waits any more."""
+        """Number of requests without a response, including those that have timed out."""
         self._waiting: deque[bytes] = deque()
         self._news = asyncio.Event()
         self._closing: tuple[int, str] | None = None
@@ -131,19 +145,19 @@ class Connection:
         self._last = now
 
     def put(self, data: bytes) -> None:
-        """Queue an order. If too many wait, the connection is closed."""
+        """Queue a message. Closes the connection if the queue is full."""
         if self._closing is not None:
             return
         if self.waiting_bytes + len(data) > WAITING_BYTES_MAX:
             self._waiting.clear()
-            self.close(CLOSE_TOO_SLOW, "orders are not taken fast enough")
+            self.close(CLOSE_TOO_SLOW, "the participant reads commands too slowly")
             return
         self._waiting.append(data)
         self.waiting_bytes += len(data)
         self._news.set()
 
     def close(self, code: int, reason: str) -> None:
-        """Close after what is queued has left. The first reason stands."""
+        """Close once the queue has drained. The first reason given is kept."""
         if self._closing is None:
             self._closing = (code, reason)
         self._news.set()
@@ -163,7 +177,7 @@ class Connection:
         return True
 
     def was_asked_for(self) -> None:
-        """The last message does not count towards the rate: whoever asks sets the pace."""
+        """Exempt the last message from the rate limit, because it was a response to our request."""
         self._allowance += 1
         self.unanswered = max(0, self.unanswered - 1)
 
@@ -180,7 +194,7 @@ class Connection:
 
 
 class HubListener(Protocol):
-    """Is told what happens to connections. Called on the service's loop, so it must not block."""
+    """Receives connection events. Called on the service's loop, so it must not block."""
 
     def connection_opened(self, connection: int) -> None:
         """A peer with a participant's token has connected."""
@@ -196,18 +210,18 @@ class HubListener(Protocol):
 
 
 class Socket(Protocol):
-    """One connection that was taken: messages both ways, as aiohttp's WebSocket of a server."""
+    """An accepted connection: the subset of aiohttp's server WebSocket that the hub uses."""
 
     async def receive(self) -> aiohttp.WSMessage:
-        """The next message, or news of the end."""
+        """Return the next message, or a close notification."""
         ...
 
     async def send_bytes(self, data: bytes) -> None:
-        """Hand one message over; waits while the peer takes none."""
+        """Send one message, waiting under backpressure."""
         ...
 
     async def close(self, *, code: int, message: bytes) -> object:
-        """Say why, and end."""
+        """Close with a code and a reason."""
         ...
 
 
@@ -221,23 +235,23 @@ class ParticipantHub:
         self._by_session: dict[int, Connection] = {}
         self._orders = OrderEncoder()
         self.asks = ParticipantRequests()
-        """Questions to participants that are no orders."""
+        """Request-response exchanges, which bypass the leader's state machine."""
         self.ingests = Inputs(self.asks)
         """Outside input on its way to participants."""
         self.waiting = WaitingAgents()
         """Agents that wait for somebody's decision."""
         self.answered = AnsweredCalls()
-        """Calls whose replies have passed through here or have left a host's own API, and that no epoch has."""
+        """Calls that have been answered, here or directly by a host, but are not in an epoch yet."""
         self.answered_now: Callable[[], AnsweredCalls] = lambda: self.answered
         """The same, brought up to date with the ledger."""
         self.alerts_changed: Callable[[str, Alerts], None] = lambda _participant, _alerts: None
-        """Learns of a participant's alerts when they differ from those before."""
+        """Called when a participant's alerts change."""
         self.said_busy: Callable[[str], None] = lambda _: None
-        """Called with the participant of each watchdog that speaks, whoever leads."""
+        """Called with the participant on each watchdog report, on followers too."""
         self.still_sending: Callable[[int], object] = lambda _session: None
-        """Learns of a session whose heartbeats may wait behind a large message."""
+        """Called for a session whose heartbeats may be delayed behind a large message."""
         self.guard_asks: Callable[[str, AskRevoked], Revoked | None] = lambda _participant, _asked: None
-        """Answers a host that checks tokens by itself."""
+        """Returns the revocation list for a host that checks access tokens itself."""
         self._blocked: dict[int, tuple[Alert, asyncio.TimerHandle]] = {}
         """Session -> what holds its event loop, and the timer that forgets it."""
         self._coordinators = Coordinators(urls=())
@@ -256,39 +270,39 @@ class ParticipantHub:
         }
         """Connections and what ended them, since the start."""
 
-    # --- what the driver orders ---
+    # --- commands from the driver ---
 
     def send(self, connection: int, message: FromLeader) -> bool:
         """Send on a connection; `Registered` binds it to its session. False: it is gone."""
-        found = self._connections.get(connection)
-        if found is None:
+        link = self._connections.get(connection)
+        if link is None:
             return False
         match message:
             case Registered(session=session):
                 older = self._by_session.get(session)
-                if older is not None and older is not found:
-                    older.close(CLOSE_REPLACED, "the session goes on on a newer connection")
-                found.session = session
-                self._by_session[session] = found
-                found.put(self._orders.encode(message))
+                if older is not None and older is not link:
+                    older.close(CLOSE_REPLACED, "the session continues on a newer connection")
+                link.session = session
+                self._by_session[session] = link
+                link.put(self._orders.encode(message))
                 if self._coordinators.urls:
-                    found.put(encode_control(self._coordinators))
+                    link.put(encode_control(self._coordinators))
             case RegisterRefused(code=code):
                 self.counts["not_leader" if code == "not-leader" else "refused"] += 1
-                if code != "not-leader" and found.participant:
+                if code != "not-leader" and link.participant:
                     refusals.warning(
-                        "registration of %a: refused %s: %s", found.participant[:64], code, message.sentence
+                        "registration of %a: refused %s: %s", link.participant[:64], code, message.sentence
                     )
-                found.put(self._orders.encode(message))
-                found.close(CLOSE_NOT_LEADER if code == "not-leader" else CLOSE_REFUSED, code)
+                link.put(self._orders.encode(message))
+                link.close(CLOSE_NOT_LEADER if code == "not-leader" else CLOSE_REFUSED, code)
             case _:
-                found.put(self._orders.encode(message))
+                link.put(self._orders.encode(message))
         return True
 
     def send_to_session(self, session: int, message: FromLeader) -> bool:
         """Send on the session's present connection. False: it has none."""
-        found = self._by_session.get(session)
-        return found is not None and self.send(found.id, message)
+        connection = self._by_session.get(session)
+        return connection is not None and self.send(connection.id, message)
 
     def tell_coordinators(self, urls: tuple[str, ...]) -> None:
         """Let all participants know where the coordinators are, now and when they register."""
@@ -298,25 +312,25 @@ class ParticipantHub:
                 connection.put(encode_control(self._coordinators))
 
     def ask(self, session: int, message: Ingest | Inspect | Consult) -> bool:
-        """Ask a session something. False: it has no connection."""
-        found = self._by_session.get(session)
-        if found is None or found.closing is not None:
+        """Send a request to a session. Returns False if it has no connection."""
+        connection = self._by_session.get(session)
+        if connection is None or connection.closing is not None:
             return False
-        found.unanswered += 1
-        found.put(encode_control(message))
+        connection.unanswered += 1
+        connection.put(encode_control(message))
         return True
 
     def close(self, connection: int, code: int, reason: str) -> None:
         """Close one connection after what is queued for it."""
-        found = self._connections.get(connection)
-        if found is not None:
-            found.close(code, reason)
+        link = self._connections.get(connection)
+        if link is not None:
+            link.close(code, reason)
 
     def close_session(self, session: int, code: int, reason: str) -> None:
         """Close the connection of a session, if it has one."""
-        found = self._by_session.get(session)
-        if found is not None:
-            found.close(code, reason)
+        connection = self._by_session.get(session)
+        if connection is not None:
+            connection.close(code, reason)
 
     def close_all(self, code: int, reason: str) -> None:
         """Close every connection: leadership was lost, or the process ends."""
@@ -326,12 +340,12 @@ class ParticipantHub:
     def end(self) -> None:
         """Take no more connections and close those that are there."""
         self._ending = True
-        self.close_all(CLOSE_ENDING, "the coordinator ends")
+        self.close_all(CLOSE_ENDING, "the coordinator is shutting down")
 
     def alerts_of(self, session: int) -> Alerts | str:
         """The alerts of a session, or why they are not known."""
-        found = self._by_session.get(session)
-        alerts = "no connection" if found is None else found.alerts
+        connection = self._by_session.get(session)
+        alerts = "no connection" if connection is None else connection.alerts
         if not isinstance(alerts, str):
             alerts = alerts.about_peers(lambda peer: peer in self._by_session and peer not in self._blocked)
         if session not in self._blocked:
@@ -341,7 +355,7 @@ class ParticipantHub:
     @property
     def ending(self) -> list[str]:
         """Participants that a signal has told to leave, and that are still connected."""
-        return sorted(each.participant for each in self._by_session.values() if each.ending)
+        return sorted(link.participant for link in self._by_session.values() if link.ending)
 
     def with_workspaces(self) -> dict[int, str]:
         """The connected participants that may have workspaces, by session."""
@@ -349,14 +363,14 @@ class ParticipantHub:
 
     def restart_of(self, session: int) -> Restart | None:
         """What a session has said about its restart."""
-        found = self._by_session.get(session)
-        return None if found is None else found.restart
+        connection = self._by_session.get(session)
+        return None if connection is None else connection.restart
 
     def busy(self, session: int, message: Busy) -> None:
-        """The event loop of a session is held. So its connection may stay silent, and people are told why."""
-        found = self._by_session.get(session)
-        if found is not None and found.silence is not None and not found.silence.expired():
-            found.silence.reschedule(asyncio.get_running_loop().time() + IDLE_SECONDS_MAX)
+        """Handle a report that a session's event loop is blocked: extend its idle timeout and raise an alert."""
+        connection = self._by_session.get(session)
+        if connection is not None and connection.silence is not None and not connection.silence.expired():
+            connection.silence.reschedule(asyncio.get_running_loop().time() + IDLE_SECONDS_MAX)
         if message.sentence:
             alert = Alert(kind=BLOCKED_LOOP, agent=message.agent, detail=message.sentence)
             self._set_blocked(message.participant, session, alert)
@@ -419,7 +433,7 @@ class ParticipantHub:
         return socket
 
     async def _keep_alive(self, socket: web.WebSocketResponse, number: int, moving: asyncio.Event) -> None:
-        """Take the bytes of a large message as a sign of life, and give one back."""
+        """Extend timeouts while a large message is arriving, and send pongs so that the peer does the same."""
         silence: asyncio.Timeout | None = None
         while await moving.wait():
             moving.clear()
@@ -427,7 +441,8 @@ class ParticipantHub:
             if connection is None:
                 return
             # Each message is awaited with a new time limit. The same one again means that one message takes long.
-            before, silence = silence, connection.silence
+            before = silence
+            silence = connection.silence
             if silence is not None and silence is before and not silence.expired():
                 until = asyncio.get_running_loop().time() + HANDSHAKE_SECONDS_MAX
                 silence.reschedule(max(silence.when() or 0, until))
@@ -438,23 +453,23 @@ class ParticipantHub:
                 await socket.pong()
 
     def admit(self) -> None:
-        """Whether one more connection may begin.
+        """Check that another connection can be accepted.
 
         Raises:
-            ApiError: It may not; 503 with the reason.
+            ApiError: 503, if the coordinator is shutting down or at its limit.
         """
         if self._ending:
-            raise ApiError(503, "ending", "this coordinator ends")
+            raise ApiError(503, "ending", "this coordinator is shutting down")
         waiting = len(self._connections) - len(self._by_session)
         if waiting >= HANDSHAKES_MAX or len(self._connections) >= PARTICIPANTS_MAX + HANDSHAKES_MAX:
             self.counts["full"] += 1
             raise ApiError(503, "full", "too many connections", "try again in a second", headers={"Retry-After": "1"})
 
     async def converse(self, socket: Socket, *, bound_to: str) -> Connection:
-        """One connection from its opening to its end.
+        """Serve one connection until it closes.
 
         Args:
-            socket: Was opened; is closed on return.
+            socket: An open socket, which is closed on return.
             bound_to: The only participant that may register on it; "": any.
         """
         self._numbers += 1
@@ -492,7 +507,7 @@ class ParticipantHub:
                     _pass_sent(data)
         except (ConnectionError, TimeoutError, RuntimeError):
             # aiohttp raises RuntimeError for a write to a socket that is being closed.
-            connection.close(CLOSE_TOO_SLOW, "orders cannot be delivered")
+            connection.close(CLOSE_TOO_SLOW, "commands cannot be delivered")
         code, reason = connection.closing or (1000, "")
         if code == CLOSE_TOO_SLOW:
             self.counts["too_slow"] += 1
@@ -527,7 +542,7 @@ class ParticipantHub:
             connection.close(CLOSE_HANDSHAKE, "not registered in time")
 
     def _take(self, connection: Connection, data: object) -> bool:
-        """One message. False: the connection is being closed for it."""
+        """Validate and dispatch one message. Returns False if the connection is closing."""
         if not connection.may_receive(self._clock()):
             self.counts["flood"] += 1
             connection.close(CLOSE_FLOOD, f"more than {MESSAGES_PER_SECOND} messages a second")
@@ -563,7 +578,8 @@ class ParticipantHub:
         if isinstance(message, Heartbeat):
             self.waiting.heard(connection.participant, message)
             self._take_alerts(connection, message.alerts)
-            connection.restart, connection.ending = message.restart or None, message.ending
+            connection.restart = message.restart or None
+            connection.ending = message.ending
             connection.workspaces = message.workspaces
         self._listener.message_arrived(connection.id, message)
         return connection.closing is None
@@ -576,7 +592,7 @@ class ParticipantHub:
     def _take_register(self, connection: Connection, message: Register) -> bool:
         if connection.participant:
             return self._malformed(connection, "registered twice on one connection")
-        # The leader takes a stand-in only from a host that it has asked for one.
+        # A recovery worker may use its host's token. The leader accepts it only if it asked that host to start one.
         names = message.participant, message.stands_in or message.participant
         if connection.bound_to and not any(is_named(name, connection.bound_to) for name in names):
             text = f"this token is {connection.bound_to}'s"
@@ -602,7 +618,7 @@ class ParticipantHub:
 
 
 def _pass_sent(data: bytes) -> None:
-    """Pass the failpoint behind an order. The order's kind stands at its beginning."""
+    """Trigger the failpoint for a sent command, whose type tag is in its first bytes."""
     head = data[:32]
     if b"start-epoch" in head:
         fp("order.sent")

@@ -1,4 +1,4 @@
-"""Outside input on its way to participants. What waits is limited, and the rate is not."""
+"""Delivers external input to participants. The number and size of pending inputs are limited, but not their rate."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from coordinator.runtime.participants.requests import Connections, ParticipantRequests
 
 ANSWER_SECONDS_MAX: Final = 15.0
-"""For the participant's answer. It needs an fsync, and a restore may be under way."""
+"""Timeout for the acknowledgement, which needs an fsync and may wait for a restore."""
 WAITING_MAX: Final = 1_024
 """Inputs that wait for their participant's answer."""
 WAITING_BYTES_MAX: Final = 64 * MIB
@@ -24,7 +24,7 @@ TRY_AGAIN: Final = "try again later, with the same token"
 
 
 class Inputs:
-    """Counts them, and hands them over."""
+    """Delivers inputs with backpressure, and counts their outcomes."""
 
     def __init__(self, asks: ParticipantRequests) -> None:
         self._asks = asks
@@ -36,10 +36,10 @@ class Inputs:
         """Give an input to a session, and wait for its answer.
 
         Args:
-            hub: Has the connections.
-            session: Of the participant.
-            make: The message, given the request's number.
-            size: Of the input, bytes.
+            hub: Holds the control connections.
+            session: The participant's session.
+            make: Builds the message from a request id.
+            size: The input's size in bytes.
 
         Raises:
             ApiError: It could not be asked, or did not answer.
@@ -61,7 +61,7 @@ class Inputs:
             self._waiting -= 1
             self._waiting_bytes -= size
         if not isinstance(answer, Ingested):
-            raise Unanswered("it answered something else")
+            raise Unanswered("it sent an unexpected response")
         self.counts["refused" if answer.code else "taken"] += 1
         return answer
 

@@ -1,8 +1,8 @@
-"""Encoding orders to participants.
+"""Encodes commands to participants.
 
-Every member gets a new topology with the same list of members. To encode the list for each of them would take the square of the cluster's
-size: the loop would stall for 0.6 s with a thousand members. So the list is encoded once and put into each message. The bytes are the
-same as those of `encode_control`.
+Every member gets a new topology with the same list of members. To encode the list for each of them would take the
+square of the cluster's size: the loop would stall for 0.6 s with a thousand members. So the list is encoded once and
+put into each message. The bytes are the same as those of `encode_control`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _encoder: Final = msgspec.msgpack.Encoder()
 
 
 class OrderEncoder:
-    """Remembers the last list of members."""
+    """An encoder that caches the most recent member list."""
 
     def __init__(self) -> None:
         self._members: tuple[Member, ...] = ()

@@ -1,6 +1,6 @@
-"""Has participants save what people have changed in workspaces, before an epoch that somebody has triggered.
+"""Before a manual epoch, makes participants save external edits to workspaces (folders that are agent state).
 
-Periodic epochs do without, because this looks at every file of every workspace.
+Periodic epochs skip this, because it scans every file of every workspace.
 """
 
 from __future__ import annotations

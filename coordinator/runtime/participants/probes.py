@@ -1,6 +1,7 @@
-"""Finds out whether anybody listens at a participant's address: opens a connection, and closes it without a word.
+"""Checks whether a participant's address accepts connections, by connecting and closing without sending data.
 
-`coordinator.leader.probing` says what this is good for. The participant sees a connection that ends before the handshake.
+`coordinator.leader.probing` uses the result for failure detection. The participant sees a connection that closes before
+the handshake.
 """
 
 from __future__ import annotations
@@ -24,13 +25,13 @@ PROBES_MAX: Final = 64
 
 
 async def probe(address: str) -> Found:
-    """Ask once.
+    """Probe an address once.
 
     Args:
         address: ``ws://host:port``. A host with several addresses refuses if all of them do.
 
     Returns:
-        As `Probed.found`.
+        "listens", "refuses", or "" if the result is inconclusive.
     """
     loop = asyncio.get_running_loop()
     refused = 0
@@ -39,12 +40,12 @@ async def probe(address: str) -> Found:
         if not parts.hostname or not parts.port:
             return ""
         async with asyncio.timeout(PROBE_SECONDS):
-            places = await loop.getaddrinfo(parts.hostname, parts.port, type=socket.SOCK_STREAM)
-            for family, kind, protocol, _, place in places:
+            resolved = await loop.getaddrinfo(parts.hostname, parts.port, type=socket.SOCK_STREAM)
+            for family, kind, protocol, _, endpoint in resolved:
                 with socket.socket(family, kind, protocol) as attempt:
                     attempt.setblocking(False)  # noqa: FBT003 (the shape of the standard library)
                     try:
-                        await loop.sock_connect(attempt, place)
+                        await loop.sock_connect(attempt, endpoint)
                         if await _stays_open(attempt):
                             return "listens"
                     except (ConnectionRefusedError, ConnectionResetError):
@@ -52,7 +53,7 @@ async def probe(address: str) -> Found:
                     refused += 1
     except (OSError, ValueError, TimeoutError):
         return ""  # no such host, no way there, no answer
-    return "refuses" if refused and refused == len(places) else ""
+    return "refuses" if refused and refused == len(resolved) else ""
 
 
 async def request_liveness(address: str) -> Found:

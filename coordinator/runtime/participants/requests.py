@@ -1,6 +1,7 @@
-"""Requests to participants that have an answer. They go over the control connection, and the leader's machine does not know them.
+"""Request-response exchanges with participants over the control connection, bypassing the leader's state machine.
 
-If the connection is lost, or the answer does not come in time, the caller gets an error that says that the outcome is not known.
+If the connection is lost, or the answer does not come in time, the caller gets an error that says that the outcome is
+not known.
 """
 
 from __future__ import annotations
@@ -19,14 +20,14 @@ if TYPE_CHECKING:
 Answered: TypeAlias = Ingested | Inspected | Consulted
 
 WAITING_MAX: Final = 2_048
-"""Questions that wait for their answers."""
+"""Maximum number of pending requests."""
 
 
 class Connections(Protocol):
-    """Where questions leave: the `ParticipantHub`."""
+    """Sends requests; implemented by `ParticipantHub`."""
 
     def ask(self, session: int, message: Ingest | Inspect | Consult) -> bool:
-        """Send a question. False: the session has no connection."""
+        """Send a request. Returns False if the session has no connection."""
         ...
 
 
@@ -44,19 +45,19 @@ class NotAsked(ApiError):
 
 
 class Unanswered(ApiError):
-    """The participant was asked. It is not known what it did."""
+    """The request was sent, but its outcome is unknown."""
 
     def __init__(self, why: str) -> None:
         super().__init__(
             504,
             "unknown-outcome",
             f"the participant was asked and gave no answer: {why}",
-            "an input is to be sent again with the same token; without a token it may be taken twice",
+            "resend an input with the same token; without a token it may be handled twice",
         )
 
 
 class ParticipantRequests:
-    """Questions under way at this coordinator."""
+    """Matches responses to this coordinator's pending requests."""
 
     def __init__(self) -> None:
         self._numbers = 0
@@ -66,18 +67,18 @@ class ParticipantRequests:
 
     @property
     def waiting(self) -> int:
-        """Questions without an answer."""
+        """The number of pending requests."""
         return len(self._waiting)
 
     async def ask(
         self, hub: Connections, session: int, make: Callable[[int], Ingest | Inspect | Consult], seconds: float
     ) -> Answered:
-        """Ask one session.
+        """Send a request to a session and wait for the response.
 
         Args:
-            hub: Has the connections.
-            session: Of the participant.
-            make: The message, given the request's number.
+            hub: Holds the control connections.
+            session: The participant's session.
+            make: Builds the message from a request id.
             seconds: To wait for the answer.
 
         Raises:
@@ -85,7 +86,9 @@ class ParticipantRequests:
             Unanswered: It is not known what happened.
         """
         if len(self._waiting) >= WAITING_MAX:
-            raise ApiError(429, "overloaded", "too many questions wait for participants", headers={"Retry-After": "1"})
+            raise ApiError(
+                429, "overloaded", "too many requests to participants are pending", headers={"Retry-After": "1"}
+            )
         self._numbers += 1
         number = self._numbers
         future: asyncio.Future[Answered] = asyncio.get_running_loop().create_future()
@@ -102,13 +105,13 @@ class ParticipantRequests:
             self._limits.pop(number, None)
 
     def wait_longer(self, session: int, until: float) -> None:
-        """From the hub: a large message of this session is arriving. It may be an answer, or hold one up."""
+        """Extend a session's timeouts while a large message arrives, which may be a response or delay one."""
         for number, limit in self._limits.items():
             if self._waiting[number][0] == session and not limit.expired() and (limit.when() or 0) < until:
                 limit.reschedule(until)
 
     def answered(self, message: Answered) -> bool:
-        """An answer came, from the hub. Returns False if nobody waits for it any more; it is dropped then."""
+        """Deliver a response. Returns False, and drops it, if the request is no longer pending."""
         waiting = self._waiting.get(message.request)
         if waiting is not None and waiting[0] == message.session and not waiting[1].done():
             waiting[1].set_result(message)
@@ -116,7 +119,7 @@ class ParticipantRequests:
         return False
 
     def session_lost(self, session: int) -> None:
-        """From the hub: its connection is gone."""
+        """Fail the pending requests of a session whose connection has closed."""
         for asked, future in self._waiting.values():
             if asked == session and not future.done():
                 future.set_exception(Unanswered("its connection was lost"))

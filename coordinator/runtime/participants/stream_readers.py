@@ -1,7 +1,7 @@
-"""Fetches events of streams from participants. One question to a participant serves all its listeners.
+"""Long-polls participants for stream events. One request serves all the clients (listeners) of a participant.
 
-The participant answers when one of the streams has news, or when the next question comes. Only a listener that has
-written its last events out asks for more. So a slow one holds up nobody, and nothing piles up here.
+The participant responds when a stream has new events, or when the next poll arrives. A listener asks for more only
+after writing out its previous events, so a slow one delays no other and nothing accumulates here.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 _WAIT_MS: Final = 5_000
 _GRACE_SECONDS: Final = 3.0
 _PAUSE_SECONDS: Final = 0.001
-"""At least so long lies between two questions to one participant."""
+"""Minimum interval between polls of one participant."""
 _PAUSE_SECONDS_EACH: Final = 0.000_05
-"""Each listener adds this, since it makes the question longer."""
+"""Added to the interval per listener, since each makes the request larger."""
 _LATENESS_EACH: Final = 0.05
 _PAUSE_SECONDS_MAX: Final = 1.0
 
@@ -52,19 +52,20 @@ class StreamReader:
         return future
 
     def _ask_soon(self) -> None:
-        # A participant that hangs gets no more than two questions.
+        # At most two polls are outstanding, even if the participant hangs.
         if self._timer is None and (self._due or not self._asking) and len(self._asking) < 2:
             loop = asyncio.get_running_loop()
             at = max(self._free_at, loop.time())
             self._timer = loop.call_at(at, self._ask_now, at)
 
     def _ask_now(self, due: float) -> None:
-        self._timer, self._due = None, False
-        if asked := {future: each for future, each in self.waiting.items() if not future.done()}:
+        self._timer = None
+        self._due = False
+        if asked := {future: listener for future, listener in self.waiting.items() if not future.done()}:
             now = asyncio.get_running_loop().time()
             # A late timer shows that the leader has much to do. Then many listeners get fewer and longer pages.
-            each = _PAUSE_SECONDS_EACH + max(0.0, now - due) * _LATENESS_EACH
-            self._free_at = now + min(_PAUSE_SECONDS + len(asked) * each, _PAUSE_SECONDS_MAX)
+            per_listener = _PAUSE_SECONDS_EACH + max(0.0, now - due) * _LATENESS_EACH
+            self._free_at = now + min(_PAUSE_SECONDS + len(asked) * per_listener, _PAUSE_SECONDS_MAX)
             self._asking.append(asyncio.create_task(self._ask(asked), name="streams of a participant"))
             self._asking[-1].add_done_callback(self._answered)
 
@@ -74,13 +75,14 @@ class StreamReader:
             self._ask_soon()
 
     async def _ask(self, asked: dict[asyncio.Future[Events | None], Listener]) -> None:
-        futures, what = list(asked), ReadStreams(listeners=tuple(asked.values()), wait_ms=_WAIT_MS)
+        futures = list(asked)
+        query = ReadStreams(listeners=tuple(asked.values()), wait_ms=_WAIT_MS)
         pages: list[tuple[int, Events | None]] = [(index, None) for index in range(len(futures))]
         try:
             answer = await self._hub.asks.ask(
                 self._hub,
                 self._session,
-                lambda number: Consult(session=self._session, request=number, what=what),
+                lambda number: Consult(session=self._session, request=number, what=query),
                 _WAIT_MS / 1000 + _GRACE_SECONDS,
             )
             if isinstance(answer, Consulted):

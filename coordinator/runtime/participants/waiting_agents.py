@@ -1,6 +1,7 @@
-"""Agents that wait for a decision, as participants name them in their heartbeats. Only the leader knows them; they are not replicated.
+"""Tracks the agents that are waiting for an operator to settle a step, as reported in heartbeats.
 
-The leader records the events ``agent-waits`` and ``agent-goes-on``. A new leader records ``agent-waits`` again when it hears of them.
+This state is not replicated. The leader emits ``agent-waits`` and ``agent-goes-on``; a new leader emits ``agent-waits``
+again.
 """
 
 from __future__ import annotations
@@ -23,10 +24,10 @@ class Waits(NamedTuple):
     """Who waits at one participant."""
 
     agents: tuple[WaitingAgent, ...]
-    """The first ones."""
+    """The waiting agents, truncated to `WAITING_LISTED_MAX`."""
     total: int
     questions: int
-    """Open ones."""
+    """The number of open questions."""
 
 
 NOBODY: Final = Waits((), 0, 0)
@@ -36,7 +37,7 @@ class WaitingAgents:
     """What the newest heartbeat of each session said.
 
     Args:
-        tell: Takes events: kind, and details by name.
+        tell: Called with the kind and details of each event.
     """
 
     def __init__(self, tell: Callable[[str, dict[str, Any]], None] = lambda _kind, _details: None) -> None:
@@ -44,28 +45,30 @@ class WaitingAgents:
         self._by_session: dict[int, Waits] = {}
 
     def heard(self, participant: str, message: Heartbeat) -> None:
-        """A heartbeat came."""
+        """Record a heartbeat, and emit events for agents that started or stopped waiting."""
         before = self._by_session.get(message.session, NOBODY)
         if not message.waiting_count and not message.questions:
             if before is NOBODY:
                 return
             del self._by_session[message.session]
-            now = NOBODY
+            current = NOBODY
         else:
-            now = Waits(message.waiting[:WAITING_LISTED_MAX], max(0, message.waiting_count), max(0, message.questions))
-            self._by_session[message.session] = now
+            current = Waits(
+                message.waiting[:WAITING_LISTED_MAX], max(0, message.waiting_count), max(0, message.questions)
+            )
+            self._by_session[message.session] = current
             while len(self._by_session) > PARTICIPANTS_MAX:
                 del self._by_session[next(iter(self._by_session))]
         known = dict.fromkeys(before.agents)
-        for each in now.agents:
-            if each not in known:
-                self.tell("agent-waits", {"participant": participant, **_shown(each)})
-        if now.total <= len(now.agents):
+        for waiter in current.agents:
+            if waiter not in known:
+                self.tell("agent-waits", {"participant": participant, **_shown(waiter)})
+        if current.total <= len(current.agents):
             # Otherwise the list is too short for all, and an agent that is not on it may still wait.
-            left = dict.fromkeys(now.agents)
-            for each in before.agents:
-                if each not in left:
-                    self.tell("agent-goes-on", {"participant": participant, **_shown(each)})
+            left = dict.fromkeys(current.agents)
+            for waiter in before.agents:
+                if waiter not in left:
+                    self.tell("agent-goes-on", {"participant": participant, **_shown(waiter)})
 
     def of(self, session: int) -> Waits:
         """Who waits at a session's participant."""
@@ -76,7 +79,7 @@ class WaitingAgents:
         waits = self.of(session)
         return {
             # agents that wait for a decision: agent, step, token and cause
-            "waiting": [_shown(each) for each in waits.agents],
+            "waiting": [_shown(waiter) for waiter in waits.agents],
             "waiting_count": waits.total,  # how many wait
             "questions": waits.questions,  # how many are open
         }
@@ -89,7 +92,7 @@ class WaitingAgents:
             waits = self.of(record.session)
             count += waits.total
             questions += waits.questions
-            agents += [{"participant": record.id, **_shown(each)} for each in waits.agents]
+            agents += [{"participant": record.id, **_shown(waiter)} for waiter in waits.agents]
         return {
             "count": count,  # agents that wait for a decision
             "questions": questions,  # how many are open

@@ -185,7 +185,7 @@ async def test_a_session_that_comes_back_takes_over_from_its_older_connection():
         assert decode_to_participant((await newer.receive(5)).data).session == session
         assert (await close_code(older))[0] == connections.CLOSE_REPLACED
         lost = await asyncio.wait_for(sink.lost.get(), 5)
-        assert lost == (1, "the session goes on on a newer connection")
+        assert lost == (1, "the session continues on a newer connection")
         assert hub.connected(session)
 
 
@@ -256,7 +256,7 @@ async def test_a_peer_that_takes_no_orders_is_dropped_before_they_fill_memory(mo
             sent += 1
         # Nothing ran between the sends: the queue hit its bound and the connection is closing.
         assert (await close_code(socket))[0] == connections.CLOSE_TOO_SLOW
-        assert await asyncio.wait_for(sink.lost.get(), 5) == (1, "orders are not taken fast enough")
+        assert await asyncio.wait_for(sink.lost.get(), 5) == (1, "the participant reads commands too slowly")
 
 
 @pytest.mark.parametrize("role", ["viewer", "operator"])

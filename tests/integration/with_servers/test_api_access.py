@@ -141,7 +141,7 @@ async def test_hostile_bytes_on_the_port_harm_nothing(tmp_path):
             writer.close()
             assert b" 400 " in answer or b" 401 " in answer or b" 403 " in answer or b" 413 " in answer or not answer
         assert (await running.call("POST", "/v1/epochs", {"wait": True}))[1]["state"] == "committed"
-        assert "defect" not in running.c1.text()
+        assert "internal error" not in running.c1.text()
 
 
 async def test_the_page_allows_no_foreign_script(tmp_path):

@@ -526,5 +526,5 @@ async def test_commands_name_the_database(postgres, log_url, tmp_path):
             said = await asyncio.to_thread(cleancut, "doctor")
         assert await call == (1, 1)
     assert f"postgresql://127.0.0.1:{postgres.port}" in said
-    assert "bring PostgreSQL back" in said
+    assert "restart PostgreSQL" in said
     assert "failing disk" not in said

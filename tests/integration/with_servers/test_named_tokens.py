@@ -179,7 +179,7 @@ async def test_each_role_has_its_routes_and_no_token_is_good_beyond_its_cluster_
             checks = (await made.get("/v1/doctor"))["checks"]
             return [each["detail"] for each in checks if each["name"] == "keys" and not each["ok"]]
 
-        assert await until(doctor_warns) == ["participants' keys end soon: worker-*"]
+        assert await until(doctor_warns) == ["participant keys expire soon: worker-*"]
 
         first = await issue(made, "web", "client", kinds=["talker"], life_ms=DAY_MS)
         assert (await world.refused("POST", "/v1/keys", {"name": "web", "role": "operator"}))[:2] == (409, "key-taken")

@@ -413,7 +413,7 @@ async def test_somebody_who_looks_without_end_is_slowed_down_and_the_participant
         for _ in range(8):
             many = await asyncio.gather(*(world.call("GET", "/v1/effects") for _ in range(200)))
             assert {status for status, _ in many} == {200}
-        assert any("times a second" in each["why"] for _, found in many for each in found["unanswered"])
+        assert any("requests per second" in each["why"] for _, found in many for each in found["unanswered"])
         assert one.statistics()["control_connections"] == connections
         assert (await world.call("POST", "/v1/epochs", {"reason": "test", "wait": True}))[1]["state"] == "committed"
 

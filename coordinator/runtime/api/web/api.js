@@ -1,13 +1,13 @@
-// The way to the API, and who is logged in.
+// The API client and the login state.
 import { useEffect, useState } from "./vendor/hooks.js";
 
 const TOKEN = "cleancut-token";
 const POLL_MS = 3000;
 const signals = new EventTarget();
 
-/** What all views know. The shell sets it: `me` is /v1/whoami, and `status` is /v1/status. */
+/** State shared by all views. The shell sets `me` from /v1/whoami and `status` from /v1/status. */
 export const known = { me: null, status: null };
-/** Whether it is a program with one folder, whose user has never met a participant or a coordinator. */
+/** Whether this is folder mode, where participants and coordinators are hidden from the user. */
 export const isAlone = () => known.status?.coordinators[0]?.id === "embedded" && known.status.stopped !== "cluster";
 
 // A cluster's token is kept in this tab only. The key of `cleancut ui` ends with that process, so other tabs may share it.
@@ -19,13 +19,13 @@ export function logIn(given, { shared = false } = {}) {
 }
 
 export class Refusal extends Error {
-  constructor(status, { code = "", message = `The answer had the HTTP status ${status}.`, hint = "" } = {}) {
+  constructor(status, { code = "", message = `The response could not be read. HTTP status: ${status}.`, hint = "" } = {}) {
     super(message);
     Object.assign(this, { status, code, hint });
   }
 }
 
-/** A path with a query. Each part is quoted, and what is empty is left out of the query. */
+/** Builds a path with a query string. Parts are URL-encoded, and empty parameters are omitted. */
 export function address(parts, query = {}) {
   const kept = Object.entries(query).filter(([, value]) => value !== undefined && value !== null && value !== "");
   return `/${parts.map(encodeURIComponent).join("/")}${kept.length ? `?${new URLSearchParams(kept)}` : ""}`;
@@ -34,7 +34,7 @@ export function address(parts, query = {}) {
 export const v1 = (parts, query) => address(["v1", ...[parts].flat()], query);
 export const ofAgent = (agent, rest, query) => v1(["agents", ...agent.split("/"), ...[rest].flat()], query);
 
-/** The answer as JSON. A `body` is an object, or JSON that is text already. Throws a `Refusal`. */
+/** Sends a request and returns its JSON response. `body` is an object or a JSON string. Throws a `Refusal`. */
 export async function ask(path, { body, method = body === undefined ? "GET" : "POST", signal } = {}) {
   const headers = { Authorization: `Bearer ${token()}`, ...(body !== undefined && { "Content-Type": "application/json" }) };
   let response;
@@ -49,11 +49,11 @@ export async function ask(path, { body, method = body === undefined ? "GET" : "P
   throw new Refusal(response.status, found?.error);
 }
 
-/** Something was changed: all views ask again. */
+/** Makes all views reload their data, after a change. */
 export const refresh = () => signals.dispatchEvent(new Event("refresh"));
 document.addEventListener("visibilitychange", () => document.hidden || refresh());
 
-/** `{data, error}` for a path, kept up to date while the tab is seen. With `every: 0` it is asked once; without a path, never. */
+/** Polls a path while the tab is visible; returns `{data, error}`. `every: 0` fetches once; no path, never. */
 export function useApi(path, { every = POLL_MS, body, seconds = 150 } = {}) {
   const key = JSON.stringify([path, body]);
   const [state, setState] = useState({});
@@ -69,7 +69,7 @@ export function useApi(path, { every = POLL_MS, body, seconds = 150 } = {}) {
       clearTimeout(limit);
       if (mine !== current) return;
       setState((before) => ({ ...(before.key === key && before), key, ...outcome }));
-      // What is slow to answer is asked less often.
+      // Poll slow endpoints less often.
       const pause = Math.min(30_000, Math.max(every || POLL_MS, 5 * (performance.now() - began)));
       if (every || [0, 429, 503].includes(outcome.error?.status)) timer = setTimeout(() => document.hidden || load(), pause);
     }

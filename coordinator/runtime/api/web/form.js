@@ -1,4 +1,4 @@
-// A form for a JSON Schema. It makes JSON as text, since a number of JavaScript would round what was typed.
+// A form for a JSON Schema. It builds JSON text directly, since JavaScript numbers would round the input.
 import { known } from "./api.js";
 import { Confirm, html, isOperator, Problem, useWork } from "./parts.js";
 import { useId, useState } from "./vendor/hooks.js";
@@ -17,7 +17,7 @@ function resolved(given, root, depth = 0) {
   if (schema.enum || (schema.type === "boolean" && (schema.nullable || !depth))) return { enum: [true, false], ...schema, kind: "choice" };
   if (schema.type === "string" && schema.format === "decimal") return { ...schema, kind: "decimal" };
   if (simple) return { ...schema, kind: schema.type };
-  // A type that holds itself would have no end.
+  // A recursive type would expand forever.
   if (depth < DEPTH_MAX && schema.properties && !(schema.nullable && depth)) {
     const fields = Object.entries(schema.properties).map(([name, each]) =>
       [name, { ...resolved(each, root, depth + 1), optional: !schema.required?.includes(name) }]);
@@ -48,7 +48,7 @@ function written(schema, value, name) {
   if (schema.kind === "choice") return JSON.stringify(schema.enum[value]);
   if (schema.kind === "string") return JSON.stringify(schema.format === "date-time" ? new Date(value).toISOString() : value);
   if (schema.kind === "decimal") {
-    // A comma is refused, since 1,100 is two amounts.
+    // Commas are rejected, since 1,100 is ambiguous across locales.
     if (!/^[-+]?(\d+\.?\d*|\.\d+)(e[-+]?\d+)?$/i.test(value.trim())) throw new Error(`${titled(name)} must be a number such as 1.10.`);
     return JSON.stringify(value.trim());
   }
@@ -102,7 +102,7 @@ export function Form({ schema: given, name, label, confirms, send, beside }) {
     event.preventDefault();
     try { setEntered({ json: written(schema, value, name) }); } catch (thrown) { setEntered({ wrong: thrown }); }
   }
-  // A refusal closes the dialog, too: it is shown beside the field that can mend it.
+  // An error also closes the dialog, so that it appears next to the field to correct.
   const error = wrong ?? refusal, dialog = json && confirms(json), sent = () => run(() => send(json)).then(() => true);
   return html`<div class="answer">
     <form id=${id} onSubmit=${submit} hidden=${buttons || given?.type === "null"}>

@@ -46,7 +46,7 @@ function Search() {
   useEffect(() => { if (document.activeElement !== input.current) input.current.value = wanted; }, [location.hash]);
   const look = () => go(to("search", { q: input.current.value.trim() }), { replace: here().parts[0] === "search" });
   const soon = (ms) => { clearTimeout(due.current); due.current = setTimeout(look, ms); };
-  // "/" leads here, and the arrows from here through the rows of a view.
+  // "/" focuses the search box, and the arrow keys move from there through the view's rows.
   useEvent("keydown", (event) => {
     const { key, target } = event, typing = target.matches("input, textarea, select");
     if (event.ctrlKey || event.metaKey || event.altKey || target.closest("dialog")) return;
@@ -84,7 +84,7 @@ function Shell({ leave }) {
   const refusal = [me.error, status.error].find((error) => error?.status === 401 || error?.code === "wrong-role");
   const { parts, query } = here(), [view, named] = viewOf(parts), place = parts.join("/"), main = useRef();
   useEffect(() => { if (refusal) leave(refusal); }, [refusal]);
-  // What was asked through a coordinator that has hung since would wait for half a minute.
+  // A request that went through a hanging coordinator would otherwise wait for half a minute.
   const way = status.data && `${status.data.leader} ${status.data.through}`, wayBefore = useRef();
   useEffect(() => {
     if (wayBefore.current) refresh();
@@ -113,7 +113,7 @@ function Shell({ leave }) {
     <header class="top"><${Search} /><a class="verdict ${tone}" href="#/" aria-label=${verdict}><i class="dot" /><span class="wide">${verdict}</span></a></header>
     <main ref=${main} tabindex="-1">
       ${status.error && status.data && html`<${Note} tone="bad"><strong><${Said} text=${status.error.message} /></strong> What is shown may be old. The page keeps trying.<//>`}
-      ${stopped && view.path !== "" && html`<${Note}>${stopped === "cluster" ? "No coordinator answers" : "The program does not run"}, so this is read from its ${stopped === "database" ? "database" : "files"}. Start it to answer or decide.<//>`}
+      ${stopped && view.path !== "" && html`<${Note}>${stopped === "cluster" ? "No coordinator answers" : "The program is not running"}, so this is read from its ${stopped === "database" ? "database" : "files"}. Start it to answer or decide.<//>`}
       ${origin && html`<${Note}>This is a fork of ${origin.cluster}, from its epoch ${origin.epoch}.<//>`}
       <${Loaded} from=${me.data && status.data ? { data: true } : { error: status.error ?? me.error }}>${() => html`
         <${Guarded} key=${place}><${view.View} ...${named} query=${query} /><//>`}<//>
@@ -123,7 +123,7 @@ function Shell({ leave }) {
 }
 
 function Login({ refusal, enter }) {
-  // Only `cleancut ui` answers so, and only its link logs in there.
+  // Only `cleancut ui` sends this response, and its link is the only way to log in.
   const byLink = useApi(v1("whoami"), { every: 0 }).error?.code === "no-login";
   function submit(event) {
     event.preventDefault();

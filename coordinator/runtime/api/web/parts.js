@@ -1,4 +1,4 @@
-// What views are made of.
+// Components and hooks shared by the views.
 import { address, isAlone, known, refresh } from "./api.js";
 import { useEffect, useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
 import htm from "./vendor/htm.js";
@@ -30,7 +30,7 @@ export const Agent = ({ id, query }) => id.startsWith("outside/") ? html`<span c
 export const Epoch = ({ number }) => number ? html`<a href=${to(["epochs", number])}>epoch ${number}</a>` : "the start";
 export const Task = ({ token }) => token && html`<a href=${to(["tasks", token])} title=${token}>task ${token.length > 24 ? `${token.slice(0, 12)}…` : token}</a>`;
 
-// --- small things ---
+// --- basic components ---
 
 const TONES = {
   good: "committed done member up matched added answered resolved settled",
@@ -43,7 +43,7 @@ export const Badge = ({ word, tone = toneOf(word) }) => html`<span class="badge 
 export const Savepoints = ({ names }) => names.map((name) => html`<span class="badge accent name">${name}</span>`);
 export const Icon = ({ path }) => html`<svg class="icon" viewBox="0 0 24 24" aria-hidden="true"><path d=${path} /></svg>`;
 export const Time = ({ ms, exact }) => ms ? html`<time title=${new Date(ms).toISOString()}>${exact ? clock(ms) : ago(ms)}</time>` : "";
-/** A sentence of the API, in which commands stand between backticks. */
+/** Renders an API message, formatting the commands between backticks. */
 export const Said = ({ text }) => text.split("`").map((part, index) => index % 2 ? html`<code>${part}</code>` : seen(part));
 
 export function Heading({ title, up, badges, about, children }) {
@@ -65,7 +65,7 @@ export const Card = ({ title, count, tools, children }) => html`<section class="
 
 export const Empty = ({ title, children }) => html`<div class="empty"><strong>${title}</strong>${children && html`<p>${children}</p>`}</div>`;
 export const Note = ({ tone = "plain", children }) => html`<div class="note ${tone}" role=${tone === "bad" ? "alert" : null}>${children}</div>`;
-export const Undone = ({ record }) => record?.undone && html`<${Note} tone="warn"><strong>Epoch ${record.epoch} was undone.</strong> The team has gone back to an earlier one since, so the present does not come from it.<//>`;
+export const Undone = ({ record }) => record?.undone && html`<${Note} tone="warn"><strong>Epoch ${record.epoch} was undone.</strong> An earlier epoch has been restored since, so the current state does not derive from this one.<//>`;
 export const Problem = ({ error }) => html`<${Note} tone="bad">
   <strong><${Said} text=${sentence(error.message)} /></strong>${error.hint && html`<p><${Said} text=${sentence(error.hint)} /></p>`}
 <//>`;
@@ -75,7 +75,7 @@ export const Facts = ({ of, tiles }) => html`<dl class=${tiles ? "tiles" : "fact
     <div key=${name}><dt>${name}</dt><dd>${value}</dd>${more && html`<dd class="dim small">${more}</dd>`}</div>`)}
 </dl>`;
 
-/** Shows what `useApi` has, by the function among the children. An error, or a participant that is silent, is never hidden. */
+/** Renders a `useApi` result with the child function. Errors and unresponsive participants are always shown. */
 export const Loaded = ({ from: { data, error }, children }) => html`
   ${error && html`<${Problem} error=${error} />`}
   ${[...new Set(data?.unanswered?.map((each) => each.why))].map((why) => html`<${Note} tone="warn">
@@ -113,7 +113,7 @@ export function useRoom() {
 
 const SCALE_MIN = 0.7;
 
-/** A drawing that fills its card. With less than `least` pixels it shrinks while it can be read, and then scrolls. The function among the children gets the width. */
+/** A drawing that fills its card. Below `least` pixels it shrinks, then scrolls. The child function gets the width. */
 export function Drawing({ label, height, least = 640, children }) {
   const [box, room] = useRoom(), width = Math.max(least, room), scale = Math.max(SCALE_MIN, room / width);
   return html`<div class="scroll drawing" ref=${box}><svg role="group" aria-label=${label} viewBox="0 0 ${width} ${height}" width=${width * scale} height=${height * scale}>
@@ -123,12 +123,12 @@ export function Drawing({ label, height, least = 640, children }) {
   </svg></div>${room > 0 && room < width * SCALE_MIN && html`<footer class="dim small">Scroll sideways to see the rest.</footer>`}`;
 }
 
-// --- changing something ---
+// --- actions ---
 
 export const isOperator = () => known.me.role === "operator";
 export const tell = (words) => dispatchEvent(new CustomEvent("told", { detail: words }));
 
-/** `[run, busy, error]`. `run(work)` does one piece of work at a time, and tells the sentence that it returns. */
+/** Returns `[run, busy, error]`. `run(work)` runs one action at a time, and displays the message that it returns. */
 export function useWork() {
   const [state, setState] = useState({}), busy = useRef(false);
   async function run(work) {

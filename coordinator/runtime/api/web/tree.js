@@ -1,4 +1,4 @@
-// Values of users: as a tree that is opened bit by bit, or in one line.
+// Renders application values, as an expandable tree or on one line.
 import { Agent, Facts, html } from "./parts.js";
 import { useState } from "./vendor/hooks.js";
 import { number, plural, size } from "./words.js";
@@ -9,7 +9,7 @@ const has = (value, keys) => isMap(value) && Object.keys(value).sort().join() ==
 
 const isBytes = (value) => has(value, "bytes") || has(value, "hex");
 
-/** The API's forms for what is not shown. */
+/** The API's placeholders for omitted values. */
 function placeholder(value) {
   if (has(value, "left_out_bytes")) return `${size(value.left_out_bytes)}, left out as too large or secret`;
   return has(value, "opaque,size") ? `${value.opaque}, ${size(value.size)}, not loaded` : "";
@@ -47,7 +47,7 @@ function Leaf({ value }) {
 
 /** `count` is the number of entries on all pages, and `more` leads to them. */
 export function Branch({ name, value, count, more, first, depth = 0 }) {
-  // Bytes stay closed. A framework's would push the conversation out of sight.
+  // Bytes start collapsed, since a framework's binary state would push the conversation off screen.
   const entries = entriesOf(value, first), binary = entries?.length > 1 && entries.every(([, each]) => isBytes(each));
   const [open, setOpen] = useState(depth < 1 && !binary && !isBytes(value));
   const key = html`<span class="key">${String(name)}</span>`;
@@ -69,7 +69,7 @@ export function Tree({ value }) {
   return html`<div class="tree">${entries?.length ? html`<${Entries} entries=${entries} depth=${0} />` : html`<${Leaf} value=${value} />`}</div>`;
 }
 
-/** A message in one line, which opens. */
+/** A one-line message that can be expanded. */
 export function Message({ message, note, open: begun = false }) {
   const [open, setOpen] = useState(begun);
   return html`<details class="message" open=${open} onToggle=${(event) => setOpen(event.currentTarget.open)}>

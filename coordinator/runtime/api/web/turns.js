@@ -11,7 +11,7 @@ export const Outcome = ({ turn }) => html`${turn.outcome !== "committed" && html
 const isShort = (value) => value !== undefined && typeof value !== "object" && String(value).length < 60;
 const Part = ({ title, rows = [], children }) => rows.length > 0 && html`<div class="part"><h3>${title}</h3><div>${rows.map(children)}</div></div>`;
 
-/** `[word, tone]` for the end of a step. An error alone does not tell that nothing has happened: only the record's `how` does. */
+/** `[label, tone]` for a step's outcome. Only the record's `how`, not an error, proves that it had no effect. */
 export function endOf({ kind, state, how }) {
   if (how === "in-doubt") return ["in doubt", "warn"];
   if (how === "recorded") return ["from the record", state === "failed" ? "bad" : "plain"];
@@ -45,7 +45,7 @@ function Step(step) {
 }
 
 export const TurnDetail = ({ turn }) => html`<div class="stack">
-  ${turn.undone && html`<${Note} tone="warn">${turn.taken_back ? "An undo has taken this turn back" : "A rollback has undone this turn"}. Its steps stay done.<//>`}
+  ${turn.undone && html`<${Note} tone="warn">${turn.taken_back ? "An undo has reverted this turn" : "A rollback has undone this turn"}. Its steps stay done.<//>`}
   ${turn.reason && html`<${Note} tone=${toneOf(turn.outcome) === "bad" ? "bad" : "warn"}><${Said} text=${turn.reason} /><//>`}
   <${Part} title="Message" rows=${[turn.message]}>${(each) => html`<${Tree} value=${each.body} />`}<//>
   <${Part} title="Steps" rows=${turn.steps}>${Step}<//>

@@ -1,4 +1,4 @@
-// What waits for people, with the means to decide it. The overview, an agent and the search show these.
+// Items that need an operator's decision, with their controls. Used by the overview, agent and search views.
 import { ask, known, ofAgent, useApi, v1 } from "./api.js";
 import { Form, isApproval } from "./form.js";
 import { Act, Agent, Badge, Card, here, html, isOperator, Loaded, Note, Pages, Said, Task, Time } from "./parts.js";
@@ -47,10 +47,10 @@ function Doubt({ row, decide }) {
     return `${row.agent} has your decision on ${row.name}.`;
   };
   const begun = `${row.name}${inBrackets(row.arguments)}`, call = row.call ?? begun, diverged = row.standing === "diverged";
-  // Without a turn that waits, as behind a dead letter, a decision is only noted.
+  // If no turn is waiting, as for a dead letter, the decision is only recorded.
   const when = row.waits ? "now" : "if it handles this message again";
   const again = (!diverged || row.left_over) && html`
-    <${Act} label=${diverged ? "Do the new step" : "It did not happen"} asks=${row.waits ? "Make this call now?" : "Allow this call again?"} yes=${row.waits ? "Call it" : "Allow it"} danger
+    <${Act} label=${diverged ? "Run the new step" : "It did not happen"} asks=${row.waits ? "Make this call now?" : "Allow this call again?"} yes=${row.waits ? "Call it" : "Allow it"} danger
       does=${() => settle({ did_not_happen: true })}>
       <p>${row.agent} will call this ${when}:</p><${Quoted}>${call}<//>
       <p>${diverged ? html`<code>${begun}</code> stays done, so both will have happened.` : "If it has happened after all, it then happens twice."}</p><//>`;
@@ -62,8 +62,8 @@ function Doubt({ row, decide }) {
     <p><${Said} text=${why} />${isOperator() && !known.status.stopped && " Check, then choose below."}</p>
     <p class="dim small">Token <span class="mono">${row.token}</span></p>
     ${diverged ? html`${"result" in row && html`<${Tree} value=${row.result} />`}
-      <div class="row"><${Act} label="Take the recorded result" kind="primary" asks="Go on with the recorded result?" yes="Take it" does=${() => settle({ take_recorded: true })}>
-        <p>Nothing is called for this step. ${row.agent} goes on with the result of</p><${Quoted}>${begun}<//><//>${again}</div>`
+      <div class="row"><${Act} label="Take the recorded result" kind="primary" asks="Continue with the recorded result?" yes="Take it" does=${() => settle({ take_recorded: true })}>
+        <p>Nothing is called for this step. ${row.agent} continues with the result of</p><${Quoted}>${begun}<//><//>${again}</div>`
     : html`<${Form} key=${Boolean(row.result_schema)} schema=${row.result_schema} name="result" label="It happened" confirms=${confirms} send=${(json) => settle(`{"result":${json}}`)} beside=${again} />`}
   <//>`;
 }
@@ -95,7 +95,7 @@ export function waitsFor(row) {
 }
 
 export function Cancel({ row: { agent, turn } }) {
-  // The turn may have ended while the dialog was open, and the order must not hit the next one.
+  // The turn may have ended while the dialog was open, and the next one must not be cancelled instead.
   async function cancel() {
     if (busyRow(await ask(busyPath(agent)), agent)?.turn.message !== turn.message) return "That turn has ended meanwhile.";
     const done = await ask(ofAgent(agent, "cancel"), { body: turn.token && turn.source.startsWith("outside/") ? { token: turn.token } : {} });
@@ -137,7 +137,7 @@ function Rows({ kind: { route, Row }, rows, next }) {
     <${Pages} name=${route} next=${shown.current.next} /></div>`;
 }
 
-/** A card for each kind that has something, and `none` if none has. `only` chooses among the rows, and `totals` are by route. */
+/** One card per non-empty category, or `none`. `only` filters the rows, and `totals` are keyed by route. */
 export function Waiting({ agent, only, totals = {}, none }) {
   const lists = KINDS.map(({ route, query }) => useApi(v1(route, { ...query, agent, limit: only ? SEARCHED : PAGE, before: here().query[route] })));
   const cards = KINDS.map((kind, at) => {

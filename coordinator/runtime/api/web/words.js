@@ -1,12 +1,12 @@
-// Numbers and times, for people.
+// Formats numbers, times and text for display.
 
 const missing = (value) => value === null || value === undefined;
 
 export const number = (value) => value.toLocaleString("en-US");
 export const plural = (count, word, many = `${word}s`) => `${number(count)} ${count === 1 ? word : many}`;
-/** With a capital, unless it begins with a name such as claim/4711. */
+/** Capitalizes the text, unless it starts with an id such as claim/4711. */
 export const sentence = (text) => /^\S*[/_(]/.test(text) ? text : text.charAt(0).toUpperCase() + text.slice(1);
-/** The text in a literal of Python. The record may have cut off its end. */
+/** Extracts the text of a Python string literal, which may be truncated. */
 export function unquoted(literal) {
   const [, , text] = /^\(?(['"])((?:\\.|(?!\1)[^\\])*)(?:\1,?\)?)?$/s.exec(literal) ?? [];
   return text?.replace(/\\([nt'"\\])/g, (_, each) => ({ n: "\n", t: "\t" })[each] ?? each) ?? literal;
@@ -35,7 +35,7 @@ export function size(bytes) {
   return power ? `${(bytes / 1000 ** power).toFixed(1)} ${" kMGT"[power]}B` : `${bytes} B`;
 }
 
-/** In the reader's zone; with the date unless it is today. */
+/** Formats a time in the local time zone, with the date unless it is today. */
 export function clock(ms) {
   const at = new Date(ms), time = at.toLocaleTimeString("en-GB");
   return at.toDateString() === new Date().toDateString() ? time : `${at.toLocaleDateString("en-GB", { dateStyle: "medium" })}, ${time}`;
@@ -50,5 +50,5 @@ export function usage({ input_tokens: read = 0, output_tokens: written = 0, cost
   return [model, read + written && `${number(read)} in, ${number(written)} out`, cost && `cost ${+cost.toPrecision(4)}`].filter(Boolean).join(" · ");
 }
 
-/** As one word of a shell. */
+/** Quotes text as one shell argument. */
 export const quoted = (text) => /^[\w./=-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;

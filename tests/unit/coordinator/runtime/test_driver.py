@@ -163,7 +163,7 @@ async def test_events_without_end_are_a_defect(made, monkeypatch):
     made.machine.answers[TimerFired] = lambda _: [Answer(request="r", result={})]
     made.driver._answer = lambda *_: made.driver.feed(TimerFired())
     made.driver.feed(TimerFired())
-    assert "without end" in str(made.crashes[0])
+    assert "endless loop" in str(made.crashes[0])
 
 
 @pytest.mark.parametrize(

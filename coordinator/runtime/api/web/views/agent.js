@@ -1,4 +1,4 @@
-// One agent: its state, now or at an epoch, what has changed, what waits for it, what it did, and what it streams.
+// One agent: its current or past state, changes, pending work, history and live stream.
 import { ask, isAlone, known, ofAgent, useApi, v1 } from "../api.js";
 import { fileDifferences } from "../files.js";
 import { Badge, Card, changed, Empty, Epoch, go, Heading, html, Loaded, Note, Pages, Problem, Table, Task, to, Undone } from "../parts.js";
@@ -14,7 +14,7 @@ export const path = "agents/:kind/:name", under = "agents";
 const PAGE = 100, COMPARED = 1000;
 const inEpoch = (agent, epoch, page) => v1(["epochs", epoch, "state"], { agent, ...page });
 
-/** An agent at an epoch, or now. Unless it is in memory, the newest epoch is what it is now. */
+/** Loads an agent at an epoch, or now. If it is not in memory, the newest epoch has its current state. */
 function useAgent(agent, at, page, wanted = true) {
   const { stopped, recovery } = known.status;
   const live = useApi(wanted && !at && !stopped && ofAgent(agent, "state", page), { every: 2000 });
@@ -61,7 +61,7 @@ const Timers = ({ found, query: { offset } }) => !found.timers.length ? html`<${
       <${Message} message=${each} note=${[each.key, `in ${span(each.in_ms)}`, each.every && `every ${each.every}`].filter(Boolean).join(" · ")} /></div>`)}
     <${Next} offset=${offset} count=${found.timers_count} />`;
 
-/** In the form of the API's changes. The API compares two epochs, but only the page has an epoch and the present together. */
+/** Computes a diff in the API's format. The API compares only epochs, not an epoch with the live state. */
 function* differences(before, after, place = []) {
   const [had, has] = [before, after].map((each) => entriesOf(each));
   if (had && has && Array.isArray(before) === Array.isArray(after)) {

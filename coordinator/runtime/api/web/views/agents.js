@@ -25,7 +25,7 @@ export const AgentTable = ({ rows, empty, query }) => html`<${Table} rows=${rows
   ["", (row) => row.turn && html`<${Cancel} row=${row} />`, "number"],
 ]} />`;
 
-/** `leads` gives the address for a choice. */
+/** `leads` returns the URL for a choice. */
 export function KindChoice({ kind, leads }) {
   const hosts = useApi(v1("participants"), { every: 15_000 }).data?.participants ?? [];
   const kinds = [...new Set(hosts.flatMap((each) => [...Object.keys(each.shards ?? {}), ...Object.keys(each.agent_versions ?? {})]).concat(kind ?? []))].sort();
@@ -38,7 +38,7 @@ export function View({ query: { kind, show = "", after } }) {
   const found = useApi(v1("agents", { ...SHOWN[show]?.[1], kind, after, limit: 50 }));
   const empty = show === "busy" && known.status.stopped ? html`<${Empty} title="Nothing runs"><a href=${to("tasks")}>The tasks</a> show what is left to do.<//>`
     : kind || show || after ? html`<${Empty} title="No such agents"><a href=${to("agents")}>Show all</a><//>`
-    : html`<${Empty} title="No agents yet">They appear when your program brings them, or a message begins one.<//>`;
+    : html`<${Empty} title="No agents yet">They appear when your program declares them, or a message creates one.<//>`;
   return html`<${Heading} title="Agents"><${KindChoice} kind=${kind} leads=${(query) => changed({ ...query, after: "" })} /><//>
     <nav class="tabs" aria-label="Which agents">${Object.entries(SHOWN).map(([key, [words]]) => html`
       <a href=${changed({ show: key, after: "" })} aria-current=${key === show ? "page" : null}>${words}</a>`)}</nav>

@@ -100,7 +100,7 @@ function Verify({ epoch }) {
     <div><button aria-busy=${busy} onClick=${() => run(async () => setReport(await ask(v1(["epochs", epoch, "verify"]), { body: {} })))}>Verify every byte</button></div>
     ${error && html`<${Problem} error=${error} />`}
     ${report && html`<${Note} tone=${sound ? "good" : "bad"}>
-      <strong>${sound ? "The epoch is whole: nothing in it is missing or changed." : report.other_secret ? "Whole, but signed with another secret." : "The epoch is damaged. Do not go back to it."}</strong>
+      <strong>${sound ? "The epoch is intact: nothing in it is missing or changed." : report.other_secret ? "Intact, but signed with another secret." : "The epoch is damaged. Do not go back to it."}</strong>
       ${[...report.findings.map((each) => `${each.kind} ${each.channel || each.participant || each.key}: ${each.detail}`), ...report.notes].map((each) => html`<p>${each}</p>`)}<//>`}
   </div>`;
 }
@@ -110,7 +110,7 @@ export function View({ epoch, query }) {
   const why = useApi(record && v1(["epochs", record.epoch, "why"]), { every: record?.ended_at_ms ? 0 : 2000 });
   const inside = useApi(kept && v1(["epochs", record.epoch, "channels"], { limit: PAGE }), { every: 0 }), channels = inside.data?.channels ?? [];
   const pin = async ({ name }) => `Epoch ${record.epoch} is kept as ${(await ask(v1(["epochs", record.epoch, "pin"]), { body: { name } })).name}.`;
-  const unpin = (name) => async () => `${(await ask(v1(["savepoints", name]), { method: "DELETE" })).name} is no savepoint any more.`;
+  const unpin = (name) => async () => `${(await ask(v1(["savepoints", name]), { method: "DELETE" })).name} is no longer a savepoint.`;
   const look = (event) => { event.preventDefault(); go(toAgent(event.target.agent.value.trim(), { at: record.epoch })); };
   const members = Object.entries(record?.members ?? {});
   return html`<${Heading} title="Epoch ${record?.epoch ?? epoch}" up=${["Epochs", to("epochs")]}

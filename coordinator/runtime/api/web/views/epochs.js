@@ -12,7 +12,7 @@ function TimeLine({ epochs: page, rollbacks, ends }) {
   const [oldest, newest] = [page.at(-1), page[0]], named = useApi(ends && v1("epochs", { named: 1, limit: EARLIER })).data?.epochs ?? [];
   const epochs = [...page, ...named.filter((each) => each.epoch < oldest.epoch)];
   const within = rollbacks.filter((each, at) => (ends && at < EARLIER) || (each.incarnation > oldest.incarnation && (ends || each.incarnation <= newest.incarnation)));
-  // Epochs come seconds or days apart, so each event gets the same room, and the axis tells its time.
+  // Epochs may be seconds or days apart, so events are evenly spaced and labelled with their time.
   const events = [...epochs.toReversed(), ...within.toReversed().map((each) => ({ ...each, rollback: true }))]
     .sort((a, b) => a.incarnation - b.incarnation || Boolean(b.rollback) - Boolean(a.rollback));
   const longest = Math.max(1, ...epochs.map((each) => each.duration_ms ?? 0));
@@ -53,7 +53,7 @@ export function View({ query: { before, named } }) {
     if (taken.warnings.length) throw new Error(`Epoch ${taken.epoch} is ${taken.state}, but ${taken.warnings.join("; ")}.`);
     return `Epoch ${taken.epoch} is ${taken.state}.`;
   }
-  return html`<${Heading} title="Epochs" about="Each is the whole team at one moment: something to look into, go back to, or fork.">
+  return html`<${Heading} title="Epochs" about="Each is the whole team at one moment: a snapshot to inspect, restore or fork.">
       <${Act} label="Take an epoch" kind="primary" does=${take} /><//>
     <nav class="tabs" aria-label="Which epochs">${[["", "All"], ["1", "Savepoints"]].map(([key, words]) => html`
       <a href=${changed({ named: key, before: "" })} aria-current=${key === (named ?? "") ? "page" : null}>${words}</a>`)}</nav>

@@ -27,7 +27,7 @@ export function View({ epoch }) {
           ${" "}unless the fork shares its effect ledger. Open questions are asked again.</p>
         ${!original && !database && html`<label class="short"><span>Folder of ${cluster}, with its secret</span><input value=${source} onInput=${(event) => setSource(event.target.value)} /></label>`}
         <label class="short"><span>Name of the fork</span><input value=${name} onInput=${(event) => setName(event.target.value)} /></label>
-        <label class="check"><input type="checkbox" checked=${repeatable} onChange=${() => setRepeatable(!repeatable)} /><span>Do repeatable steps for real, such as a model's calls. Tools are not confined to the fork.</span></label>
+        <label class="check"><input type="checkbox" checked=${repeatable} onChange=${() => setRepeatable(!repeatable)} /><span>Run repeatable steps for real, such as a model's calls. Tools are not confined to the fork.</span></label>
         ${original && isOperator() ? html`<div class="row"><${Act} label="Make the fork" kind="primary" offline
           does=${async () => setMade(await ask("/ui/fork", { body: { epoch: record.epoch, name, do_repeatable: repeatable } }))} /></div>`
         : html`<p class="dim">Run this on a machine that ${database ? "reaches the database and" : "has that folder and reaches"} the store:</p><${Commands} lines=${[

@@ -1,4 +1,4 @@
-// Whether all is well, and what waits for people.
+// Cluster health, and the items that need an operator.
 import { isAlone, known, useApi, v1 } from "../api.js";
 import { Agent, Badge, Card, Empty, Epoch, Facts, Heading, html, Icon, Loaded, Said, Savepoints, Time, to } from "../parts.js";
 import { Resume, Running, Waiting } from "../waiting.js";
@@ -14,9 +14,9 @@ function Verdict({ status: { stopped, problems, waiting, alerts, recovery } }) {
   const others = stopped ? [] : problems.filter((each) => !["decisions", "dead-letters"].includes(each.name));
   const open = [waiting?.questions && plural(waiting.questions, "question"), waiting?.count && plural(waiting.count, "step in doubt", "steps in doubt"),
     letters && plural(letters, "dead letter")].filter(Boolean);
-  const forPeople = open.length ? `Waiting for people: ${open.join(", ")}.` : waiting ? "Nothing waits for people." : "";
+  const forPeople = open.length ? `Waiting for people: ${open.join(", ")}.` : waiting ? "Nothing needs a decision." : "";
   const [tone, words, detail] = known.stale ? ["bad", "The page has lost its connection", "What you see may be out of date."]
-    : stopped ? ["plain", stopped === "cluster" ? "No coordinator answers" : stopped === "database" ? "No worker runs" : "The program does not run", html`This is what ${stopped === "database" ? "the database" : "its folder"} holds, with the agents as of <${Epoch} number=${recovery.epoch} />. Start it to answer, decide or go back.`]
+    : stopped ? ["plain", stopped === "cluster" ? "No coordinator answers" : stopped === "database" ? "No worker runs" : "The program is not running", html`This is what ${stopped === "database" ? "the database" : "its folder"} holds, with the agents as of <${Epoch} number=${recovery.epoch} />. Start it to answer, decide or go back.`]
     : others.length ? ["bad", `${plural(others.length, "problem")} to look at`, forPeople]
     : problems.length ? ["warn", "Some work waits for a decision", `${forPeople} All else is well.`] : ["good", "All is well", forPeople];
   const mark = { good: "m6 12.5 4 4 8-9", plain: "M9 7v10M15 7v10" }[tone] ?? "M12 6v7M12 17.5v.1";

@@ -1,4 +1,4 @@
-// Going back to an epoch. What would happen is shown first.
+// Restores an epoch, after showing a preview.
 import { ask, known, useApi, v1 } from "../api.js";
 import { Act, Agent, Badge, Card, changed, Commands, Empty, Facts, go, Heading, html, isOperator, Loaded, Note, Said, Savepoints, Table, Time, to, Undone } from "../parts.js";
 import { useState } from "../vendor/hooks.js";
@@ -8,7 +8,7 @@ export const path = "epochs/:epoch/restore", under = "epochs";
 
 const count = (value) => value === null ? "Not known" : number(value);
 const why = (row) => [row.steps?.length && `migrates ${row.steps.join(", ")}`, row.reason, row.unhandled?.length && `nobody handles ${row.unhandled.join(", ")}`,
-  row.fate === "missing" && "it is not in the epoch, and begins anew"].filter(Boolean).join("; ");
+  row.fate === "missing" && "it is not in the epoch, and starts fresh"].filter(Boolean).join("; ");
 
 /** The input since the epoch, with a box for each one to leave out. `out` is `{all, tokens}`. */
 function LaterInput({ inputs, out, setOut }) {
@@ -51,7 +51,7 @@ export function View({ epoch, query }) {
       ${plan.damaged?.length > 0 && html`<${Note} tone="bad"><strong>Damaged agents could not wake afterwards.</strong><p>${plan.damaged.join(", ")}</p><//>`}
       <${Facts} tiles of=${[
         ["Time undone", span(Math.max(0, Date.now() - record.started_at_ms)), html`back to <${Time} ms=${record.started_at_ms} exact />`],
-        ["Agents that come back", number(plan.counts.matched + plan.counts.migrated + unread),
+        ["Restored agents", number(plan.counts.matched + plan.counts.migrated + unread),
           !plan.counts.migrated ? "none with a migration" : `${unread ? "at least " : ""}${number(plan.counts.migrated)} with a migration`],
         ["Steps since", count(plan.effects_after), "are not undone"], ["Outputs since", count(plan.outputs_after), "are not taken back"],
       ]} />
@@ -59,19 +59,19 @@ export function View({ epoch, query }) {
       <${Card} title="Go back"><div class="item">
         <p>Every agent gets the state, mailbox and timers that it had in this epoch${record.in_flight > 0 && `, and ${plural(record.in_flight, "message")} in flight are delivered`}.
           ${" "}Then the input that was logged since is handled again, unless it is left out. A step that is done already gives its recorded result, and an output that has left is not sent again.
-          ${" "}If your code now comes to other steps or outputs, those are new, and happen.</p>
+          ${" "}If your code now reaches different steps or outputs, they count as new and are executed.</p>
         ${plan.notes.map((each) => html`<p class="dim"><${Said} text=${sentence(each)} /></p>`)}
         ${plan.counts.unclaimed > 0 && html`<label class="check"><input type="checkbox" checked=${allow} onChange=${() => go(changed({ unclaimed: allow ? "" : 1 }), { replace: true })} />
           <span>Give up the ${plural(plan.counts.unclaimed, "agent")} that nobody takes</span></label>`}
-        ${!isOperator() ? html`<p class="dim">It takes an operator to go back.</p>` : known.status.stopped ? html`<p class="dim">Start the program to go back. Or have it go back at its next start:</p>
+        ${!isOperator() ? html`<p class="dim">Restoring requires the operator role.</p>` : known.status.stopped ? html`<p class="dim">Start the program to go back. Or have it go back at its next start:</p>
           <${Commands} lines=${[`cleancut epoch restore ${record.epoch}${flags} ${known.me.ui.database ?? `--dir ${quoted(known.me.ui.folder)}`}`]} />` : plan.ok && html`<div class="row">
           <${Act} label="Go back to epoch ${record.epoch}" kind="primary danger" asks="Take the whole team back${without}?" yes="Go back" does=${restore}>
             <label><span>Why <span class="dim">optional</span></span><input name="reason" maxlength="200" /></label><//></div>`}
       </div><//>
-      ${plan.agents.length > 0 && html`<${Card} title="Agents that do not simply come back"><${Table} rows=${plan.agents} columns=${[
+      ${plan.agents.length > 0 && html`<${Card} title="Agents that need attention"><${Table} rows=${plan.agents} columns=${[
         ["Agent", (row) => html`<${Agent} id=${row.agent} query=${{ at: record.epoch }} />`], ["What happens", (row) => html`<${Badge} word=${row.fate} />`], ["Why", why, "dim"],
       ]} /><//>`}
-      <${Card} title="What has reached the world since"><${Table} rows=${plan.outside.slice(0, 100)} empty=${html`<${Empty} title=${plan.effects_after === 0 ? "Nothing" : "Nothing that is known"} />`} columns=${[
+      <${Card} title="External effects since then"><${Table} rows=${plan.outside.slice(0, 100)} empty=${html`<${Empty} title=${plan.effects_after === 0 ? "Nothing" : "Nothing that is known"} />`} columns=${[
         ["Agent", (row) => html`<${Agent} id=${row.agent} query=${{ tab: "changes", since: record.epoch }} />`], ["What", (row) => row.kind === "output" ? "output" : "step", "dim wide"],
         ["Where", (row) => html`<span class="mono">${row.place}</span><div class="dim small breaks">${row.detail.replace(/^claimed:/, "begun, and may or may not have happened:")}</div>`],
       ]} />${plan.outside.length > 100 && html`<footer class="dim">These are the first 100.</footer>`}<//>`}<//>`;

@@ -40,7 +40,7 @@ function Rule({ rule }) {
   const holds = rule.otherwise === "hold" && rule.state !== "held", lately = rule.verdicts.filter((each) => each.state !== "held");
   const release = async () => `Outputs may leave up to epoch ${(await ask(v1(["rules", rule.rule, "release"]), { method: "POST" })).through}`;
   return html`<${Card} title=${rule.rule} tools=${html`
-    ${holds && html`<${Act} label="Release outputs" asks="Let the held outputs go?" yes="Release" kind="danger" does=${release}>
+    ${holds && html`<${Act} label="Release outputs" asks="Release the held outputs?" yes="Release" kind="danger" does=${release}>
       <p>They leave although ${rule.rule} is ${word(rule.state)}, and cannot be taken back. Later outputs wait as before.</p><//>`}
     <${State} state=${rule.state} />`}>
     ${rule.state !== "held" && (rule.says || holds) && html`<${Note} tone=${TONES[rule.state]}>${rule.says}${holds && html`<p>Outputs wait.</p>`}<//>`}
@@ -58,7 +58,7 @@ function Rule({ rule }) {
 }
 
 export function View() {
-  return html`<${Heading} title="Rules" about="What must hold over all agents, in each epoch." /><${Loaded} from=${useApi(v1("rules"))}>${({ rules }) => rules.length
+  return html`<${Heading} title="Rules" about="Invariants that are checked over all agents in each epoch." /><${Loaded} from=${useApi(v1("rules"))}>${({ rules }) => rules.length
     ? rules.map((rule) => html`<${Rule} key=${rule.rule} rule=${rule} />`)
-    : html`<${Card}><${Empty} title="No rules">Your program brings them: <code>Participant(..., rules=[...])</code><//><//>`}<//>`;
+    : html`<${Card}><${Empty} title="No rules">Your program declares them: <code>Participant(..., rules=[...])</code><//><//>`}<//>`;
 }

@@ -1,4 +1,4 @@
-// Agents by a part of their id, tasks by a label, and tasks and what waits by the beginning of a token.
+// Searches agents by id substring, tasks by label, and tasks and pending items by token prefix.
 import { useApi, v1 } from "../api.js";
 import { Card, Empty, Heading, html, Loaded, Pages, to } from "../parts.js";
 import { Waiting } from "../waiting.js";
@@ -16,7 +16,7 @@ export function View({ query: { q = "", after } }) {
   if (!q) return html`<${Heading} title="Search" /><${Card}><${Empty} title="What are you looking for?">Type a part of an agent's id, the beginning of a token, or a label such as customer=ann.<//><//>`;
   return html`<${Heading} title="Search" about=${`Results for “${q}”`} />
     ${tasks.error?.code !== "no-history" && html`<${Card} title="Tasks" tools=${tasks.data?.more && html`<a href=${to("tasks", filter)}>All</a>`}><${Loaded} from=${tasks}>${({ more }) => html`
-      <${TaskTable} rows=${rows} empty=${html`<${Empty} title=${more ? "None among the newest tasks" : name ? "No task has this label" : "No task's token begins so"} />`} />`}<//><//>`}
+      <${TaskTable} rows=${rows} empty=${html`<${Empty} title=${more ? "None among the newest tasks" : name ? "No task has this label" : "No task's token starts with this"} />`} />`}<//><//>`}
     ${/^[0-9a-f]{8,}$/.test(q) && html`<${Waiting} only=${(row) => (row.token ?? row.id).startsWith(q)} />`}
     <${Card} title="Agents"><${Loaded} from=${agents}>${(page) => html`
       <${AgentTable} rows=${page.agents} empty=${html`<${Empty} title="No agent has that in its id" />`} />

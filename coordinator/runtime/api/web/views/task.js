@@ -1,4 +1,4 @@
-// All that came of one input, as a tree on a time axis.
+// A task (all turns caused by one input), as a tree on a time axis.
 import { useApi, v1 } from "../api.js";
 import { Agent, Badge, Card, changed, Empty, Facts, Heading, html, isOperator, Loaded, Note, Said, Time, to, toneOf } from "../parts.js";
 import { End, endOf, Outcome, stepName, TurnDetail } from "../turns.js";
@@ -10,14 +10,14 @@ export const path = "tasks/:token", under = "tasks";
 
 const STEPS = 20, AGENTS = 5, INDENT_MAX = 10, PAUSES = 4, PAUSE_MS = 60_000;
 
-/** Round instants for an axis of this length. */
+/** Round tick marks for an axis of this length. */
 function ticks(ms) {
   const steps = [1, 2, 5, 10, 20, 50, 100, 200, 500, ...[1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21_600, 43_200].map((each) => each * 1000)];
   const step = steps.find((each) => ms / each <= 5) ?? Math.ceil(ms / 5 / 86_400_000) * 86_400_000;
   return Array.from({ length: Math.floor((ms * 0.92) / step) + 1 }, (_, at) => at * step);
 }
 
-/** Stretches in which nothing begins or ends, and beside which all else would be too small to see, such as the days until a timer. */
+/** Finds idle periods long enough to dwarf everything else, such as the days until a timer fires. */
 function pausesOf(task) {
   const instants = task.turns.flatMap((turn) => [turn.began_ms, turn.began_ms + turn.took_ms, ...turn.steps.flatMap((step) => [step.began_ms, step.ended_ms])])
     .filter(Boolean).sort((a, b) => a - b);

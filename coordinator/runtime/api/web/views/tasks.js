@@ -63,7 +63,7 @@ export function View({ query }) {
   const empty = found.data?.more ? html`<${Empty} title="None so far">Older tasks have not been searched yet.<//>`
     : Object.keys(query).length ? html`<${Empty} title="No such task was found"><a href=${to("tasks")}>Show all</a><//>`
     : html`<${Empty} title="No tasks yet">Each input to an agent begins one.<//>`;
-  return html`<${Heading} title="Tasks" about="A task is all that came of one input. The one that changed last comes first. What is older than the history is not listed, even if it still waits." />
+  return html`<${Heading} title="Tasks" about="A task is all the work caused by one input. The most recently changed come first. Tasks older than the history are not listed, even if they are still waiting." />
     <nav class="tabs" aria-label="Which tasks">${Object.entries(STATES).map(([key, words]) => html`
       <a href=${filtered({ state: key })} aria-current=${key === state ? "page" : null}>${words}</a>`)}</nav>
     <${Filters} query=${query} labels=${labels} />

@@ -1,4 +1,4 @@
-// Who writes to whom, by kind.
+// The graph of messages between kinds of agents.
 import { useApi, v1 } from "../api.js";
 import { Card, Drawing, Empty, Heading, html, Loaded, Table, to, useRoom } from "../parts.js";
 import { number, plural } from "../words.js";
@@ -9,7 +9,7 @@ const EDGES = 200;
 // The layout has x along the flow and y across it. Where that is too wide, as on a phone, the two are swapped, and messages flow down.
 const RIGHT = { along: 136, across: 48, row: 88, placed: (x, y) => [x, y] }, DOWN = { along: 48, across: 108, row: 122, placed: (x, y) => [y, x] };
 
-/** Kinds in columns, so that messages flow to the right, except those that close a circle. */
+/** Arranges kinds in columns, so that messages flow to the right, except those that close a cycle. */
 function laidOut(edges, { row }) {
   const kinds = [...new Set(["outside", ...edges.flatMap((each) => [each.source, each.target]).sort()])], order = [], seen = new Set();
   const visit = (kind) => {
@@ -90,7 +90,7 @@ export function View() {
     <${Loaded} from=${found}>${({ edges: all }) => {
       const edges = all.toSorted((a, b) => b.messages - a.messages);
       return !edges.length ? html`<${Card}><${Empty} title="No messages between agents are recorded">The graph is drawn from the history of turns, when an agent has had input or has written to another.<//><//>` : html`
-        <${Card}><${Graph} edges=${edges.slice(0, EDGES)} />${edges.length > EDGES && html`<footer class="dim">The ${EDGES} busiest ways are drawn.</footer>`}<//>
+        <${Card}><${Graph} edges=${edges.slice(0, EDGES)} />${edges.length > EDGES && html`<footer class="dim">The ${EDGES} busiest routes are drawn.</footer>`}<//>
         <${Card} title="Messages"><${Table} rows=${edges} columns=${[
           ["From", (row) => Kind(row.source)], ["To", (row) => Kind(row.target)], ["Messages", (row) => number(row.messages), "number"],
         ]} /><//>`;

@@ -1,4 +1,4 @@
-// What taking a task back would do, and the button for it. With `redo`, the same for the last undo of its agent.
+// Previews and runs the undo of a task or, with `redo`, reverts its agent's last undo.
 import { ask, known, ofAgent, useApi, v1 } from "../api.js";
 import { fileDifferences } from "../files.js";
 import { Act, Agent, Badge, Card, changed, go, Heading, html, isOperator, Loaded, Note, Said, Table, Task, Time, to } from "../parts.js";
@@ -16,7 +16,7 @@ const extent = (report) => JSON.stringify(report.agents.map((each) => [each.agen
 
 function Details({ report, redo }) {
   const agent = ["Agent", (row) => html`<${Agent} id=${row.agent} />`], task = ["Task", (row) => html`<${Task} token=${row.origin} />`];
-  return html`<${Rows} title=${redo ? "Messages that count again" : "Messages that are taken back"} rows=${ofAll(report, "messages")}
+  return html`<${Rows} title=${redo ? "Messages that are reinstated" : "Messages that are undone"} rows=${ofAll(report, "messages")}
       columns=${[agent, ["Message", (row) => row.type], task, ["Handled", (row) => html`<${Time} ms=${row.at_ms} />`, "dim wide"]]} />
     <${Rows} title="Already done: any effects outside workspaces remain" rows=${ofAll(report, "world")}
       columns=${[agent, ["What", (row) => html`${row.kind} <span class="mono">${row.name}</span><div class="dim small breaks">${row.detail}</div>`], task]} />
@@ -34,7 +34,7 @@ function Details({ report, redo }) {
 function Preview({ agent, token, redo, alone, overwrite, again }) {
   const route = ofAgent(agent, redo ? "redo" : "undo"), order = { alone, overwrite, ...(!redo && { before: token }) }, word = redo ? "Redo" : "Undo";
   const found = useApi(route, { body: { ...order, check: true }, every: 0 });
-  // If an answer is lost, the next try has the same token, and so the order is carried out once.
+  // A retry reuses the idempotency key, so the command runs once even if a response is lost.
   const [attempt] = useState(() => ({ token: `page-${crypto.getRandomValues(new Uint32Array(3)).join("-")}`, open: false }));
   return html`<${Loaded} from=${found}>${(report) => {
     const names = listed(report.agents.map((each) => each.agent)), busy = report.agents.filter((each) => each.busy).map((each) => each.agent);
@@ -53,7 +53,7 @@ function Preview({ agent, token, redo, alone, overwrite, again }) {
       return `${redo ? "Redone" : "Undone"} at ${names}.${conflicts.length ? ` Left alone: ${listed(conflicts)}.` : ""}`;
     }
     return html`<${Card} title="What would happen"><div class="item">
-      <p>The state and timers of ${names} become as they were before ${redo ? "the last undo" : "this task"}. Only their own changes to files are reverted. Everybody else works on.</p>
+      <p>The state and timers of ${names} become as they were before ${redo ? "the last undo" : "this task"}. Only their own changes to files are reverted. Other agents keep running.</p>
       ${others.length > 0 && html`<${Note} tone="warn">This ${redo ? "brings" : "also takes"} back ${plural(others.length, "other task")}: ${listed(others)}.<//>`}
       ${redo && !tasks.has(token) && html`<${Note} tone="warn">Task ${token} is not among these messages. A redo takes back only the last undo.<//>`}
       ${busy.length > 0 && html`<${Note} tone="warn">The running turn of ${listed(busy)} is cancelled first.<//>`}
@@ -65,14 +65,14 @@ function Preview({ agent, token, redo, alone, overwrite, again }) {
         <input type="checkbox" checked=${overwrite} onChange=${() => go(changed({ overwrite: overwrite ? "" : 1 }), { replace: true })} />
         <span>Also revert files that somebody else has changed since</span></label>`}
       ${(alone || !report.ties.length) && html`<div class="row"><${Act} label=${word} kind="primary danger" asks="${word} this at ${names}?" does=${carryOut}>
-        <p>What has reached the world stays as it is.</p><//></div>`}
+        <p>External effects are not reverted.</p><//></div>`}
     </div><//><${Details} report=${report} redo=${redo} />`;
   }}<//>`;
 }
 
 export function View({ token, query: { redo, alone, overwrite } }) {
   const task = useApi(v1(["tasks", token]), { every: 0 }), [round, setRound] = useState(0);
-  const obstacle = !isOperator() ? "It takes an operator to do this." : known.status.stopped && "Only the running program can do this.";
+  const obstacle = !isOperator() ? "This requires the operator role." : known.status.stopped && "Only the running program can do this.";
   return html`<${Heading} title="${redo ? "Redo" : "Undo"} task ${token}" up=${["Task", to(["tasks", token])]} />
     ${obstacle ? html`<${Note}>${obstacle}<//>` : html`<${Loaded} from=${task}>${({ turns }) => html`
       <${Preview} key="${round} ${redo} ${alone} ${overwrite}" agent=${turns[0].agent} token=${token} redo=${Boolean(redo)} alone=${Boolean(alone)} overwrite=${Boolean(overwrite)} again=${() => setRound(round + 1)} />`}<//>`}`;
