@@ -1,1 +1,1 @@
-"""Format and reading of the logs on a participant's own disk. Pure; `participant.runtime.persistence.disk` has the files."""
+"""Formats and readers of a participant's logs. File I/O is in `participant.runtime.persistence.disk`."""

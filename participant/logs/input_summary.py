@@ -1,4 +1,6 @@
-"""What an input log's records say up to one of them, in a file beside the log. It saves a start from reading them, and may be deleted.
+"""A checkpoint of the input log's index, stored next to the log so that startup can skip old records.
+
+The file is only a cache and is safe to delete.
 
 ::
 
@@ -21,26 +23,26 @@ SUMMARY_NAME: Final = "input.summary"
 
 
 class Summary(msgspec.Struct, array_like=True, frozen=True):
-    """The file."""
+    """The contents of the summary file."""
 
     through: int
-    """Number of the last record in it, which is durable."""
+    """Number of the last record covered. That record is durable."""
     unused: bytes
     index: IndexState
 
 
 def encode_summary(through: int, index: IndexState) -> bytes:
-    """The file's bytes."""
+    """Encode the index, as of record `through`, with a checksum."""
     data = msgspec.msgpack.encode(Summary(through, b"", index))
     return blake3(data).digest() + data
 
 
 def decode_summary(data: bytes | None, log: Extent) -> Summary | None:
-    """None: the file is missing or damaged, or does not fit the log. The log has all the same."""
+    """Decode a summary. Return None if it is missing, corrupt or out of the log's range, so the log must be read."""
     if data is None or blake3(data[32:]).digest() != data[:32]:
         return None
     try:
-        found = msgspec.msgpack.decode(data[32:], type=Summary)
+        summary = msgspec.msgpack.decode(data[32:], type=Summary)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return None  # another version wrote it
-    return found if log.first <= found.through + 1 <= log.next else None
+    return summary if log.first <= summary.through + 1 <= log.next else None

@@ -1,21 +1,22 @@
-"""The records of the input log, and how repeated outside input is recognised by its token. Pure.
+"""The input log's records, and deduplication of external input. No I/O.
+
+In this module a *token* is the idempotency key that a client sends with an input.
 
 Theory of operation:
-    * An input is acknowledged when its record is durable in the log of the participant that took it. Its *position* is
-      the record's number. Inputs enter the cluster in the order of their positions.
-    * A local snapshot holds the position of the newest input that had entered before the cut. After a rollback, all
-      inputs after that position enter again, with the same message ids, which the log has.
-    * A client that does not know whether its input was taken sends it again with the same token. The message's id is
-      derived from the token, so the same work has the same positions and tokens again. The same token with another
-      target or payload is an error (T14).
-    * Inputs that committed epochs hold are deleted from the log. The newest of their tokens are written into it again,
-      so that a late repetition is still recognised.
-    * The same input may be in the logs of two participants. This happens when its agent has moved, the client has tried
-      again at the new host, and the first participant enters the input again after a rollback. The agent's host then
-      drops the later one. It knows which inputs with tokens its agents have received (`HadInputs`), by the ids of their
-      messages. Each cut records that.
+    * An input is acknowledged once its record is durable in the log of the participant that accepted it. Its
+      *position* is the record number. Inputs enter the cluster in position order.
+    * A local snapshot stores the position of the last input before the cut. After a rollback, all later inputs are
+      replayed with their logged message ids.
+    * A client that is unsure whether its input was accepted retries with the same token. The message id is derived
+      from the token, so repeated work gets the same step ids. Reusing a token with another target or payload is an
+      error.
+    * A *mark* records that a committed epoch covers the log up to a position, so that those inputs can be deleted.
+      Their newest tokens are appended to the log again, so that late duplicates are still detected.
+    * One input can be in two participants' logs: its agent moved, the client retried at the new host, and the old host
+      replays it after a rollback. The agent's host drops the later copy, using an index of received message ids
+      (`HadInputs`) that each cut records.
 
-Invariants: I14. Threats: T14.
+See invariant I14 and threat T14 in the design documents.
 """
 
 from __future__ import annotations
@@ -46,21 +47,21 @@ if TYPE_CHECKING:
 
 TOKEN_CHARS_MAX: Final = 256
 TOKENS_KEPT: Final = 100_000
-"""So many tokens are kept of inputs that were deleted from the log. They take 4 MB on disk, some 20 MB in memory."""
+"""Tokens retained after their inputs are deleted from the log. They use 4 MB on disk and about 20 MB in memory."""
 JOINS_KEPT: Final = 256
 CUTS_KEPT: Final = 1_024
 MARKS_KEPT: Final = 64
-"""Input is kept for a restore from any of so many newest epochs, and from savepoints, while there is room."""
+"""Input is retained for restores from this many recent epochs, and from savepoints, while capacity allows."""
 MARKS_KEPT_TIGHT: Final = 3
-"""The same when half of the room is taken. It is more than one, since the newest epochs may turn out to be damaged."""
+"""Replaces `MARKS_KEPT` when the log is half full. More than one, since the newest epochs may prove corrupt."""
 OLD_MARKS_APART: Final = 1_024
-"""Of older kept epochs, one mark for so many records is remembered. That is enough to delete whole segments."""
+"""Minimum distance, in records, between the marks kept for older epochs. Enough to delete whole segments."""
 HASH_BYTES: Final = 16
 NO_DIGEST: Final = bytes(HASH_BYTES)
-"""Stands for a digest that is not known."""
+"""Placeholder for an unknown digest."""
 TOKENS_PER_BLOCK: Final = 512
 TOKEN_BLOCKS_MAX: Final = 64
-"""An epoch holds so many blocks of tokens: 32,768 tokens, one megabyte."""
+"""Maximum blocks of tokens in an epoch: 32,768 tokens, or one megabyte."""
 CAME_OTHERWISE: Final = "this token came before with another target or message; use a new one"
 _IDS_AT_ONCE: Final = 64
 _TOKEN_BIT: Final = 0x80
@@ -77,7 +78,7 @@ class InputRecord(msgspec.Struct, array_like=True, frozen=True, tag="in"):
     token: bytes
     """Hash of the client's token; empty: it gave none."""
     digest: bytes
-    """Digest of target, type, version and payload; empty: this is an order to cancel."""
+    """Digest of target, type, version and payload. Empty for a cancellation request."""
     envelope: bytes
 
 
@@ -89,7 +90,7 @@ class MarkRecord(msgspec.Struct, array_like=True, frozen=True, tag="mark"):
 
 
 class JoinRecord(msgspec.Struct, array_like=True, frozen=True, tag="join"):
-    """The participant became a member of an incarnation. Inputs that are in the log before this record entered before that."""
+    """The participant joined an incarnation. Inputs earlier in the log entered the cluster before it joined."""
 
     epoch: int
     """The newest epoch that had been started by then."""
@@ -101,15 +102,15 @@ class JoinRecord(msgspec.Struct, array_like=True, frozen=True, tag="join"):
 
 
 class Passed(msgspec.Struct, array_like=True, frozen=True):
-    """How far the input of a participant without agents has reached the agents' hosts."""
+    """How far a relay (a participant without agents) has delivered its input to the agents' hosts."""
 
     position: int
     waiting: tuple[bytes, ...] = ()
-    """Ids of inputs up to this position that have not, because their agents have no host."""
+    """Ids of inputs up to `position` that are undelivered because their agents have no host."""
 
 
 NO_RELAY: Final = Passed(-1)
-"""The participant declares agents, so a rollback or its log of turns follows its crash."""
+"""Marks a participant that declares agents. After a crash, a rollback or its turn log recovers the input instead."""
 
 
 class TokensRecord(msgspec.Struct, array_like=True, frozen=True, tag="tokens"):
@@ -117,9 +118,10 @@ class TokensRecord(msgspec.Struct, array_like=True, frozen=True, tag="tokens"):
 
     tokens: tuple[tuple[bytes, bytes, int], ...]
     cut: tuple[int, int] | None = None
-    """Set in a record without tokens: an epoch, which may never commit, and the position up to which it holds the
-    input. It has no record of its own, because older versions could not skip one. They read this as a record without
-    tokens."""
+    """An epoch, which may never commit, and the input position at its cut. Only set when `tokens` is empty.
+
+    This is not a record type of its own because older versions cannot skip unknown types. They ignore this field.
+    """
     passed: Passed | None = None
     """Set in a record without tokens, for the same reason."""
 
@@ -134,7 +136,7 @@ def decode_records(body: bytes, where: str) -> list[LogRecord]:
     """The records of one batch.
 
     Raises:
-        ObjectCorrupt: These are no records of an input log. Their checksums are right, so a later version wrote them.
+        ObjectCorrupt: The records are not recognized. Their checksums are valid, so a newer version wrote them.
     """
     try:
         return _records.decode(body)
@@ -154,8 +156,8 @@ class InputsMissing(RecoveryError):
         self.first = first
         self.wanted = wanted
         super().__init__(
-            f"{where}: inputs from position {wanted} on are to be replayed, and the log begins at {first}: later epochs were "
-            f"committed, and what they hold has been deleted. Go back to a newer epoch, or go on without these inputs"
+            f"{where}: inputs from position {wanted} on must be replayed, but the log begins at {first}. Earlier "
+            "inputs were deleted after later epochs committed. Restore a newer epoch, or continue without these inputs"
         )
 
 
@@ -166,17 +168,17 @@ def check_token(token: str) -> str:
         LimitExceeded: It is empty or too long, or has characters that cannot be shown.
     """
     if not token or len(token) > TOKEN_CHARS_MAX or not token.isprintable():
-        raise LimitExceeded(f"a token is 1 to {TOKEN_CHARS_MAX} printable characters, not {token[:40]!a}")
+        raise LimitExceeded(f"a token must be 1 to {TOKEN_CHARS_MAX} printable characters, got {token[:40]!a}")
     return token
 
 
 def token_hash(cluster: ClusterIdentity, token: str) -> bytes:
-    """The hash by which a token is remembered. It depends on the cluster, so another cluster does not recognise it."""
+    """Hash a token together with the cluster's identity, so that it is only a duplicate within that cluster."""
     return blake3(f"cleancut token\0{cluster}\0{token}".encode()).digest(length=HASH_BYTES)
 
 
 def input_digest(target: str, type_name: str, version: int, body: bytes) -> bytes:
-    """Digest of what an input asks for."""
+    """Return the digest of an input's target and content."""
     return blake3(f"{target}\0{type_name}\0{version}\0".encode() + body).digest(length=HASH_BYTES)
 
 
@@ -184,22 +186,22 @@ class InputDigests(Protocol):
     """Computes the digests by which a repeated input is recognised. New records use the first."""
 
     def __call__(self, target: str, type_name: str, version: int, body: bytes, *, old: bool) -> tuple[bytes, ...]:
-        """Return one digest. With `old`, those that earlier versions may have stored follow."""
+        """Return the current digest, followed, if `old` is set, by any that earlier versions may have stored."""
         ...
 
 
 def digests_as_sent(target: str, type_name: str, version: int, body: bytes, *, old: bool) -> tuple[bytes, ...]:
-    """`InputDigests` for places that do not know the message types: an input is the same if its bytes are."""
+    """`InputDigests` that compares raw bytes, for callers that do not know the message types."""
     del old
     return (input_digest(target, type_name, version, body),)
 
 
 def digests_with(registry: MessageRegistry, versions: MessageVersions | None = None) -> InputDigests:
-    """`InputDigests` for known message types. The order of fields and sets does not count, nor do written-out defaults."""
+    """`InputDigests` for known message types. Ignores field order, set order and explicit default values."""
 
-    @lru_cache(1)  # the input log asks, and right after it the machine
+    @lru_cache(1)  # the input log and then the machine request the same digest
     def digests(target: str, type_name: str, version: int, body: bytes, *, old: bool) -> tuple[bytes, ...]:
-        version = abs(version)  # it is the same input, whether it comes as a call or not
+        version = abs(version)  # a negative version marks a call, which is still the same input
         if versions is not None and not versions.can_compare(target, type_name, version, body):
             # A client repeats its call when the agent moves. Other code would see a conflict in a partial digest.
             return (NO_DIGEST,)
@@ -210,7 +212,7 @@ def digests_with(registry: MessageRegistry, versions: MessageVersions | None = N
 
 
 def token_message_id(hashed: bytes) -> MessageId:
-    """Id of the message of an input with a token. It depends neither on the participant that takes it nor on the agent's name.
+    """Derive a message id from a token alone, independent of the accepting participant and the agent's name.
 
     Args:
         hashed: See `token_hash`.
@@ -219,7 +221,7 @@ def token_message_id(hashed: bytes) -> MessageId:
 
 
 def process_message_ids(boot_id: str) -> Iterator[MessageId]:
-    """Ids for the messages of inputs without a token, without end.
+    """Generate an endless sequence of message ids for inputs without a token.
 
     The position in the log cannot be the id. After a log was lost, or replaced by an older copy, other inputs get the
     same positions. The log saves the id with the input.
@@ -231,7 +233,7 @@ def process_message_ids(boot_id: str) -> Iterator[MessageId]:
 
 
 def _block_of_ids(boot_id: str, block: int) -> tuple[MessageId, ...]:
-    """One long digest costs much less than many short ones."""
+    """Slice a block of ids from one long digest, which is much cheaper than many short ones."""
     hasher = blake3(f"cleancut inputs without a token\0{boot_id}\0{block}".encode())
     ids = bytearray(hasher.digest(length=_IDS_AT_ONCE * MESSAGE_ID_BYTES))
     ids[::MESSAGE_ID_BYTES] = ids[::MESSAGE_ID_BYTES].translate(_WITHOUT_TOKEN_BIT)
@@ -239,7 +241,7 @@ def _block_of_ids(boot_id: str, block: int) -> tuple[MessageId, ...]:
 
 
 def came_with_token(source: str, message: bytes) -> bool:
-    """Whether a message is outside input with a token. Such input may come a second time, by another way.
+    """Whether a message is external input with a token, and so may arrive again by another route.
 
     Args:
         source: The sender.
@@ -254,24 +256,24 @@ def message_digest(message: Envelope, digests: InputDigests = digests_as_sent) -
 
 
 def check_same(known: bytes, *digests: bytes) -> None:
-    """Check that a repeated token asks for the same as before. One of these digests must be the known one.
+    """Check that a repeated token has the same content: one of `digests` must equal `known`.
 
     Raises:
-        Refused: The token came before with something else (``token-conflict``).
+        Refused: The token was already used with different content (``token-conflict``).
     """
     if NO_DIGEST not in (known, *digests) and not any(hmac.compare_digest(known, digest) for digest in digests):
         raise Refused("token-conflict", CAME_OTHERWISE)
 
 
 class Known(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What is known of a token. There are many, so the garbage collector does not look at them."""
+    """The index entry of a token. Not tracked by the garbage collector, because there are many."""
 
     digest: bytes
     position: int
 
 
 class IndexState(msgspec.Struct, array_like=True, frozen=True):
-    """What an `InputIndex` has learnt from records."""
+    """The serializable state of an `InputIndex`. The fields mirror its attributes."""
 
     tokens: dict[bytes, Known]
     marks: list[MarkRecord]
@@ -287,7 +289,7 @@ class InputIndex:
     """Tokens, committed epochs and memberships of one input log, read from its records.
 
     Args:
-        tokens_kept: So many tokens are kept after the records of their inputs are deleted.
+        tokens_kept: How many tokens to retain after their input records are deleted.
     """
 
     def __init__(self, *, tokens_kept: int = TOKENS_KEPT) -> None:
@@ -306,12 +308,12 @@ class InputIndex:
         """Identity of the cluster of the newest membership."""
         self._joins: list[JoinRecord] = []
         self._begun: list[tuple[int, int]] = []
-        """The same memberships: number of the record, and incarnation."""
+        """(Record number, incarnation) for each entry of `_joins`."""
         self._cuts: dict[int, int] = {}
-        """Oldest first."""
+        """Input position at the cut of each epoch, oldest first."""
         self.passed = NO_RELAY
         self.last_order = 0
-        """Position of the newest order to cancel."""
+        """Position of the newest cancellation request."""
 
     def apply(self, position: int, record: LogRecord) -> None:
         """Apply one record of the log. Records come in order.
@@ -360,13 +362,18 @@ class InputIndex:
         )
 
     def load(self, state: IndexState) -> None:
-        """Begin with this, in place of the records that have made it."""
-        self._tokens, self._marks, self._cluster, self._joins = state.tokens, state.marks, state.cluster, state.joins
-        self._begun, self._cuts, self.passed = state.begun, state.cuts, state.passed
+        """Initialize from a saved state instead of applying the records that produced it."""
+        self._tokens = state.tokens
+        self._marks = state.marks
+        self._cluster = state.cluster
+        self._joins = state.joins
+        self._begun = state.begun
+        self._cuts = state.cuts
+        self.passed = state.passed
         self.last_order = state.last_order
 
     def enter(self, cluster: str) -> None:
-        """From here on the log belongs to this cluster. If that is another one than before, older records do not count.
+        """Assign the log to this cluster. If it belonged to a different one, clear the index.
 
         Args:
             cluster: See `JoinRecord.cluster`.
@@ -378,7 +385,7 @@ class InputIndex:
         self._cluster = cluster
 
     def keep(self, savepoints: Iterable[int], horizon: int | None = None) -> None:
-        """Set which epochs are savepoints, and from which one on retention keeps others."""
+        """Set the savepoint epochs and the retention horizon, the oldest epoch that retention still needs."""
         self._horizon = horizon
         self._savepoints = frozenset(savepoints)
         self._forget_marks()
@@ -396,7 +403,7 @@ class InputIndex:
         """Look up an input that has this token and these digests. None: no input with this token is known.
 
         Raises:
-            Refused: An input with this token asked for something else (``token-conflict``).
+            Refused: The token was already used with different content (``token-conflict``).
         """
         known = self._tokens.get(token)
         if known is not None:
@@ -409,7 +416,7 @@ class InputIndex:
             del self._tokens[token]
 
     def began_after(self, epoch: int) -> bool:
-        """Whether this log began after an epoch. A position in that epoch is then one of the log on another disk."""
+        """Whether this log was created after an epoch, whose input position then refers to a different log."""
         return bool(self._begun) and self._begun[0][0] == 1 and self._joins[0].epoch >= epoch > 0
 
     def position_at(self, epoch: int, end: int) -> int:
@@ -425,18 +432,17 @@ class InputIndex:
         return next((join.position for join in self._joins if join.epoch >= epoch), end)
 
     def position_since(self, ancestry: Ancestry, end: int) -> int:
-        """Position after which inputs enter again at a member with fresh agents.
+        """Return the position after which inputs are replayed when this participant joins with new agents.
 
-        Rollbacks may have undone memberships of this participant while it was away. The inputs of these enter again.
+        Rollbacks may have undone its earlier memberships while it was down. Their inputs must be replayed.
 
         Args:
             ancestry: Ancestry of the incarnation that it is in now.
             end: Position of the newest record.
 
         Returns:
-            `end` if nothing was undone. Otherwise look at the newest membership of which anything is left. If it is
-            left up to an epoch, the position is where that epoch was cut. If not, it is where the next membership
-            began.
+            `end` if nothing was undone. Otherwise the newest membership that at least partly survives decides: if it
+            survives up to an epoch, the position of that epoch's cut, or else the start of the next membership.
         """
         last = next((epoch for _, epoch in ancestry.through if epoch in self._cuts), None)
         for join in reversed(self._joins):
@@ -452,7 +458,7 @@ class InputIndex:
         return next((mark.position for mark in self._marks if mark.epoch == epoch), None)
 
     def taken_in(self, position: int) -> int:
-        """Incarnation in which an input was taken; 0: not known."""
+        """Return the incarnation in which an input was accepted, or 0 if unknown."""
         index = bisect_left(self._begun, (position,))
         return self._begun[index - 1][1] if index else 0
 
@@ -464,23 +470,23 @@ class InputIndex:
         return any(join.position >= position and join.incarnation in (0, incarnation) for join in self._joins)
 
     def deletable(self, *, keep: int = MARKS_KEPT, first: int | None = None) -> int:
-        """All records below this number can be deleted, since the epochs that are needed hold them.
+        """Return the record number below which no required epoch needs the log.
 
         Args:
-            keep: So many of the newest committed epochs are needed. If there are fewer, nothing can be deleted.
-            first: Number of the oldest record in the log. Savepoints after which no record is missing yet are needed,
-                too. None: no savepoint is.
+            keep: How many recent committed epochs must stay restorable. With fewer, nothing can be deleted.
+            first: Number of the oldest record in the log. Savepoints whose later input is still complete must also
+                stay restorable. None ignores savepoints.
         """
         if len(self._marks) < keep:
             return 0
         old = []
         if first is not None and self._savepoints is not None:
             savepoints = self._savepoints
-            old = [each for each in self._marks[:-keep] if each.epoch in savepoints and each.position + 1 >= first]
+            old = [mark for mark in self._marks[:-keep] if mark.epoch in savepoints and mark.position + 1 >= first]
         return min(mark.position for mark in (*old, *self._marks[-keep:])) + 1
 
     def retained_from(self, first: int) -> int | None:
-        """The oldest record that an epoch kept by retention may need, if the log begins at `first`. None: retention is off."""
+        """Return the oldest record, at least `first`, that a retained epoch may need. None if retention is off."""
         if self._horizon is None:
             return None
         self._old = [mark for mark in self._old if mark.position + 1 >= first]
@@ -499,7 +505,7 @@ class InputIndex:
         """
         self.forget_old_tokens(before)
         old = ((token, known.digest, known.position) for token, known in self._tokens.items())
-        return TokensRecord(tuple(each for each in old if each[2] < before))
+        return TokensRecord(tuple(entry for entry in old if entry[2] < before))
 
     def forget_old_tokens(self, before: int) -> None:
         """Of the tokens of records below `before`, keep only the newest."""
@@ -528,9 +534,9 @@ class InputIndex:
 
 
 class HadInputs:
-    """The newest inputs with tokens that a participant's agents have received, up to a limit.
+    """A bounded deduplication index of the newest inputs with tokens that local agents have received.
 
-    They are in blocks. A full block does not change any more, so an epoch only writes the last one.
+    Entries are grouped into blocks. Full blocks are immutable, so an epoch only rewrites the last one.
 
     Args:
         pairs: Inputs as an epoch holds them, oldest first.
@@ -554,7 +560,7 @@ class HadInputs:
         return len(self._digests)
 
     def digest(self, message: bytes) -> bytes | None:
-        """Digest of an input that an agent here has received; `NO_DIGEST`: not known. None: no agent here has received it.
+        """Return a received input's digest, `NO_DIGEST` if that is unknown, or None if it was not received.
 
         Args:
             message: Id of the input's message.
@@ -562,26 +568,28 @@ class HadInputs:
         return self._digests.get(message)
 
     def merge(self, pairs: Iterable[TokenPair]) -> None:
-        """Add the inputs of agents that have come. If not all fit, the newest of both sides stay."""
-        theirs = list(pairs)
-        if len(self._digests) + len(theirs) > TOKENS_PER_BLOCK * TOKEN_BLOCKS_MAX:
-            by_age = zip_longest(reversed(self._digests.items()), reversed(theirs))
-            theirs = [*dict(pair for both in by_age for pair in both if pair is not None).items()][::-1]
-            self._digests, self._full, self._last = {}, [], []
-        self.extend(theirs)
+        """Merge the entries of agents that moved here. Over capacity, keep the newest from both sides."""
+        entries = list(pairs)
+        if len(self._digests) + len(entries) > TOKENS_PER_BLOCK * TOKEN_BLOCKS_MAX:
+            by_age = zip_longest(reversed(self._digests.items()), reversed(entries))
+            entries = [*dict(pair for both in by_age for pair in both if pair is not None).items()][::-1]
+            self._digests = {}
+            self._full = []
+            self._last = []
+        self.extend(entries)
 
     def anew(self, pairs: Iterable[TokenPair] = ()) -> HadInputs:
-        """A new object with other inputs, and the same way to compute digests."""
+        """Return a new index with these entries and the same digest function."""
         return HadInputs(pairs, self._digests_of)
 
     def is_same(self, message: Envelope) -> bool:
-        """Whether the known input with this message's id asked for the same. True if its digest is not known."""
+        """Whether a duplicate has the same content as the original. True if either digest is unknown."""
         known = self._digests.get(message.id)
         digests = self._digests_of(message.target, message.type, message.version, message.body, old=True)
         return known in digests or NO_DIGEST in (known, *digests)
 
     def add(self, message: Envelope) -> bool:
-        """Note that an agent here receives an input.
+        """Record that a local agent is receiving an input.
 
         Returns:
             False if an agent here has received it before.

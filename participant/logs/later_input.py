@@ -1,10 +1,9 @@
-"""Finds the input that came after an epoch in one log, and marks what restores have left out. Pure.
+"""Finds the logged input that came after an epoch, and marks the input that a restore excluded. No I/O.
 
-The ledger keeps what was left out, and no log is rewritten. So the decision also reaches a participant that was away.
-Such an input still enters, with a header for which its agent cancels it without a turn. Cuts, logs and repeated tokens
-thus treat it as any other, and its caller and the history learn of its end.
-
-Invariants: I70.
+An operator can restore an epoch and *leave out* later input. That decision is stored as a rule in the coordinators'
+ledger, not by rewriting logs, so it also reaches participants that were down. An excluded input is still replayed, but
+with a header that makes its agent cancel it without a turn. Cuts, logs and deduplication thus need no special case, and
+its caller and the history see the outcome (design invariant I70).
 """
 
 from __future__ import annotations
@@ -33,40 +32,46 @@ Records: TypeAlias = "Callable[[], Iterable[tuple[int, LogRecord]]]"
 
 
 def cuts_in(records: Records, epochs: Collection[int]) -> dict[int, int]:
-    """For each epoch, the position after which input is later than it.
+    """Return, for each epoch, the log position that separates earlier from later input.
 
-    That is its cut. If the participant was away then, it is where the next membership begins. If the log knows of nothing
-    before the epoch, all of it is later.
+    This is normally the epoch's cut. If the participant was not a member then, it is the start of its next membership.
+    If the log has nothing from before the epoch, all of its input is later.
     """
-    cuts, away, cluster, number = dict.fromkeys(epochs, 0), set[int](), None, 0
+    cuts = dict.fromkeys(epochs, 0)
+    away = set[int]()  # epochs that the participant may have missed
+    cluster = None
+    number = 0
     unknown = set(epochs)
     for number, record in records() if epochs else ():
         match record:
             case JoinRecord():
                 if cluster not in {None, record.cluster}:
-                    cuts, unknown, away = dict.fromkeys(epochs, number), set(epochs), set()
+                    cuts = dict.fromkeys(epochs, number)
+                    unknown = set(epochs)
+                    away = set()
                 cluster = record.cluster
-                cuts |= {each: number for each in away if each <= record.epoch}
-                away = {each for each in unknown if each > record.epoch}
+                cuts |= {wanted: number for wanted in away if wanted <= record.epoch}
+                away = {wanted for wanted in unknown if wanted > record.epoch}
             case MarkRecord(epoch, position) | TokensRecord(cut=(epoch, position)):
                 if epoch in cuts:
                     cuts[epoch] = position
                     unknown.discard(epoch)
-                away = {each for each in unknown if each > epoch or each in away}
+                away = {wanted for wanted in unknown if wanted > epoch or wanted in away}
             case _:
                 pass
     return cuts | dict.fromkeys(away, number)
 
 
 class Sieve:
-    """Applies the ledger's rules to the input of one log. `cuts` lacks epochs that are older than all input that is asked about."""
+    """Applies exclusion rules to one log's input. `cuts` may omit epochs older than all the input being checked."""
 
     def __init__(self, rules: Sequence[LeftOut], cuts: dict[int, int]) -> None:
         self._named = {name: rule for rule in rules for name in rule.named}
         self._spans = [(cuts.get(rule.epoch, 0), rule) for rule in rules if not rule.named]
 
     def rule_for(self, position: int, message: Envelope) -> LeftOut | None:
-        """The restore that has left an input out. An order to cancel always holds: its message may be in the epoch."""
+        """Return the rule that excludes this input, if any."""
+        # Version 0 marks a cancellation request. It is never excluded, since its target may be in the epoch.
         if not message.version:
             return None
         for cut, rule in self._spans:
@@ -75,28 +80,33 @@ class Sieve:
         return self._named.get(short(message.origin)) if self._named else None
 
     def marked(self, position: int, delivery: tuple[Envelope, bytes]) -> tuple[Envelope, bytes]:
-        """An input as it is to enter."""
+        """Return the input to replay, with the `LEFT_OUT` header added if it is excluded."""
         message = delivery[0]
         if (rule := self.rule_for(position, message)) is None:
             return delivery
-        place = f"epoch {rule.epoch}" if rule.epoch else "the start"
-        message = replace(message, headers=((LEFT_OUT, f"{LEFT_OUT} by the restore to {place}"), *message.headers))
+        restore_point = f"epoch {rule.epoch}" if rule.epoch else "the start"
+        message = replace(
+            message, headers=((LEFT_OUT, f"{LEFT_OUT} by the restore to {restore_point}"), *message.headers)
+        )
         if len(encode_envelope(message)) > MESSAGE_BYTES_MAX:
-            message = replace(message, body=b"\xc0")  # no channel would carry it, and no handler reads it
+            message = replace(message, body=b"\xc0")  # msgpack nil: the body is too large now, and is never read
         return message, encode_envelope(message)
 
 
 def later_inputs(records: Records, epoch: int, rules: Sequence[LeftOut]) -> LaterInputs:
-    """What a log has after an epoch. All that the last rule names is listed, and the oldest of the rest."""
+    """Count the input after an epoch. List the oldest entries, plus all that the last rule names."""
     cuts = cuts_in(records, {epoch, *(rule.epoch for rule in rules)})
-    sieve, wanted = Sieve(rules, cuts), set(rules[-1].named if rules else ())
+    sieve = Sieve(rules, cuts)
+    wanted = set(rules[-1].named if rules else ())
     listed: dict[str, LaterInput] = {}
     count = left_out = 0
     for number, record in records():
         if number > cuts[epoch] and isinstance(record, InputRecord) and record.digest:
             message = decode_envelope(record.envelope)
-            out, token = sieve.rule_for(number, message) is not None, message.origin
-            count, left_out = count + 1, left_out + out
-            if len(listed) < LEAVE_OUT_TOKENS_MAX or (out and wanted and short(token) in wanted):
-                listed[token] = LaterInput(token=token, agent=message.target, type=message.type, left_out=out)
+            excluded = sieve.rule_for(number, message) is not None
+            token = message.origin
+            count = count + 1
+            left_out = left_out + excluded
+            if len(listed) < LEAVE_OUT_TOKENS_MAX or (excluded and wanted and short(token) in wanted):
+                listed[token] = LaterInput(token=token, agent=message.target, type=message.type, left_out=excluded)
     return LaterInputs(count=count, left_out=left_out, listed=tuple(listed.values()))

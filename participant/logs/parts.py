@@ -1,7 +1,7 @@
-"""The parts of a participant's log, and what the log asks of its home.
+"""The three parts of a participant's log, and the interface of its storage backend.
 
-Input, turns and steps are three parts of one log. Each part numbers its own records, and drops them by its own rules. They
-share the order: if a record outlives a crash, so do all that were written before it, of any part.
+Inputs, turns and steps share one log. Each part has its own record numbers and truncation rules. Write order is shared:
+if a record survives a crash, so does every record written before it, in any part.
 """
 
 from __future__ import annotations
@@ -34,56 +34,56 @@ class Life(NamedTuple):
 
 
 class Stretch(NamedTuple):
-    """Records of one part that follow each other."""
+    """Consecutive records of one part."""
 
     first: int
     """Number of the first one."""
     records_count: int
     data: bytes
-    """One msgpack value for each."""
+    """The concatenated records, each one msgpack value."""
     anew: bool = False
-    """The part begins with these records. Older ones do not count any more, whatever their numbers."""
+    """Whether the part restarts with these records, which invalidates all older ones regardless of number."""
 
 
 class Extent(NamedTuple):
-    """Which records a part has."""
+    """The range of records in a part."""
 
     first: int = 1
     next: int = 1
     """The number after the last record."""
     size: int = 0
-    """Their bytes."""
+    """Total size in bytes."""
     damaged: bool = False
     """Some of the newest cannot be read, so `next` is not known for sure."""
 
 
 @runtime_checkable
 class WritesAtOnce(Protocol):
-    """A `LogHome` for which a short write without a sync costs less than the way to a thread and back."""
+    """A backend for which a short unsynced write is cheaper than a round trip to a worker thread."""
 
     def write_at_once(self, runs: Mapping[PartName, Stretch]) -> bool:
-        """As `LogHome.write` without `sync`, on the event loop. False: that would wait or has failed, so `write` is to follow."""
+        """Write without syncing, on the event loop. If that would block or fails, return False; then call `write`."""
         ...
 
 
 class LogHome(Protocol):
-    """Where a log is kept. `LogFiles` keeps it in a folder, and `LogRows` in PostgreSQL.
+    """A log's storage backend: `LogFiles` for a folder, or `LogRows` for PostgreSQL.
 
-    All methods but `extent` block, and raise `StoreError`. One thread at a time calls `write`; the other methods may run
-    beside it.
+    All methods except `extent` block and may raise `StoreError`. Only one thread at a time calls `write`, but other
+    methods may run concurrently with it.
     """
 
     where: str
-    """For messages."""
+    """The location, for error messages."""
 
     def open(self) -> None:
-        """Find out which records there are. An earlier process may still add some. After `begin` this does nothing."""
+        """Discover the existing records. A previous process may still append. Does nothing after `begin`."""
         ...
 
     def begin(self, life: Life) -> None:
-        """Become the writer. From now on no earlier process gets anything acknowledged, and what is there is durable.
+        """Become the writer: fence earlier processes and make the existing records durable.
 
-        The same process may call this again, also with an earlier life of its own.
+        The same process may call this again, even with one of its own earlier identities.
 
         Raises:
             FencedError: A newer process is the writer.
@@ -91,7 +91,7 @@ class LogHome(Protocol):
         ...
 
     def extent(self, part: PartName) -> Extent:
-        """Which records a part has."""
+        """Return the range of records in a part."""
         ...
 
     def read(self, part: PartName, after: int) -> Iterator[Batch]:
@@ -103,7 +103,7 @@ class LogHome(Protocol):
         ...
 
     def write(self, runs: Mapping[PartName, Stretch], *, sync: bool) -> None:
-        """Add these records, all or none. They outlive this process. With `sync`, they and all before them are durable.
+        """Append atomically. The records survive a process crash; with `sync`, they and all earlier ones are durable.
 
         Raises:
             FencedError: Another process is the writer. Nothing of these records may be acknowledged.
@@ -111,7 +111,7 @@ class LogHome(Protocol):
         ...
 
     def drop(self, part: PartName, before: int) -> None:
-        """Records below this number are not needed any more. Some may stay. What `Stretch.anew` has replaced goes, too.
+        """Allow deletion of the records below this number, and of those that `Stretch.anew` has invalidated.
 
         Raises:
             FencedError: Another process is the writer.

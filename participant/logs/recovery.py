@@ -1,14 +1,13 @@
-"""Finds out which segments of a log count, and what they hold of each part. The result depends on the files alone.
+"""Determines from the files alone which segments of a log are live, and reads their records.
 
-A batch has one item for each part (`participant.logs.parts`): nil, or a run of records with a checksum of its own. So damage
-in the records of one part leaves the others readable.
+A log has three parts: inputs, turns and steps (`participant.logs.parts`). A batch has one item per part, either nil or
+a run of records with its own checksum, so corruption in one part leaves the others readable.
 
 Rules:
-    * Each number from 1 to the newest belongs to a segment. One that was written again stands for a range of numbers; other
-      files in that range are left over from an interrupted deletion. Anything else is a hole.
-    * Each segment names the chain and the size at which the one before it ends, and where each part stands.
-    * (incarnation, session) never goes down from one segment to the next: an older process cannot write after a newer
-      one.
+    * Every ordinal from 1 to the newest is covered by a segment. A compacted segment covers a range of ordinals; other
+      files in that range are remnants of an interrupted deletion. Any other gap is corruption.
+    * Each segment header has the final chain hash and size of its predecessor, and the position of each part.
+    * (incarnation, session) never decreases between segments: an older process cannot write after a newer one.
 """
 
 from __future__ import annotations
@@ -51,14 +50,14 @@ _split: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 class LogIdentity(NamedTuple):
-    """Says to whom a log belongs. Another one's log is refused."""
+    """The owner of a log. Opening another owner's log is an error."""
 
     cluster: str
     participant: str
 
 
 class Segment(NamedTuple):
-    """One segment that counts."""
+    """A live segment of the log."""
 
     name: str
     header: SegmentHeader
@@ -70,9 +69,9 @@ class Contents(NamedTuple):
     """What a segment holds."""
 
     runs: tuple[list[Stretch], ...]
-    """By part."""
+    """The runs of records, indexed by `PartName`."""
     damage: dict[PartName, CorruptLog]
-    """The parts of which runs are missing."""
+    """The error for each part that has lost records."""
     end: End
 
 
@@ -91,10 +90,10 @@ def _checksum(first: int, count: int, data: bytes) -> int:
 def newest_first(
     names: Iterable[str], read_head: Callable[[str, int], bytes], identity: LogIdentity | None, where: str
 ) -> Iterator[Segment]:
-    """The segments of a log, as far as the caller goes back. Damage in older ones does not matter.
+    """Lazily yield the live segments, newest first. Only the segments that the caller consumes are validated.
 
     Args:
-        names: Files in the log's folder, in any order. Those that are no segments are skipped.
+        names: Files in the log's folder, in any order. Files that are not segments are skipped.
         read_head: Returns the first bytes of a file: at least the given number, or all if there are fewer.
         identity: The log must belong to this participant; None: to any.
         where: The folder, for messages.
@@ -103,11 +102,11 @@ def newest_first(
         CorruptLog: A segment's header cannot be read, or the segments do not follow each other.
         StoreError: It is another participant's log, or has far too many segments.
     """
-    found = sorted(((ordinal, name) for name in names if (ordinal := ordinal_of(name)) is not None), reverse=True)
-    if len(found) > LOG_SEGMENTS_MAX:
-        raise StoreError("open", where, f"{len(found)} segments; at most {LOG_SEGMENTS_MAX} are read")
+    files = sorted(((ordinal, name) for name in names if (ordinal := ordinal_of(name)) is not None), reverse=True)
+    if len(files) > LOG_SEGMENTS_MAX:
+        raise StoreError("open", where, f"{len(files)} segments exceed the limit of {LOG_SEGMENTS_MAX}")
     later: SegmentHeader | None = None
-    for ordinal, name in found:
+    for ordinal, name in files:
         if later is not None and ordinal >= oldest_in(later):
             continue
         path = f"{where}/{name}"
@@ -116,36 +115,38 @@ def newest_first(
             raise StoreError(
                 "open",
                 path,
-                f"this is the log of participant {header.participant} in cluster {header.cluster}; that of "
-                f"{identity.participant} in {identity.cluster} was looked for. Each participant has a local folder of its own",
+                f"this is the log of participant {header.participant} in cluster {header.cluster}; expected "
+                f"{identity.participant} in {identity.cluster}. Each participant needs a local folder of its own",
             )
         if header.ordinal != ordinal:
-            raise CorruptLog(path, 0, f"it says that it is segment {header.ordinal}")
+            raise CorruptLog(path, 0, f"its header says that it is segment {header.ordinal}")
         if later is not None and ordinal != oldest_in(later) - 1:
-            raise CorruptLog(path, 0, f"segment {later.ordinal} follows segment {ordinal}; what was between is gone")
+            raise CorruptLog(path, 0, f"segment {later.ordinal} follows segment {ordinal}; those between are missing")
         if later is not None and (later.incarnation, later.session) < (header.incarnation, header.session):
-            raise CorruptLog(path, 0, "an older life's segment follows a newer one's")
+            raise CorruptLog(path, 0, "a segment of an older session follows one of a newer session")
         yield Segment(name, header, start)
         later = header
 
 
 def oldest_in(header: SegmentHeader) -> int:
-    """The lowest number for which a segment stands."""
+    """Return the lowest ordinal that a segment covers."""
     return header.since or header.ordinal
 
 
 def segments_of(
     names: Iterable[str], read_head: Callable[[str, int], bytes], identity: LogIdentity | None, where: str
 ) -> list[Segment]:
-    """All segments that count, oldest first. See `newest_first`."""
+    """Return all live segments, oldest first. See `newest_first`."""
     segments = list(newest_first(names, read_head, identity, where))[::-1]
     for name, header, _ in segments:
         if header.kind != KIND or len(header.marks) != len(PartName):
-            raise CorruptLog(f"{where}/{name}", 0, f"it belongs to a log of {header.kind}, which has another form")
+            raise CorruptLog(
+                f"{where}/{name}", 0, f"it belongs to a log of {header.kind}, which has a different format"
+            )
     if segments and oldest_in(segments[0].header) != 1:
         raise CorruptLog(f"{where}/{segments[0].name}", 0, "the segments before it are gone")
     # A reader also gets here if the writer began a segment and dropped records after the names were listed.
-    if any(mark.start > segments[-1].header.ordinal for each in segments for mark in each.header.marks):
+    if any(mark.start > segments[-1].header.ordinal for segment in segments for mark in segment.header.marks):
         raise CorruptLog(f"{where}/{segments[-1].name}", 0, "the segments after it are gone")
     return segments
 
@@ -156,19 +157,19 @@ def contents_of(data: bytes, segment: Segment, size: int | None, following: Segm
     Args:
         data: The whole file.
         segment: Its header.
-        size: How many bytes of the newest segment count; None: its tail may be torn.
+        size: The valid length of the newest segment, or None if its tail may be torn.
         following: The next segment; None: this is the newest.
         where: The file's path, for messages.
 
     Raises:
-        CorruptLog: There is damage that is no torn tail, and may have hit any part.
+        CorruptLog: There is corruption, other than a torn tail, that cannot be attributed to one part.
     """
     if following is not None:
         size = len(data) if segment.header.since else following.header.size
     batches, end = read_batches(data, segment.start, where, size=size, salvage=True)
     if following is not None and not segment.header.since and end.chain != following.header.chain:
-        raise CorruptLog(where, end.size, "the segment after it was begun behind other records")
-    found = Contents(tuple([] for _ in PartName), {}, end)
+        raise CorruptLog(where, end.size, "its final chain hash does not match the header of the next segment")
+    contents = Contents(tuple([] for _ in PartName), {}, end)
     for batch in batches:
         try:
             items = _decode(batch.body)
@@ -181,11 +182,11 @@ def contents_of(data: bytes, segment: Segment, size: int | None, following: Segm
             )
             if not bad:
                 raise error
-            found.damage.update(dict.fromkeys(bad, error))
-        for runs, item in zip(found.runs, items, strict=True):
+            contents.damage.update(dict.fromkeys(bad, error))
+        for runs, item in zip(contents.runs, items, strict=True):
             if item is not None and (not batch.damaged or _is_whole(*item)):
                 runs.append(Stretch(item[0], item[1], item[3]))
-    return found
+    return contents
 
 
 def _is_whole(first: int, count: int, checksum: int, data: bytes) -> bool:
@@ -197,21 +198,25 @@ def _offset(data: bytes, body: memoryview) -> int:
 
 
 def runs_of(contents: Contents, part: PartName, first: int, end: int, where: str) -> Iterator[Stretch]:
-    """A part's records in a segment, which must be those from `first` up to before `end`. Raises `CorruptLog`."""
+    """Yield a part's records in a segment. Raise `CorruptLog` unless they are exactly `first` to `end - 1`."""
     if part in contents.damage:
         raise contents.damage[part]
     joined: list[bytes] = []
-    number, size = first, 0
+    number = first
+    size = 0
     for run in contents.runs[part]:
         if run.first != number:
             break
         if size + len(run.data) > _JOINED_BYTES and joined:
             yield Stretch(first, number - first, b"".join(joined))
-            joined, first, size = [], number, 0
+            joined = []
+            first = number
+            size = 0
         joined.append(run.data)
-        number, size = number + run.records_count, size + len(run.data)
+        number = number + run.records_count
+        size = size + len(run.data)
     if number != end:
-        raise CorruptLog(where, contents.end.size, f"its {part} end before record {number}, and not before {end}")
+        raise CorruptLog(where, contents.end.size, f"its {part} end before record {number}, expected before {end}")
     if joined:
         yield Stretch(first, number - first, b"".join(joined))
 
@@ -219,7 +224,8 @@ def runs_of(contents: Contents, part: PartName, first: int, end: int, where: str
 def batch_of(run: Stretch, after: int, before: int | None) -> Batch | None:
     """The records of a run whose numbers lie between these two; None: it has none."""
     end = run.first + run.records_count
-    first, data = max(run.first, after + 1), run.data
+    first = max(run.first, after + 1)
+    data = run.data
     count = min(end, before or end) - first
     if count <= 0:
         return None

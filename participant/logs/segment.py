@@ -1,26 +1,25 @@
-"""One segment of a log on disk: a header, then batches. Each batch has a checksum and a chain over all before it.
+"""The format of a log segment file: a header, then batches with checksums and a running hash.
 
 ::
 
-    segment = "CLCTLOG2" | u32 length | u32 CRC | msgpack SegmentHeader | batches    made whole, with its first batch
+    segment = "CLCTLOG2" | u32 length | u32 CRC | msgpack SegmentHeader | batches    created atomically with one batch
     batch   = header (60 bytes) | body | line feed
     body    = msgpack array, with the records of each part (`participant.logs.recovery`)
 
 A batch is one write. Its header has its own CRC, its offset in the file, the number of its first item, how many items
-there are, and the *chain*: H(chain before, numbers, body), 16 bytes of BLAKE3. The next segment's header names the chain
+there are, and the *chain*: H(chain before, numbers, body), 16 bytes of BLAKE3. The next segment's header has the chain
 and size at which this segment ends.
 
-What damage means (I17):
-    * A batch says whether all before it was durable when it was written. If such a header follows a bad batch, that batch
-      was good once.
-    * Otherwise a bad batch is *torn* if the file is too short for it, or if one of its disk sectors was never written and
-      still reads as zeros. Then the process or the power ended before its sync, and nothing in it or after it was
-      acknowledged. It is cut off. The header says how many sectors are zeros in the intact batch.
-    * A batch that is complete and wrong is damaged, since it may have been acknowledged.
-    * Bytes after the end that the next segment's header names are not read. A process that had been declared dead wrote
-      them.
+Telling a torn write from corruption (design invariant I17):
+    * Each batch header says whether everything before it was already durable. If such a header follows an invalid
+      batch, that batch was once valid and is now corrupt.
+    * Otherwise an invalid batch is *torn* if the file is too short for it, or if one of its disk sectors was never
+      written and reads as zeros. (The header counts the sectors that are legitimately zero.) The crash then came before
+      the sync, so nothing from there on was acknowledged, and the tail is discarded.
+    * A complete but invalid batch is corrupt, since it may have been acknowledged.
+    * Bytes beyond the size given in the next segment's header were written by a fenced process, and are ignored.
 
-A file that has lost whole batches from its end is not noticed. Nothing on one disk can tell.
+The loss of whole batches from the end of the log cannot be detected from one disk alone.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ from protocol.limits import LOG_BATCH_BYTES_MAX, LOG_HEADER_BYTES_MAX
 
 _MAGIC: Final = b"CLCTLOG2"
 _OLD_MAGIC: Final = b"CLCTLOG1"
-"""Of the three logs that earlier versions wrote (`participant.runtime.persistence.disk.old_logs`)."""
+"""Magic of the three separate logs of earlier versions (`participant.runtime.persistence.disk.old_logs`)."""
 _PREFIX: Final = struct.Struct(">8sII")
 _BATCH_MAGIC: Final = b"CLB1"
 _UNSYNCED_MAGIC: Final = b"CLB2"
@@ -64,14 +63,14 @@ class CorruptLog(StoreError):
 
 
 class Mark(msgspec.Struct, frozen=True, array_like=True):
-    """Where a part of the log stands at the beginning of a segment."""
+    """The position of one log part (inputs, turns or steps) at the start of a segment."""
 
     first: int = 1
     """Number of its next record."""
     offset: int = 0
-    """Bytes of all records that it has ever had."""
+    """Total bytes ever written to this part."""
     start: int = 1
-    """Its records count only from the segment with this number on. The highest value of all headers holds."""
+    """Ordinal of the first segment with live records of this part. The maximum over all headers applies."""
 
 
 class SegmentHeader(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -93,21 +92,23 @@ class SegmentHeader(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     chain: bytes = b""
     """The chain at the end of the segment before."""
     size: int = 0
-    """How many bytes of the segment before count."""
+    """Valid length of the previous segment, in bytes."""
     marks: tuple[Mark, ...] = ()
     """One for each part."""
     since: int = 0
-    """Not 0: this was written again without dropped records, and stands for all segments from that number on. All its
-    bytes count, whatever the next header says."""
+    """If nonzero, this is a compacted segment that replaces all segments from that ordinal on.
+
+    All of its bytes are valid, regardless of the next header's `size`.
+    """
 
 
 class Batch(NamedTuple):
-    """Records that follow each other."""
+    """Consecutive records that were written together."""
 
     first: int
     records_count: int
     at: int
-    """Wall clock when it was written, nanoseconds: for people."""
+    """Wall-clock time of the write in nanoseconds, for display only."""
     body: memoryview
     """msgpack array of the records."""
     damaged: bool = False
@@ -115,7 +116,7 @@ class Batch(NamedTuple):
 
 
 class End(NamedTuple):
-    """The point in a segment up to which it counts."""
+    """The end of a segment's valid data."""
 
     size: int
     """Bytes."""
@@ -152,7 +153,7 @@ def encode_batch(end: End, records: list[bytes], at: int, *, synced: bool = True
         end: The segment's end, where the batch goes.
         records: At least one record, each encoded as one msgpack value.
         at: Wall clock, nanoseconds.
-        synced: All before it is durable.
+        synced: Whether all earlier batches are durable.
 
     Returns:
         The batch's bytes, and the segment's new end.
@@ -175,7 +176,7 @@ def encode_batch(end: End, records: list[bytes], at: int, *, synced: bool = True
 
 
 def array_header(count: int) -> bytes:
-    """How a msgpack array of so many values begins."""
+    """Return the msgpack header of an array with `count` values."""
     if count < 16:
         return bytes([0x90 | count])
     if count < 1 << 16:
@@ -202,7 +203,7 @@ def decode_segment_header(data: bytes, where: str) -> tuple[SegmentHeader, End]:
         raise CorruptLog(where, 0, "too short to be a log's segment")
     magic, length, crc = _PREFIX.unpack_from(data)
     if magic not in {_MAGIC, _OLD_MAGIC}:
-        raise CorruptLog(where, 0, "not a log of this program, or of another format version")
+        raise CorruptLog(where, 0, "not a Cleancut log, or written in an unsupported format version")
     end = _PREFIX.size + length
     text = data[_PREFIX.size : end]
     if length > LOG_HEADER_BYTES_MAX or len(text) != length or zlib.crc32(text) != crc:
@@ -210,7 +211,7 @@ def decode_segment_header(data: bytes, where: str) -> tuple[SegmentHeader, End]:
     try:
         header = msgspec.msgpack.decode(text, type=SegmentHeader)
     except msgspec.MsgspecError as error:
-        raise CorruptLog(where, 0, f"its header is none: {error}") from None
+        raise CorruptLog(where, 0, f"its header is invalid: {error}") from None
     return header, End(end, header.first, blake3(data[:end]).digest(length=CHAIN_BYTES))
 
 
@@ -223,35 +224,35 @@ def read_batches(
         data: The whole file.
         start: Where the batches begin, from `decode_segment_header`.
         where: The file's path, for messages.
-        size: How many bytes count, as the next segment says; None for the last segment, whose tail may be torn.
+        size: The valid length according to the next segment, or None for the last one, whose tail may be torn.
         salvage: A batch with a good header and a damaged body is returned, too.
 
     Returns:
-        All batches that count, and their end. If the tail is torn, that is before the end of the file.
+        The valid batches and their end, which is before the end of the file if the tail is torn.
 
     Raises:
-        CorruptLog: There is damage that is no torn tail.
+        CorruptLog: There is corruption other than a torn tail.
     """
     limit = len(data) if size is None else size
     if limit > len(data):
-        raise CorruptLog(where, len(data), f"ends here; the segment after it was begun at byte {limit}")
+        raise CorruptLog(where, len(data), f"the file ends here, but the next segment expects {limit} bytes")
     view = memoryview(data)[:limit]
     batches: list[Batch] = []
     end = start
     while end.size < limit:
-        found = _batch_at(view, end)
-        if found is None or found[0].damaged:
-            why = "unreadable, and later segments follow" if size is not None else _not_torn(view, end)
-            if not batches and (found is None or not salvage):
+        parsed = _batch_at(view, end)
+        if parsed is None or parsed[0].damaged:
+            corruption = "unreadable, and later segments follow" if size is not None else _not_torn(view, end)
+            if not batches and (parsed is None or not salvage):
                 break
-            if batches and not why:
+            if batches and not corruption:
                 break
-            if found is None or not salvage:
-                raise CorruptLog(where, end.size, why)
-        batch, end = found
+            if parsed is None or not salvage:
+                raise CorruptLog(where, end.size, corruption)
+        batch, end = parsed
         batches.append(batch)
     if not batches:
-        raise CorruptLog(where, start.size, "the first batch is unreadable; a segment is made together with it")
+        raise CorruptLog(where, start.size, "the first batch is unreadable, although it is written atomically")
     return batches, end
 
 
@@ -282,13 +283,13 @@ def _header_at(view: memoryview, offset: int) -> tuple[int, int, int, int, int, 
 
 
 def _not_torn(view: memoryview, end: End) -> str:
-    """Why the bad batch here is damaged; "": its writing was interrupted."""
+    """Return why the invalid batch at `end` is corrupt, or "" if it is merely a torn write."""
     data = bytes(view[end.size :])
     later = data.find(_BATCH_MAGIC, 1)
     while later != -1:
         header = _header_at(view, end.size + later)
         if header is not None and header[1] > end.next:
-            return f"unreadable, but a batch that was good follows at byte {header[0]}"
+            return f"unreadable, but a valid batch follows at byte {header[0]}"
         later = data.find(_BATCH_MAGIC, later + 1)
     header = _header_at(view, end.size)
     if header is None:
@@ -303,11 +304,11 @@ def _not_torn(view: memoryview, end: End) -> str:
 
 def _zero_pieces(data: bytes, offset: int) -> int:
     """Count the disk sectors whose part in `data` is all zeros. `data` begins at this offset of the file."""
-    found = 0
+    count = 0
     start = 0
     while start < len(data):
         stop = min(len(data), start - (offset + start) % _SECTOR + _SECTOR)
         if not data[start:stop].strip(b"\0"):
-            found += 1
+            count += 1
         start = stop
-    return found
+    return count

@@ -1,4 +1,7 @@
-"""Tells the leader whether anything has happened since the last cut, and when a limit of the policy is reached. Pure."""
+"""Reports a participant's activity to the leader, which uses it to decide when to start an epoch. No I/O.
+
+A report says whether anything changed since the last cut, and whether a trigger of the epoch policy has fired.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ class Counts(NamedTuple):
     turns: int = 0
     bytes: int = 0
     outputs: int = 0
-    """Those that only an epoch releases."""
+    """Outputs that are held until an epoch commits."""
 
 
 class ActivityMeter:
@@ -30,7 +33,7 @@ class ActivityMeter:
         self._told: Activity | None = None
 
     def watch(self, triggers: Triggers | None) -> None:
-        """Take the leader's limits. The next report is sent in any case, because this leader may have none."""
+        """Set the triggers and force the next report, since a new leader may not have the previous one."""
         self.triggers = triggers
         self._told = None
 
@@ -40,7 +43,7 @@ class ActivityMeter:
         self._outputs_since = None
 
     def committed(self, epoch: int) -> None:
-        """Earlier cuts do not matter any more."""
+        """Discard the counters of cuts before this committed epoch."""
         if epoch in self._cuts:
             self._cuts = {number: counts for number, counts in self._cuts.items() if number >= epoch}
 
@@ -56,13 +59,13 @@ class ActivityMeter:
 
     @property
     def look_at(self) -> int | None:
-        """When outputs have waited too long; None: time changes nothing."""
+        """When the output wait trigger fires, or None if no timer is needed."""
         if self.triggers is None or self._outputs_since is None or (self._told is not None and self._told.due):
             return None
         return self._outputs_since + self.triggers.output_wait_ns
 
     def look(self, session: int, counts: Counts, now: int) -> Activity | None:
-        """The report to send; None: the leader knows it already."""
+        """Return the report to send, or None if it is unchanged or reports are disabled."""
         if self.triggers is None:
             return None
         epoch = max(self._cuts)

@@ -1,7 +1,10 @@
-"""How suspended agents (`protocol.epochs.suspension`) come to a running participant. Pure.
+"""Resumes suspended agents (`protocol.epochs.suspension`) on a running participant during a handover. No I/O.
 
-Steps: `Resume` → `LoadSuspended` → `SuspendedLoaded` → `ResumeReady` → a topology with the order's ticket → `ResumeAgents`.
-Until that topology the loaded agents are in no cut and run no turn, since the leader may still give them to another member.
+The leader's `Resume` command is identified by a *ticket*. The sequence is:
+`Resume` → `LoadSuspended` → `SuspendedLoaded` → `ResumeReady` → a topology with that ticket → `ResumeAgents`.
+
+Until that topology arrives, the loaded agents are in no cut and run no turn, because the leader may still assign them
+to another member.
 """
 
 from __future__ import annotations
@@ -18,10 +21,10 @@ if TYPE_CHECKING:
 
 
 class Arrivals:
-    """The orders to resume agents, for one process and incarnation.
+    """Tracks `Resume` commands for one process and incarnation.
 
     Attributes:
-        order: The order that is being carried out.
+        order: The command in progress.
     """
 
     def __init__(self, router: Router) -> None:
@@ -29,20 +32,21 @@ class Arrivals:
         self.order: Resume | None = None
         self._loaded: SuspendedLoaded | None = None
         self._done = ""
-        """Ticket of the last order whose agents have arrived."""
+        """Ticket of the last completed command."""
 
     def ordered(self, order: Resume, out: list[Effect]) -> None:
-        """Obey an order in place of the one before, or answer it again."""
+        """Start a new command, replacing the previous one, or resend the response to a duplicate."""
         if order.ticket == self._done:
             return
         if self.order is None or self.order.ticket != order.ticket:
-            self.order, self._loaded = order, None
+            self.order = order
+            self._loaded = None
             out.append(LoadSuspended(order=order))
         elif self._loaded is not None:
             self.loaded(self._loaded, out)
 
     def loaded(self, event: SuspendedLoaded, out: list[Effect]) -> None:
-        """Tell the leader how the loading has ended, unless another order has come."""
+        """Report the result of loading to the leader, unless the command has been superseded."""
         order = self.order
         if order is not None and order.ticket == event.ticket:
             self._loaded = event
@@ -52,16 +56,20 @@ class Arrivals:
             out.append(SendControl(message=answer))
 
     def loaded_before(self, order: Resume, event: SuspendedLoaded) -> None:
-        """An earlier process has answered this order, and this one has loaded its agents again."""
-        self.order, self._loaded = order, event
+        """Adopt a command that a previous process answered and whose agents this process has reloaded."""
+        self.order = order
+        self._loaded = event
 
     def enter(self, ticket: str, out: list[Effect]) -> None:
-        """Let the loaded agents arrive if a topology has their ticket. Call this before messages are routed by it."""
-        order, loaded = self.order, self._loaded
+        """Activate the loaded agents if the new topology has their ticket. Call before routing with that topology."""
+        order = self.order
+        loaded = self._loaded
         if order is None or order.ticket != ticket:
             return
         assert loaded is not None, "agents are placed only after they were loaded"
-        self.order, self._loaded, self._done = None, None, ticket
+        self.order = None
+        self._loaded = None
+        self._done = ticket
         self._router.wait_first(loaded.unrouted)
         self._router.inputs.merge(loaded.inputs)
         out.append(ResumeAgents(order=order, unrouted=loaded.unrouted))

@@ -78,7 +78,10 @@ class Cuts:
         self._epochs = LocalEpochs()
         self._positions = ChannelPositions()
         self._may_defer = False
-        """What the last start order on this connection said. It also counts for an epoch whose marker comes before its order."""
+        """Whether the last `StartEpoch` on this connection allowed deferring a marker until an idle channel is used.
+
+        This also applies to an epoch whose first marker arrives before its `StartEpoch`.
+        """
 
     def _new_snapshot_machine(self, ended_through: int) -> SnapshotMachine:
         return SnapshotMachine(
@@ -102,7 +105,7 @@ class Cuts:
 
     @property
     def newest_epoch(self) -> int:
-        """Highest epoch number that this participant has heard of."""
+        """Highest epoch number that this participant has seen."""
         return self._snapshot.newest_epoch
 
     @property
@@ -115,7 +118,7 @@ class Cuts:
         return self._snapshot.records(channel)
 
     def still_recording(self) -> list[EpochProgress]:
-        """For each epoch that still waits for markers: from whom."""
+        """Return a progress report for each epoch that is still waiting for markers."""
         return [self._progress(epoch) for epoch in self._snapshot.open_epochs if self._epochs.has(epoch)]
 
     def unanswered(self) -> list[LocalReport | EpochFailed]:
@@ -126,18 +129,22 @@ class Cuts:
         """Counters of the snapshot machine."""
         return {f"snapshot_{name}": value for name, value in self._snapshot.statistics().items()}
 
-    # --- orders of the coordinator ------------------------------------------------------------------------------------
+    # --- coordinator commands -----------------------------------------------------------------------------------------
 
     def start(self, message: StartEpoch, now: Instant, out: list[Effect]) -> None:
         """Take part in this epoch."""
-        streams, epoch = self._streams, Epoch(message.epoch)
-        me, topology = streams.participant, streams.topology
+        streams = self._streams
+        epoch = Epoch(message.epoch)
+        me = streams.participant
+        topology = streams.topology
         if message.incarnation != streams.incarnation:
             self._counts["orders_stale"] += 1
             return
         if topology is None or topology.version != message.topology:
-            have = 0 if topology is None else topology.version
-            self._report_failure(epoch, "order", f"{me} is in topology {have}, the epoch in {message.topology}", out)
+            local_version = 0 if topology is None else topology.version
+            self._report_failure(
+                epoch, "order", f"{me} is in topology {local_version}, the epoch in {message.topology}", out
+            )
             return
         deadline = now + message.deadline_ns
         if message.defer_markers:
@@ -159,12 +166,12 @@ class Cuts:
         self.feed(ChannelsIdle(epoch=Epoch(message.epoch), awaited=frozenset(message.sources)), now, out)
 
     def stop_deferring(self, now: Instant, out: list[Effect]) -> None:
-        """Mark all channels, until a start order says otherwise."""
+        """Send all deferred markers, and defer no more until a `StartEpoch` allows it."""
         self._may_defer = False
         self.feed(MarkersNeeded(), now, out)
 
     def heard(self, epoch: Epoch, now: Instant) -> None:
-        """There is news of the epoch, so its deadline moves on."""
+        """Extend the epoch's deadline because it has made progress."""
         self._epochs.heard(epoch, now)
 
     def committed(self, epoch: Epoch, out: list[Effect]) -> None:
@@ -189,7 +196,7 @@ class Cuts:
     # --- incarnations and topologies ----------------------------------------------------------------------------------
 
     def clear(self, newest_epoch: int, out: list[Effect]) -> None:
-        """Drop all parts, because an incarnation begins. Epochs that were started before it do not concern us."""
+        """Drop all local parts for a new incarnation, and ignore epochs up to `newest_epoch` from now on."""
         for epoch in self._epochs.open():
             self._epochs.forget(epoch)
             out.append(DropLocal(epoch=epoch, reason=DropReason.ENDED.value))
@@ -212,14 +219,15 @@ class Cuts:
             self.feed(ChannelOpened(channel=peer.outgoing), now, out)
         self.feed(TopologySet(incoming=channels.incoming, outgoing=channels.outgoing), now, out)
 
-    # --- the way of a part --------------------------------------------------------------------------------------------
+    # --- lifecycle of a local part ------------------------------------------------------------------------------------
 
     def encoded(self, epoch: Epoch, out: list[Effect]) -> None:
         """The agents' state is encoded."""
         if self._epochs.has(epoch):
             self._epochs.encoded(epoch)
             still_open = len(self._snapshot.open_channels(epoch))
-            if not still_open or still_open < len(self._positions.incoming):  # else there is no news since the cut
+            # If no channel has closed, the progress report sent at the cut is still accurate.
+            if not still_open or still_open < len(self._positions.incoming):
                 out.append(SendControl(message=self._progress(epoch)))
 
     def persisted(self, event: LocalPersisted, now: Instant, out: list[Effect]) -> None:
@@ -250,7 +258,7 @@ class Cuts:
         self.feed(EpochAborted(epoch=epoch), now, out)
 
     def drop_overdue(self, now: Instant, out: list[Effect]) -> None:
-        """Drop the parts of epochs of which nothing was heard until their deadline. That needs no coordinator."""
+        """Fail the local parts whose deadline has passed. This works without a coordinator."""
         for epoch in self._epochs.overdue(now):
             waiting = ", ".join(channel.source for channel in self._snapshot.open_channels(epoch))
             cause = f"no marker came from {waiting}" if waiting else "the coordinator did not say how it ended"
@@ -282,14 +290,14 @@ class Cuts:
         """Give the snapshot machine an event, and carry out its effects.
 
         Raises:
-            RemoteProtocolError: The event makes no sense. Nothing has changed.
+            RemoteProtocolError: The event violates the protocol. No state has changed.
         """
         if isinstance(event, MarkerReceived):
             self._positions.marker(event.channel, event.number)
             event = replace(event, in_use=self._in_use(event.epoch))
         effects: tuple[SnapshotEffect, ...] = self._snapshot.step(event, now)
         self._router.before_sending = partial(self._mark_ahead, now) if self._snapshot.deferred else None
-        blame = ""
+        overflow_reason = ""
         for effect in effects:
             match effect:
                 case RecordState(epoch=epoch):
@@ -307,10 +315,11 @@ class Cuts:
                     out += self._epochs.complete(epoch)
                     out.append(SendControl(message=self._progress(epoch)))
                 case RecordingOverflow(channel=channel, bytes=size):
-                    blame = f"{size} in-flight bytes were recorded, {channel} passed the limit of {self._recording_bytes_max}"
+                    limit = self._recording_bytes_max
+                    overflow_reason = f"{size} in-flight bytes were recorded, {channel} passed the limit of {limit}"
                 case EpochDropped(epoch=epoch, reason=reason):
-                    self._dropped(epoch, reason, blame, out)
-                    blame = ""
+                    self._dropped(epoch, reason, overflow_reason, out)
+                    overflow_reason = ""
                 case _:
                     assert_never(effect)
 
@@ -318,19 +327,20 @@ class Cuts:
         return self._positions.in_use() if self._may_defer and self._snapshot.is_new(epoch) else None
 
     def _marked(self) -> tuple[str, ...] | None:
-        """`EpochProgress.marked` of the epoch that has just begun."""
+        """Return the peers that get a marker immediately, or None if no marker is deferred."""
         deferred = self._snapshot.deferred
         marked = filterfalse(deferred.__contains__, self._positions.outgoing)
-        return tuple(each.target for each in marked) if deferred else None
+        return tuple(channel.target for channel in marked) if deferred else None
 
     def _mark_ahead(self, now: Instant, peer: Peer, out: list[Effect]) -> None:
         if peer.outgoing in self._snapshot.deferred:
             self.feed(MarkersNeeded(channel=peer.outgoing), now, out)
 
     def _record(self, epoch: Epoch, now: Instant, deadline: int) -> RecordLocal:
-        """Make the order to record the local state, with the positions of all channels at this moment."""
+        """Build the effect that records the local state, with the current positions of all channels."""
         streams = self._streams
-        me, topology = streams.participant, streams.topology
+        me = streams.participant
+        topology = streams.topology
         assert topology is not None, "a cut before membership"
         outgoing, received = self._positions.cut()
         self._epochs.begin(epoch, now=now, deadline=deadline, positions=received)
@@ -347,18 +357,18 @@ class Cuts:
             deadline=deadline,
         )
 
-    def _dropped(self, epoch: Epoch, reason: DropReason, blame: str, out: list[Effect]) -> None:
+    def _dropped(self, epoch: Epoch, reason: DropReason, overflow_reason: str, out: list[Effect]) -> None:
         was_open = self._epochs.forget(epoch)
         if reason not in {DropReason.ABORTED, DropReason.ENDED}:
             phase = "record" if reason is DropReason.RECORDING_LIMIT else "channels"
-            self._report_failure(epoch, phase, blame or _DROPPED_BECAUSE[reason], out)
+            self._report_failure(epoch, phase, overflow_reason or _DROPPED_BECAUSE[reason], out)
         if was_open:
-            out.append(DropLocal(epoch=epoch, reason=blame or reason.value))
+            out.append(DropLocal(epoch=epoch, reason=overflow_reason or reason.value))
 
 
 _DROPPED_BECAUSE: Final = {
-    DropReason.NEWER: "a newer epoch began here, and no more may be open at once",
+    DropReason.NEWER: "a newer epoch started and the limit on concurrent epochs was reached",
     DropReason.TOO_MANY: "too many newer epochs are open here",
-    DropReason.CHANNEL_BROKEN: "a channel that it recorded began anew: its sender has another session",
+    DropReason.CHANNEL_BROKEN: "a channel was reset during recording because its sender has a new session",
     DropReason.RECORDING_LIMIT: "too many in-flight bytes",
 }

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 _NEVER: Final = 1 << 62
 _FAILURES_KEPT: Final = 4 * CONCURRENT_EPOCHS_MAX
-"""So many failures are reported again after a reconnect. For older ones, the coordinator has its own deadline."""
+"""Maximum failures resent after a reconnect. The coordinator's own deadline covers older ones."""
 
 
 class _Part:
@@ -43,7 +43,7 @@ class _Part:
         """No channel is open."""
         self.encoded = False
         self.started_at: int | None = None
-        """None: the start order has not come."""
+        """The start time from `StartEpoch`, or None until that command arrives."""
         self.report: LocalReport | None = None
 
 
@@ -71,11 +71,13 @@ class LocalEpochs:
         self._find_next()
 
     def closed(self, effect: ChannelClosed, last: int) -> None:
-        """Keep the state of a channel, which is complete now. Only markers came behind item `last`."""
+        """Store the recorded state of a closed channel. All items after number `last` are markers."""
         part = self._parts[effect.epoch]
         source = effect.channel.source
-        at_cut, hasher = part.channels[source], part.hashers.pop(source)
-        number, base = at_cut.received, at_cut.base
+        at_cut = part.channels[source]
+        hasher = part.hashers.pop(source)
+        number = at_cut.received
+        base = at_cut.base
         assert number == effect.received, f"{effect.channel}: cut at {number}, recorded from {effect.received}"
         if not effect.items:
             return
@@ -90,26 +92,29 @@ class LocalEpochs:
         )
 
     def complete(self, epoch: Epoch) -> list[ChannelsRecorded]:
-        """All channels are closed. The recorded items move into the effect. It waits for the start order."""
+        """Mark all channels closed. Return their recorded state, unless `StartEpoch` has yet to arrive."""
         part = self._parts[epoch]
-        part.closed, part.hashers = True, {}
+        part.closed = True
+        part.hashers = {}
         if part.started_at is None:
             return []
-        channels, part.channels = tuple(part.channels.values()), {}
+        channels = tuple(part.channels.values())
+        part.channels = {}
         return [ChannelsRecorded(epoch=epoch, channels=channels, started_at=part.started_at)]
 
     def ordered(self, epoch: Epoch, deadline: int, started_at: int) -> list[ChannelsRecorded]:
-        """Take the coordinator's order. It may come later than the markers."""
+        """Apply `StartEpoch`, which may arrive after the markers."""
         part = self._parts.get(epoch)
         if part is None:
             return []
         waited = part.started_at is None and part.closed
-        part.deadline, part.started_at = deadline, started_at
+        part.deadline = deadline
+        part.started_at = started_at
         self._find_next()
         return self.complete(epoch) if waited else []
 
     def heard(self, epoch: Epoch, now: Instant) -> None:
-        """There is news of the epoch, so its deadline moves on."""
+        """Extend the epoch's deadline because it has made progress."""
         part = self._parts.get(epoch)
         if part is not None:
             part.deadline = max(part.deadline, now + part.deadline_ns)
@@ -153,9 +158,9 @@ class LocalEpochs:
 
     def unanswered(self) -> list[LocalReport | EpochFailed]:
         """Reports and failures that must be sent again on a new connection."""
-        said: list[LocalReport | EpochFailed] = list(self._failures.values())
-        said += [part.report for part in self._parts.values() if part.report is not None]
-        return said
+        messages: list[LocalReport | EpochFailed] = list(self._failures.values())
+        messages += [part.report for part in self._parts.values() if part.report is not None]
+        return messages
 
     def forget(self, epoch: Epoch) -> bool:
         """Forget an epoch. Returns whether there was a part of it."""

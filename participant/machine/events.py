@@ -1,6 +1,6 @@
-"""Events that enter a participant's machine, and effects that it orders.
+"""The inputs (events) and outputs (effects) of the participant's state machine.
 
-Events are named in the past tense, effects as orders.
+Events are named in the past tense. Effects are named as commands, and the driver executes them.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from protocol.snapshot.topology import Topology
 
 Delivery: TypeAlias = "tuple[Envelope, bytes]"
-"""A message's envelope, decoded and encoded. Both are passed on together, so that neither is made twice."""
+"""An envelope in decoded and encoded form. Both are passed along to avoid converting twice."""
 
 
 # --- events: the message path -----------------------------------------------------------------------------------------
@@ -39,7 +39,7 @@ class TurnCommitted(Plain, frozen=True):
 
 
 class MessageIngested(Plain, frozen=True):
-    """A message from outside, to an agent anywhere."""
+    """An external message for a local or remote agent."""
 
     message: Delivery
 
@@ -55,10 +55,9 @@ class FrameArrived(Plain, frozen=True):
 
 
 class ControlArrived(Plain, frozen=True, kw_only=True):
-    """A message of the coordinators.
+    """A control message from the coordinators.
 
-    One event serves for all kinds: messages are as plain and immutable as events, so the machine matches on the message
-    itself.
+    Control messages are immutable plain data, so one event wraps all types and the machine matches on the message.
     """
 
     message: ToParticipant
@@ -77,11 +76,11 @@ class PeerDisconnected(Plain, frozen=True, kw_only=True):
 
 
 class TimerFired(Plain, frozen=True, kw_only=True):
-    """The instant that `SetTimer` named has come, or an earlier one."""
+    """The timer set by `SetTimer` fired, possibly early."""
 
 
 class Positions(Plain, frozen=True, kw_only=True):
-    """What moves on while nothing changes: the positions of channels, by their markers, and the clock."""
+    """The values that advance even on an idle participant: channel positions (due to markers) and the clock."""
 
     sent: dict[str, int]
     received: dict[str, int]
@@ -114,7 +113,7 @@ class LocalFailed(Plain, frozen=True, kw_only=True):
 
 
 class LocalProgressed(Plain, frozen=True, kw_only=True):
-    """The phase ``encode`` of the local part is over. Reported so that people see what an epoch waits for."""
+    """The ``encode`` phase has finished. Reported so that operators can see what an epoch is waiting for."""
 
     epoch: Epoch
     phase: str
@@ -127,13 +126,13 @@ class EpochWanted(Plain, frozen=True, kw_only=True):
 
 
 class LogSynced(Plain, frozen=True):
-    """The log of turns is durable up to this number."""
+    """The turn log is durable up to this record number."""
 
     number: int
 
 
 class SuspendRequested(Plain, frozen=True, kw_only=True):
-    """The participant is to leave, and its agents are to be kept. No turn runs and no input enters any more."""
+    """The participant is shutting down and handing over its agents. Turns and input have already stopped."""
 
     need_ledger: tuple[str, ...] | None = None
     """See `protocol.epochs.suspension.SuspendedPart`."""
@@ -141,7 +140,7 @@ class SuspendRequested(Plain, frozen=True, kw_only=True):
 
 
 class ReleaseRequested(Plain, frozen=True, kw_only=True):
-    """These shards are to go to other hosts. See `protocol.control.messages.Release`."""
+    """Move these shards to other hosts. See `protocol.control.messages.Release`."""
 
     shards: Shards
     shared_ledger: bool
@@ -154,7 +153,7 @@ class SuspendedLoaded(Plain, frozen=True, kw_only=True):
     unrouted: tuple[Delivery, ...] = ()
     """Messages that the former host held for others, and that are sent on from here."""
     inputs: Sequence[tuple[bytes, bytes]] = ()
-    """Outside input with tokens that the agents have received."""
+    """Deduplication entries for external input that the agents have received."""
     failure: str = ""
     """Why the agents cannot be loaded; "": they are loaded."""
     declined: bool = False
@@ -162,7 +161,7 @@ class SuspendedLoaded(Plain, frozen=True, kw_only=True):
 
 
 class LeaveRequested(Plain, frozen=True, kw_only=True):
-    """The user wants this participant to leave the cluster in order."""
+    """The user asked this participant to leave the cluster gracefully."""
 
 
 class IncarnationPersisted(Plain, frozen=True, kw_only=True):
@@ -172,7 +171,7 @@ class IncarnationPersisted(Plain, frozen=True, kw_only=True):
 
 
 class LocalRestored(Plain, frozen=True, kw_only=True):
-    """`RestoreLocal` is done. State, mailboxes and timers are those of the epoch, and messages in flight are delivered."""
+    """`RestoreLocal` has restored state, mailboxes and timers, and delivered the epoch's in-flight messages."""
 
     incarnation: int
     state: str
@@ -180,7 +179,7 @@ class LocalRestored(Plain, frozen=True, kw_only=True):
     unrouted: tuple[Delivery, ...] = ()
     """Messages to agents that nobody hosted. They are sent as soon as there is a topology."""
     inputs: Sequence[tuple[bytes, bytes]] = ()
-    """Outside input with tokens that these agents have received (`participant.logs.inputs.TokenPair`)."""
+    """Deduplication entries (`participant.logs.inputs.TokenPair`) for external input already received."""
     took_ns: int = 0
 
 
@@ -263,11 +262,11 @@ class RecordLocal(Plain, frozen=True, kw_only=True):
     unrouted: tuple[bytes, ...]
     """Encoded envelopes to agents that nobody hosts."""
     inputs: tuple[bytes, ...]
-    """Outside input with tokens that the agents here have received, in encoded blocks."""
+    """Encoded blocks of deduplication entries for external input that local agents have received."""
     deadline: int
-    """Instant at which this participant gives its part up."""
+    """When this participant abandons its part of the epoch."""
     may_repeat: bool = True
-    """An earlier local snapshot may be reported again. The last one of a participant that leaves is its epoch's own."""
+    """Whether an unchanged earlier snapshot may be reused. A departing participant must write a new one."""
 
 
 class RecordedChannel(Plain, frozen=True, kw_only=True):
@@ -285,7 +284,7 @@ class RecordedChannel(Plain, frozen=True, kw_only=True):
     last: int | None = None
     """See `IncomingCut.last`."""
     row: IncomingCut | None = None
-    """The same as a local snapshot has it, if there are no items. It is kept while the channel does not move."""
+    """The local snapshot's entry for this channel if it has no items. Cached while the channel is idle."""
 
 
 class ChannelsRecorded(Plain, frozen=True, kw_only=True):
@@ -295,7 +294,7 @@ class ChannelsRecorded(Plain, frozen=True, kw_only=True):
     channels: tuple[RecordedChannel, ...]
     """Sorted by source."""
     started_at: int = 0
-    """As in the start order."""
+    """Copied from `StartEpoch`."""
 
 
 class DropLocal(Plain, frozen=True, kw_only=True):
@@ -321,7 +320,7 @@ class AnnounceEpoch(Plain, frozen=True, kw_only=True):
 
 
 class AnnounceRepeated(Plain, frozen=True, kw_only=True):
-    """Report outside input that an agent here has received before, by another way. It is not delivered again."""
+    """Report a duplicate external input that arrived by another route. It is not delivered again."""
 
     source: str
     """The participant from which it came; empty: this one."""
@@ -345,9 +344,9 @@ class EnterTopology(Plain, frozen=True, kw_only=True):
     restored: bool = False
     """The agents have their state from `RestoreLocal`."""
     resumed: bool = False
-    """The agents have their state from this participant's log, which goes on. If neither is set, they are fresh."""
+    """The agents were recovered from the turn log. If neither this nor `restored` is set, they are new."""
     lines: Mapping[ParticipantId, int] = msgspec.field(default_factory=dict)
-    """Participants that share a channel with this one -> their line (`protocol.channels.resumption`)."""
+    """The session lineage of each peer (`protocol.channels.resumption`)."""
 
 
 class LogReceived(Plain, frozen=True, kw_only=True):
@@ -359,18 +358,18 @@ class LogReceived(Plain, frozen=True, kw_only=True):
 
 
 class LogSent(Plain, frozen=True, kw_only=True):
-    """Log that something took a number of a channel although no turn sent it."""
+    """Log an item that used a channel sequence number outside a turn, such as a marker or a forwarded message."""
 
     target: ParticipantId
     number: int
     item: bytes
     """Encoded."""
     message: bytes = b""
-    """The id, if the item is a message. The log has that message already: as received, taken or without a route."""
+    """The message id, if the item is a message. It is already logged as received, ingested or unrouted."""
 
 
 class ForgetResumed(Plain, frozen=True, kw_only=True):
-    """The session does not continue from the log. What was recovered from it does not count."""
+    """Discard the state recovered from the turn log, because this session does not continue from it."""
 
 
 class HaltAgents(Plain, frozen=True, kw_only=True):
@@ -386,7 +385,7 @@ class PersistIncarnation(Plain, frozen=True, kw_only=True):
 class RestoreLocal(Plain, frozen=True, kw_only=True):
     """Load the agents that are placed here from the epoch, then feed `LocalRestored` or `LocalNotRestored`.
 
-    A newer order replaces one that is under way.
+    A newer command replaces one in progress.
     """
 
     order: Restore
@@ -400,33 +399,33 @@ class DeadLetter(Plain, frozen=True, kw_only=True):
 
 
 class LoadSuspended(Plain, frozen=True, kw_only=True):
-    """Load suspended agents, in place of any that an earlier order has loaded. They do not run yet."""
+    """Load suspended agents without running them, replacing any that an earlier command loaded."""
 
     order: Resume
 
 
 class ResumeAgents(Plain, frozen=True, kw_only=True):
-    """The agents that were loaded for this order are here from now on."""
+    """Start hosting the agents that were loaded for this command."""
 
     order: Resume
     unrouted: tuple[Delivery, ...]
 
 
 class AnnounceEarly(Plain, frozen=True, kw_only=True):
-    """A peer's message has come before the topology that places its agent here. It waits for that."""
+    """Report that a peer's message is waiting for the topology that places its target here."""
 
     source: str
     message: Delivery
 
 
 class ChangeShards(Plain, frozen=True, kw_only=True):
-    """These shards are here from now on. This comes before any message is routed by their topology."""
+    """Update the locally hosted shards. Emitted before any message is routed with the new topology."""
 
     held: Shards
     closed: Shards
-    """Those of them that are about to leave. Messages to them wait for a route."""
+    """Hosted shards that are being handed over. Messages to them wait for a route."""
     gone: Shards
-    """An epoch has taken these, with the waiting messages that their agents had sent."""
+    """Shards that were handed over in an epoch, along with the unrouted messages that their agents had sent."""
     renewed: Shards
     """See `protocol.control.messages.TopologyChanged`."""
 
@@ -436,7 +435,7 @@ class EndSuspended(Plain, frozen=True, kw_only=True):
 
 
 class EndParticipant(Plain, frozen=True, kw_only=True):
-    """Stop the participant: it has left in order (`reason` is empty), or it is fenced."""
+    """Stop the participant. It has left gracefully if `reason` is empty, and is fenced otherwise."""
 
     reason: str
 

@@ -1,15 +1,14 @@
-"""How one participant enters an incarnation: the order, the number on its disk, the answer. Pure.
+"""Moves a participant into a new incarnation, the cluster generation that each rollback starts. No I/O.
 
-Rules (R1, R3 and R5, which the model in `tests/model` checks exhaustively):
+Rules (checked exhaustively by the model in `tests/model` as R1, R3 and R5):
 
-* A participant enters an incarnation once. It writes the number to its disk before it enters. An order for an
-  incarnation that an earlier process has entered is refused, since the restarted process does not know what was done
-  there.
-* An order is answered each time that it comes. The leader that sent it first may be gone.
-* An order for a newer incarnation replaces one that is under way. Results of the older one come too late and are ignored.
+* A participant enters an incarnation at most once, and persists its number first. It rejects a `Restore` command for an
+  incarnation that a previous process entered, because it cannot know what that process did there.
+* A duplicate command is answered again, because the leader that first sent it may be gone.
+* A command for a newer incarnation replaces one in progress. Late results of the older one are ignored.
 
-Steps: `HaltAgents` (no turn runs, nothing of the old incarnation is left) → `PersistIncarnation` → `RestoreLocal` →
-`Restored`. The order to begin is the topology of the incarnation.
+The sequence is `HaltAgents` → `PersistIncarnation` → `RestoreLocal` → `Restored`. Agents start running when the first
+topology of the new incarnation arrives.
 """
 
 from __future__ import annotations
@@ -26,12 +25,12 @@ if TYPE_CHECKING:
 
 
 class IncarnationGate:
-    """Follows the rules of this module, for one process.
+    """Tracks the current `Restore` command of one process.
 
     Attributes:
-        entered: Highest incarnation that any process of this participant has entered, as far as its disk tells.
-        order: The newest order that this process has obeyed.
-        answer: The answer to it, once there is one.
+        entered: Highest incarnation that any process of this participant has entered, according to its disk.
+        order: The newest accepted command.
+        answer: The response to that command, once it has finished.
     """
 
     __slots__ = ("answer", "entered", "order")
@@ -43,19 +42,20 @@ class IncarnationGate:
 
     @property
     def begins(self) -> bool:
-        """Whether the order to begin may be obeyed: the epoch is loaded, or this process joins without a restore."""
+        """Whether a topology may be accepted: the epoch is loaded, or this process joins without a restore."""
         return self.order is None or isinstance(self.answer, Restored)
 
     def repeated(self, incarnation: int) -> bool:
-        """Whether this process has obeyed an order for this incarnation before."""
+        """Whether the current command is already for this incarnation."""
         return self.order is not None and self.order.incarnation == incarnation
 
     def obey(self, order: Restore) -> None:
-        """Make this the order to carry out."""
-        self.order, self.answer = order, None
+        """Make this the current command."""
+        self.order = order
+        self.answer = None
 
     def persisted(self, incarnation: int) -> RestoreLocal | None:
-        """The incarnation is on the disk. Returns the next effect, if the order still counts."""
+        """Record that the incarnation is durable. Return the next effect if the command is still current."""
         self.entered = max(self.entered, incarnation)
         order = self.order
         if order is None or order.incarnation != incarnation or self.answer is not None:
@@ -63,14 +63,14 @@ class IncarnationGate:
         return RestoreLocal(order=order)
 
     def restored(self, event: LocalRestored, session: Session) -> Restored | None:
-        """The epoch is loaded. Returns the answer; None: this came too late."""
+        """Return the response for a successful restore, or None if the result is stale."""
         if not self.repeated(event.incarnation) or self.answer is not None:
             return None
         self.answer = Restored(session=session, incarnation=event.incarnation, state=event.state, took_ns=event.took_ns)
         return self.answer
 
     def not_restored(self, event: LocalNotRestored, session: Session) -> RestoreFailed | None:
-        """The epoch cannot be loaded. Returns the answer; None: this came too late."""
+        """Return the response for a failed restore, or None if the result is stale."""
         if not self.repeated(event.incarnation) or self.answer is not None:
             return None
         self.answer = RestoreFailed(
@@ -79,9 +79,9 @@ class IncarnationGate:
         return self.answer
 
     def refuse(self, order: Restore) -> RestoreFailed:
-        """The answer to an order for an incarnation that an earlier process has entered."""
+        """Build the rejection for an incarnation that a previous process has entered."""
         cause = (
-            f"session {order.session} is to enter incarnation {order.incarnation}, and incarnation {self.entered} was entered "
-            "by an earlier life of this participant"
+            f"session {order.session} cannot enter incarnation {order.incarnation}: "
+            f"incarnation {self.entered} was entered by a previous process of this participant"
         )
         return RestoreFailed(session=order.session, incarnation=order.incarnation, kind="entered", cause=cause)

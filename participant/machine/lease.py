@@ -1,11 +1,12 @@
-"""A participant's effect lease (`protocol.control.lease`). Pure.
+"""The effect lease: the period in which a participant may start steps that must not run twice. No I/O.
 
-A renewal counts from the instant at which it was asked for, on this participant's own clock. So an answer that was long on
-its way, or that a frozen process reads late, renews nothing.
+The lease (`protocol.control.lease`) is renewed by the leader, or by reading the store's fence and finding no newer
+incarnation. A renewal runs from the time of the request on the local clock, so a delayed response, or one that a paused
+process reads late, cannot extend the lease too far.
 
-Steps may begin for a while after a takeover, because the new host waits that out. It does not wait with input. So a host that
-clients reach without the coordinators needs more: the leader's word that cannot have been withdrawn yet, or a look at the
-store's fence that began after the request had come.
+After a takeover the old host may still start steps, because the new host waits for the lease to expire before running
+them. The new host accepts input immediately, however. A host that clients reach directly therefore needs stronger
+evidence: an unexpired confirmation from the leader, or a fence read that started after the request arrived.
 """
 
 from __future__ import annotations
@@ -32,14 +33,14 @@ class EffectLease:
         """The newest of our incarnations for which the store has shown a later one."""
         self._others_until = 0
         self.vouch_ns = SUSPECT_NS
-        """The leader gives no session up within so long after it has heard of it."""
+        """Minimum time between the leader's last contact with a session and its expiring that session."""
         self._vouched_until = 0
         self._read_at = -1
-        """When the last read of the fence began that has found none."""
+        """Start time of the last fence read that found no newer incarnation."""
 
     @property
     def length_ns(self) -> int:
-        """For how long a renewal counts."""
+        """Duration of one renewal."""
         return BRIEF_EFFECT_LEASE_NS if self.brief else EFFECT_LEASE_NS
 
     def holds(self, now: int) -> bool:
@@ -47,7 +48,7 @@ class EffectLease:
         return now < self._until or self.rule == "none"
 
     def is_fresh(self, now: int) -> bool:
-        """Whether more than half of it is left, so that it need not be renewed yet."""
+        """Whether more than half of the lease remains, so that no renewal is needed yet."""
         return self.holds(now + self.length_ns // 2)
 
     def is_superseded(self, incarnation: int) -> bool:
@@ -55,7 +56,7 @@ class EffectLease:
         return incarnation <= self._superseded
 
     def renewed(self, asked_at: int) -> None:
-        """No later incarnation had begun at that instant."""
+        """Extend the lease, given that no newer incarnation existed at `asked_at`."""
         self._until = max(self._until, asked_at + self.length_ns)
 
     def vouched(self, asked_at: int) -> None:
@@ -64,21 +65,22 @@ class EffectLease:
         self._vouched_until = max(self._vouched_until, asked_at + self.vouch_ns)
 
     def disconnected(self) -> None:
-        """The leader may give up a session without a connection at once."""
+        """Invalidate the leader's confirmation, since it may expire a disconnected session immediately."""
         self._vouched_until = 0
 
     def is_vouched(self, now: int) -> bool:
-        """Whether the leader's word holds that no other participant has got these agents."""
+        """Whether the leader's confirmation that this participant owns its agents is still valid."""
         return now < self._vouched_until or self.rule == "none"
 
     def was_current(self, at: int, incarnation: int) -> bool:
-        """Whether it is known that no other participant had got these agents at that instant."""
+        """Whether this participant is known to have still owned its agents at time `at`."""
         return not self.is_superseded(incarnation) and (self.is_vouched(at) or at <= self._read_at)
 
     def fence_read(self, asked_at: int, incarnation: int, *, raised: bool) -> None:
         """The store has answered whether it has a fence above this incarnation."""
         if raised:
-            self._until, self._superseded = 0, max(self._superseded, incarnation)
+            self._until = 0
+            self._superseded = max(self._superseded, incarnation)
         elif not self.is_superseded(incarnation):
             self.renewed(asked_at)
             self._read_at = max(self._read_at, asked_at)
@@ -98,16 +100,16 @@ class EffectLease:
             self.came(now)
 
     def came(self, now: int) -> None:
-        """Agents have come by a shared log, without a rollback. The lease of that log's former writer is renewed no more."""
+        """Start waiting for the previous host's lease to expire, as after a takeover through a shared log."""
         self._others_until = now + self.length_ns + (self.length_ns // 2 if self.brief else EFFECT_LEASE_MARGIN_NS)
 
     def others_left_ns(self, now: int, *, moved: bool) -> int:
         """Time until no process of an earlier incarnation can begin a step.
 
         Args:
-            now: Instant.
-            moved: The agent is known to come from another disk. Otherwise another process has merely claimed its step. Where
-                nobody takes agents over, that process has crashed.
+            now: The current time.
+            moved: The agent is known to come from another disk. If False, another process has merely claimed its
+                step; in a cluster without takeovers, that process must have crashed.
         """
         waits = self.rule == "strict" or (self.rule == "lenient" and moved)
         return max(0, self._others_until - now) if waits else 0

@@ -1,30 +1,25 @@
-"""The outbox of one participant. It keeps outputs from the turn that emits them until their sink has taken them. Pure.
+"""A participant's transactional outbox, which keeps each output until its sink acknowledges it. No I/O.
 
 Theory of operation:
-    * Outputs are numbered in the order in which their turns committed. An output is *held* until it cannot be rolled back
-      any more, then *released*, *delivered* to its sink, *acknowledged* by it.
-    * When that is depends on the cluster's durability. With `epoch`, each cut notes the newest number, and everything
-      up to it is released when that epoch is committed (I30). With `turn`, everything up to a turn is released once the
-      turn is in the write-ahead log.
-    * A local snapshot holds the outputs that were not acknowledged at its cut. After a restore all of them are released
-      at once, since their epoch is committed. So an output may be delivered twice. Its sink recognises the second one
-      by its token.
-    * While a rule holds outputs back, a commit releases nothing before the `Clearance` has reached its epoch. Restored
-      outputs then wait like new ones, for a cut of this incarnation. So no verdict on an epoch that a rollback has
-      given up can release anything.
-    * Acknowledged outputs are forgotten here. No epoch needs them. An epoch that was cut before holds them itself. An
-      epoch that is cut afterwards comes after the turn that emitted them, so a restore from it does not emit them
-      again.
-    * Each sink has a queue of its own, in order, with one batch on its way at a time. A sink that fails does not hold
-      up others. It is tried again without a limit, with pauses that double. An output that its sink refuses for good is
-      put aside and reported.
-    * If a sink answers that we are fenced, nothing more leaves. If the reason is a newer session of this participant,
-      this process is a zombie, and ends. If it is a newer incarnation, this process may be about to enter it, since
-      fences are raised before restore orders are sent. So it waits for its restore order, and ends if none comes.
+    * Outputs are numbered in turn commit order. An output is *held* until it can no longer be rolled back, then
+      *released*, *delivered* to its sink and *acknowledged*.
+    * With `epoch` durability, each cut records the newest number, and committing the epoch releases everything up to
+      it. With `turn` durability, outputs are released once their turn is in the write-ahead log.
+    * A local snapshot contains the outputs that were unacknowledged at its cut. A restore releases them immediately,
+      since their epoch is committed. An output may thus be delivered twice; the sink deduplicates by output id.
+    * A *rule* (a user's invariant, checked on each epoch) can hold outputs back. A commit then releases nothing until
+      the leader's `Clearance` watermark reaches its epoch. Restored outputs wait for a cut of this incarnation, like
+      new ones, so a verdict on a rolled-back epoch cannot release anything.
+    * Acknowledged outputs are discarded. An earlier epoch has its own copy, and a later one includes the emitting
+      turn, so restoring it does not emit them again.
+    * Each sink has its own FIFO queue with at most one batch in flight, so a failing sink does not block others.
+      Failures are retried indefinitely with exponential backoff. A permanently rejected output is set aside and
+      reported.
+    * Delivery stops when a sink reports that this process is fenced. If a newer session fenced it, the process is a
+      zombie and stops. If a newer incarnation did, it waits for `Restore` and stops only on a timeout, because fences
+      are raised before that command is sent.
 
-This module does not know sinks, agents' state, logs or clocks.
-
-Invariants: I22, I29, I30.
+These rules implement invariants I22, I29 and I30 of the design documents.
 """
 
 from __future__ import annotations
@@ -52,8 +47,7 @@ BATCH_BYTES_MAX: Final = 1 * MIB
 RETRY_NS: Final = 100_000_000
 RETRY_NS_MAX: Final = 30_000_000_000
 FENCED_NS: Final = 60_000_000_000
-"""When a newer incarnation has begun, a process waits this long for its restore order. That is enough if two orders get
-lost."""
+"""How long a process fenced by a newer incarnation waits for `Restore`. Allows for two lost commands."""
 OUTBOX_BYTES_MAX: Final = 64 * MIB
 """When more bytes than this wait here, agents cannot emit."""
 OUTBOX_WANTS_EPOCH_BYTES: Final = 16 * MIB
@@ -69,9 +63,9 @@ class Outcome(Enum):
     DUPLICATE = "duplicate"
     """The sink had it already, with the same payload."""
     DIVERGED = "diverged"
-    """The sink has another payload with this token, because a turn ran again with another result. The first one stays."""
+    """A re-run turn produced a different payload for the same output id. The sink keeps the first."""
     REFUSED = "refused"
-    """The sink will never take it."""
+    """The sink rejected the output permanently."""
 
 
 class Receipt(NamedTuple):
@@ -97,7 +91,7 @@ class OutputsEmitted(Plain, frozen=True, kw_only=True):
 
 
 class OutputsRestored(Plain, frozen=True, kw_only=True):
-    """An agent has come from a committed epoch with these outputs. They leave at once, unless others are held before them."""
+    """An agent was restored with these outputs. They are released at once, unless earlier outputs are held."""
 
     agent: AgentId
     outputs: Sequence[Output]
@@ -128,7 +122,7 @@ class EpochDropped(Plain, frozen=True, kw_only=True):
 
 
 class ClearanceChanged(Plain, frozen=True, kw_only=True):
-    """The leader has said how far outputs may leave."""
+    """The leader has updated the epoch up to which rules allow outputs to be released."""
 
     clearance: Clearance | None
     """None: no rule holds them back."""
@@ -161,14 +155,14 @@ class SinkFenced(Plain, frozen=True, kw_only=True):
 
     sink: str
     batch: int
-    """Number of the batch that was on its way; 0: the sink refused when it was opened."""
+    """Number of the in-flight batch, or 0 if opening the sink was rejected."""
     reason: str
     final: bool = True
-    """Whether it stays so: no restore order can make this process the sink's writer again."""
+    """Whether the fencing is permanent, so that no `Restore` can make this process the writer again."""
 
 
 class OutboxTimerFired(Plain, frozen=True, kw_only=True):
-    """The instant of `SetOutboxTimer` has come, or an earlier one."""
+    """The timer set by `SetOutboxTimer` fired, possibly early."""
 
 
 OutboxEvent: TypeAlias = (
@@ -214,20 +208,20 @@ class DeliverBatch(Plain, frozen=True, kw_only=True):
 
 
 class TellDiverged(Plain, frozen=True, kw_only=True):
-    """Report that a sink has another payload with an output's token."""
+    """Report that a sink already has a different payload for this output id."""
 
     output: Output
 
 
 class PutOutputAside(Plain, frozen=True, kw_only=True):
-    """Put an output aside that its sink refuses for good."""
+    """Set aside an output that its sink rejected permanently."""
 
     output: Output
     reason: str
 
 
 class TellSinkFailing(Plain, frozen=True, kw_only=True):
-    """Report that a sink takes no outputs. This comes once, until the sink works again."""
+    """Report that a sink is failing. Emitted once per outage."""
 
     sink: str
     reason: str
@@ -287,10 +281,10 @@ class _Queue:
 
     def __init__(self) -> None:
         self.entries: deque[_Entry] = deque()
-        """Outputs in order. Those that are on their way come first."""
+        """Unacknowledged outputs, oldest first. The in-flight batch is at the front."""
         self.on_the_way = 0
         self.batch = 0
-        """Number of the batch on its way."""
+        """Number of the in-flight batch."""
         self.retry_at = 0
         """Instant of the next try after a failure; 0: the sink has not failed."""
         self.pause_ns = RETRY_NS
@@ -298,7 +292,7 @@ class _Queue:
 
 
 class Outbox:
-    """Follows the rules of this module.
+    """Decides when outputs are released, delivered and retried.
 
     Args:
         sinks: Names of the participant's sinks.
@@ -405,7 +399,7 @@ class Outbox:
                 self._cuts[event.epoch] = self.newest
                 self._newest_cut = max(self._newest_cut, event.epoch)
             case EpochCommitted():
-                # An epoch releases nothing if this participant was no member of it, or if a rollback has undone its cut.
+                # Nothing is released if this participant was not in the epoch, or a rollback has undone its cut.
                 if (through := self._cuts.pop(event.epoch, 0)) > self._committed:
                     self._uncleared.append((event.epoch, through))
                 self._release_cleared(now, out)
@@ -460,7 +454,7 @@ class Outbox:
         if self.waiting_bytes > self._bytes_max and not self._emits_refused:
             self._emits_refused = True
             out.append(
-                RefuseEmits(reason=f"{self.waiting_bytes} bytes of outputs wait; the limit is {self._bytes_max}")
+                RefuseEmits(reason=f"{self.waiting_bytes} bytes of outputs are pending; the limit is {self._bytes_max}")
             )
         if self._durability == "epoch" and not self._epoch_wanted and self.waiting_bytes > self._wants_epoch_bytes:
             self._epoch_wanted = True
@@ -481,7 +475,7 @@ class Outbox:
         for queue in self._queues.values():
             queue.entries.clear()
             queue.on_the_way = 0
-            # The answer to the batch on its way no longer counts. Its outputs come again, and the sink recognises them.
+            # Ignore the response to the in-flight batch. Its outputs are redelivered, and the sink deduplicates them.
             queue.batch = 0
             queue.retry_at = 0
         self._cuts.clear()
@@ -493,7 +487,8 @@ class Outbox:
         self._let_emit(out)
 
     def _release_cleared(self, now: Instant, out: list[OutboxEffect]) -> None:
-        through, clearance = 0, self._clearance
+        through = 0
+        clearance = self._clearance
         while self._uncleared and (clearance is None or self._uncleared[0][0] <= clearance.through):
             _, through = self._uncleared.popleft()
         self._release(through, now, out)
@@ -540,11 +535,11 @@ class Outbox:
         if event.batch != queue.batch or not queue.on_the_way:
             return
         assert len(event.receipts) == queue.on_the_way, "one receipt per output"
-        gone: list[tuple[AgentId, int]] = []
+        acknowledged: list[tuple[AgentId, int]] = []
         for receipt in event.receipts:
             entry = queue.entries.popleft()
             self.waiting_bytes -= entry.size
-            gone.append((entry.output.agent, entry.number))
+            acknowledged.append((entry.output.agent, entry.number))
             self._counts[receipt.outcome.value] += 1
             if receipt.outcome is Outcome.DIVERGED:
                 out.append(TellDiverged(output=entry.output))
@@ -553,7 +548,7 @@ class Outbox:
         queue.on_the_way = 0
         queue.pause_ns = RETRY_NS
         queue.failing = False
-        out.append(LetGoOutputs(outputs=tuple(gone)))
+        out.append(LetGoOutputs(outputs=tuple(acknowledged)))
         if self.waiting_bytes <= self._bytes_max:
             self._let_emit(out)
         self._deliver(now, out)

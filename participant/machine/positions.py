@@ -1,4 +1,4 @@
-"""Where all channels of a participant stand at a cut. Only those that have moved since the last cut are described again."""
+"""Captures the sequence number and digest of every channel at a cut, reusing the entries of idle channels."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ class Received(NamedTuple):
     """The incoming channels at a cut, by source, sorted."""
 
     channels: dict[ParticipantId, RecordedChannel]
-    """Each as it is if nothing is recorded on it."""
+    """Each channel's state, assuming that no in-flight items are recorded on it."""
     hashers: dict[ParticipantId, blake3]
 
 
 class ChannelPositions:
-    """The channels of one topology. Within it, an end whose number is the same has the same digest.
+    """The channels of one topology. Within it, an unchanged sequence number implies an unchanged digest.
 
     Args:
         peers: Sorted by id.
@@ -53,7 +53,7 @@ class ChannelPositions:
         )
 
     def marker(self, channel: ChannelId, number: int) -> None:
-        """This item is a marker."""
+        """Record that the item with this sequence number is a marker."""
         self._markers[channel] = self.last(channel, number - 1), number
 
     def last(self, channel: ChannelId, position: int) -> int:
@@ -62,7 +62,7 @@ class ChannelPositions:
         return before if before <= position <= newest else position
 
     def cut(self) -> tuple[tuple[OutgoingCut, ...], Received]:
-        """All ends now. Messages that wait get their numbers first."""
+        """Return the current outgoing and incoming positions, after numbering any unflushed messages."""
         return self._cut_outgoing(), self._cut_incoming()
 
     def _cut_outgoing(self) -> tuple[OutgoingCut, ...]:

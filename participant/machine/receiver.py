@@ -1,8 +1,8 @@
-"""Takes the frames of peers: checks their sessions, puts items in order, records them for epochs, and delivers them.
+"""Receives frames from peers: checks their sessions, orders their items, records them for epochs and delivers them.
 
-A frame is taken only if its incarnation and both its sessions are the current ones. An older one is dropped and
-counted. Newer ones are parked, up to a limit, until the next topology names their sessions. A frame that makes no sense
-is dropped, and never ends this participant.
+A frame is accepted only if its incarnation and both sessions are current. Older frames are dropped and counted. Newer
+ones are buffered ("parked"), up to a limit, until a topology names their sessions. An invalid frame is dropped, and
+never stops this participant.
 """
 
 from __future__ import annotations
@@ -44,16 +44,17 @@ _PARKED_OVERHEAD_BYTES: Final = 256
 """Memory that one parked frame needs beside its body."""
 
 _decode_envelope = msgspec.msgpack.Decoder(Envelope).decode
-_source, _target = attrgetter("source"), attrgetter("target")
+_source = attrgetter("source")
+_target = attrgetter("target")
 
 
 class Receiver:
-    """Takes frames.
+    """Processes incoming frames.
 
     Args:
         streams: The streams to which the frames belong.
-        router: It gets the messages.
-        cuts: It records items for epochs, and gets the markers.
+        router: Receives the messages.
+        cuts: Records in-flight items and receives the markers.
         counts: The participant's counters.
         parked_bytes_max: Limit for frames that wait for a topology.
     """
@@ -75,7 +76,7 @@ class Receiver:
         return len(self._parked)
 
     def frame_arrived(self, header: FrameHeader, body: bytes, now: Instant, out: list[Effect]) -> None:
-        """Take a frame. Its MAC has been verified."""
+        """Process a frame whose MAC has been verified."""
         streams = self._streams
         peer = streams.peers.get(header.source)
         if (
@@ -106,33 +107,35 @@ class Receiver:
         if receiving is None:
             self._counts["frames_impossible"] += 1
             return
-        # The usual frame comes in order and holds only messages. It need not be cut into items.
-        datas = split_messages(body, header.count) if receiving.expects(header.first) else None
+        # Fast path: an in-order frame that contains only messages need not be split into items.
+        messages = split_messages(body, header.count) if receiving.expects(header.first) else None
         try:
-            runs = () if datas else receiving.accept(header.first, split_items(body, header.count))
+            runs = () if messages else receiving.accept(header.first, split_items(body, header.count))
         except (MalformedFrame, RemoteProtocolError):
             self._counts["frames_impossible"] += 1
             return
         streams.dirty[peer.id] = peer
         peer.unacknowledged_bytes += len(body)
-        if datas:
+        if messages:
             if self._cuts.records(peer.incoming):
-                items = message_items(datas)
+                items = message_items(messages)
                 self._cuts.feed(ItemsReceived(channel=peer.incoming, first=header.first, items=items), now, out)
             receiving.advance_frame(header.count, body)
-            self._deliver(peer, header.first, datas, out)
+            self._deliver(peer, header.first, messages, out)
         for first, items in runs:
             self._hand_on(peer, first, items, now, out)
 
     def _hand_on(self, peer: Peer, first: int, items: list[bytes], now: Instant, out: list[Effect]) -> None:
-        """Record, count and deliver items that are in order and without gaps. Markers and ends are handled in their place."""
-        receiving, channel = peer.receiving, peer.incoming
+        """Record and deliver consecutive items, handling markers and end-of-stream items in stream order."""
+        receiving = peer.receiving
+        channel = peer.incoming
         assert receiving is not None, "items of a channel that is not there"
         start = 0
         for position in control_positions(items):
             if position > start:
                 self._hand_on_messages(peer, first + start, items[start:position], now, out)
-            item, number = items[position], first + position
+            item = items[position]
+            number = first + position
             event: SnapshotEvent
             if item[0] == KIND_MARKER:
                 event = MarkerReceived(channel=channel, epoch=marker_epoch(item), number=number)
@@ -157,14 +160,14 @@ class Receiver:
         receiving.advance(items)
         self._deliver(peer, first, [item[ITEM_HEADER_BYTES:] for item in items], out)
 
-    def _deliver(self, peer: Peer, first: int, datas: list[bytes], out: list[Effect]) -> None:
-        self._counts["messages_received"] += len(datas)
-        numbers: Sequence[int] = range(first, first + len(datas))
+    def _deliver(self, peer: Peer, first: int, messages: list[bytes], out: list[Effect]) -> None:
+        self._counts["messages_received"] += len(messages)
+        numbers: Sequence[int] = range(first, first + len(messages))
         try:
-            envelopes = list(map(_decode_envelope, datas))
-            deliveries = list(zip(envelopes, datas, strict=True))
+            envelopes = list(map(_decode_envelope, messages))
+            deliveries = list(zip(envelopes, messages, strict=True))
         except (msgspec.MsgspecError, UnicodeDecodeError):
-            deliveries, numbers = self._well_formed(datas, first)
+            deliveries, numbers = self._well_formed(messages, first)
             envelopes = [envelope for envelope, _ in deliveries]
         get = self._router.routes.get
         all_here = True
@@ -183,20 +186,20 @@ class Receiver:
             # At least one of these agents is placed by its shard, has moved, or is not here yet.
             self._router.send(deliveries, out, source=peer.id)
 
-    def _well_formed(self, datas: list[bytes], first: int) -> tuple[list[Delivery], list[int]]:
-        """Leave out items that are no envelopes. Another version of the product sent them; they count as received."""
-        found: list[Delivery] = []
+    def _well_formed(self, messages: list[bytes], first: int) -> tuple[list[Delivery], list[int]]:
+        """Skip undecodable envelopes, which come from another Cleancut version. They still count as received."""
+        deliveries: list[Delivery] = []
         numbers: list[int] = []
-        for number, data in enumerate(datas, first):
+        for number, data in enumerate(messages, first):
             try:
-                found.append((_decode_envelope(data), data))
+                deliveries.append((_decode_envelope(data), data))
                 numbers.append(number)
             except (msgspec.MsgspecError, UnicodeDecodeError):
                 self._counts["messages_malformed"] += 1
-        return found, numbers
+        return deliveries, numbers
 
     def _not_of_this_stream(self, header: FrameHeader, body: bytes, peer: Peer | None) -> None:
-        """Park a frame that the next topology may explain. Drop and count any other."""
+        """Buffer a frame that may belong to the next topology. Drop and count any other."""
         streams = self._streams
         if header.target != streams.participant:
             self._counts["frames_misdirected"] += 1
@@ -213,7 +216,9 @@ class Receiver:
             self._parked_bytes += len(body) + _PARKED_OVERHEAD_BYTES
 
     def unpark(self, now: Instant, out: list[Effect]) -> None:
-        """Take the parked frames, after a topology has come."""
-        parked, self._parked, self._parked_bytes = self._parked, deque(), 0
+        """Process the buffered frames after a topology change."""
+        parked = self._parked
+        self._parked = deque()
+        self._parked_bytes = 0
         for header, body in parked:
             self.frame_arrived(header, body, now, out)

@@ -1,6 +1,6 @@
 """Routes messages: to an agent here, onto the stream to the agent's host, or into a queue if there is no host.
 
-Outside input with a token passes once. An agent that has received it does not get it again, whichever way it comes.
+External input with an idempotency key is deduplicated here, at the target's host, regardless of how it arrived.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Backlog(msgspec.Struct):
 
 
 class _ByShard(dict[str, object]):
-    """Agent -> the route of its shard. One message asks several times, so the last thousand answers are kept.
+    """A bounded cache from agent id to its shard's route. Each message needs several lookups.
 
     Args:
         tables: Kind -> the route of each shard.
@@ -49,7 +49,8 @@ class _ByShard(dict[str, object]):
     """
 
     def __init__(self, tables: dict[str, list[object]], named: frozenset[str] = frozenset()) -> None:
-        self._tables, self._named = tables, named
+        self._tables = tables
+        self._named = named
 
     def __missing__(self, agent: str) -> object:
         if len(self) >= SHARDS:
@@ -65,15 +66,15 @@ class Router:
     Attributes:
         routes: Named agent -> peer; None: it is hosted here. Missing: nobody hosts it, or no channel leads to its host.
         shards: The shards that are here.
-        closed: Those of them that are about to leave. They have no route.
+        closed: Local shards that are being handed over. They have no route.
         moving: Shards that have no route until they have another host. They count as `suspended`.
         unrouted: Messages to agents that nobody hosts yet.
         unrouted_bytes: The size of these messages.
         backlogs: The same messages, counted by target.
-        suspended: Agents whose participant has left in order, or is about to. No limit refuses turns that send to them.
+        suspended: Agents whose host has shut down gracefully or is doing so. Sends to them are exempt from limits.
         kinds: Kinds of agents that are hosted, or that the coordinators know of.
         state_versions: See `TopologyChanged.state_versions`.
-        inputs: Outside input with tokens that the agents here have received.
+        inputs: The deduplication index of external input that local agents have received.
     """
 
     def __init__(self, streams: Streams, counts: dict[str, int], digests: InputDigests = digests_as_sent) -> None:
@@ -93,8 +94,9 @@ class Router:
         """Puts a deferred marker onto the stream to a peer. None: no marker is deferred."""
 
     def enter(self, topology: Topology) -> None:
-        """Take the routes of this topology. The streams must have entered it before."""
-        me, streams = self._streams.participant, self._streams
+        """Build the routes of named agents. Call after `Streams.enter`."""
+        me = self._streams.participant
+        streams = self._streams
         self.routes = {}
         self.kinds.update(agent.partition("/")[0] for agent in (*topology.agents(), *self.suspended))
         for agent in topology.agents():
@@ -107,41 +109,45 @@ class Router:
                 self.routes[agent] = peer
 
     def enter_shards(self, topology: Topology, suspended: Shards) -> None:
-        """Take the routes of this topology's shards, after `enter`."""
-        before, moving = self.shards, [suspended]
+        """Build the routes of shards. Call after `enter`."""
+        before = self.shards
+        moving = [suspended]
         by_shard: dict[str, list[object]] = {}
-        for member in (each for each in topology.members if each.hosts):
+        for member in (candidate for candidate in topology.members if candidate.hosts):
             peer = self._streams.peers.get(ParticipantId(member.id))
             route: object = _NOWHERE if peer is None or peer.sending is None else peer
-            away = member.shards if member.leaving else member.releasing
+            departing = member.shards if member.leaving else member.releasing
             if member.id == self._streams.participant:
-                route, away = None, member.releasing if member.drained else NO_SHARDS
-                self.shards, self.closed = member.shards, away
-            moving.append(away)
-            there = member.shards - away
-            for kind in there.kinds:
+                route = None
+                departing = member.releasing if member.drained else NO_SHARDS
+                self.shards = member.shards
+                self.closed = departing
+            moving.append(departing)
+            routable = member.shards - departing
+            for kind in routable.kinds:
                 table = by_shard.setdefault(kind, [_NOWHERE] * SHARDS)
-                for number in there.numbers(kind):
+                for number in routable.numbers(kind):
                     table[number] = route
         named = frozenset(agent for member in topology.members for agent in member.shards.named)
-        self._by_shard, self.moving = _ByShard(by_shard, named), Shards.union(moving)
+        self._by_shard = _ByShard(by_shard, named)
+        self.moving = Shards.union(moving)
         if gone := before - self.shards:
             self._drop_sent_by(gone)
 
     def _drop_sent_by(self, gone: Shards) -> None:
-        """The next host of these shards sends their waiting messages, ahead of their newer ones."""
-        self.unrouted = deque(each for each in self.unrouted if each[0].source not in gone)
+        """Drop unrouted messages sent by departed shards. Their next host sends these ahead of any newer ones."""
+        self.unrouted = deque(delivery for delivery in self.unrouted if delivery[0].source not in gone)
 
     def _find(self, agent: str) -> object:
         route = self.routes.get(agent, _NOWHERE)
         return self._by_shard[agent] if route is _NOWHERE else route
 
     def reaches(self, agent: str) -> bool:
-        """Whether a message to this agent would be on its way at once."""
+        """Whether this agent currently has a route."""
         return self._find(agent) is not _NOWHERE
 
     def is_here(self, agent: str) -> bool:
-        """Whether a message to this agent would be delivered here. That may begin it."""
+        """Whether a message to this agent would be delivered locally, possibly creating the agent."""
         route = self.routes.get(agent, _NOWHERE)
         return route is None or (route is _NOWHERE and self._by_shard[agent] is None)
 
@@ -158,12 +164,15 @@ class Router:
         return self._streams.peers.values()
 
     def close(self) -> None:
-        """Let no message have a route any more."""
-        self.routes, self._by_shard = {}, _ByShard({})
+        """Remove all routes."""
+        self.routes = {}
+        self._by_shard = _ByShard({})
 
     def send_waiting(self, out: list[Effect]) -> None:
         """Send the messages that waited for a topology. Those that still have no host wait again."""
-        waited, self.unrouted, self.unrouted_bytes = self.unrouted, deque(), 0
+        waited = self.unrouted
+        self.unrouted = deque()
+        self.unrouted_bytes = 0
         self.backlogs = {}
         unrouted, _ = self.not_had(waited, range(len(waited)), out)
         self.send(unrouted, out)
@@ -197,9 +206,9 @@ class Router:
     def send(
         self, deliveries: Iterable[Delivery], out: list[Effect], *, in_turn: bool = False, source: str = ""
     ) -> None:
-        """Send each message on its way: to an agent here, onto a channel, or into the queue of those without a route.
+        """Route each message to a local agent, a channel or the unrouted queue.
 
-        This is the hottest loop when messages are sent. So the code of `encode_message_item` is repeated in it.
+        This is the hottest loop of the send path, so `encode_message_item` is inlined.
 
         Args:
             deliveries: Messages, decoded and encoded.
@@ -217,14 +226,16 @@ class Router:
         for delivery in deliveries:
             envelope, data = delivery
             if last is not None and envelope.target == last_target and (size := len(data)) <= MESSAGE_BYTES_MAX:
-                # Most messages go where an earlier one has gone, which has done the rest.
+                # Fast path: same target as the last remote message, so the peer is already marked for flushing.
                 last.waiting.append(message_header(size) + data)
                 size += ITEM_HEADER_BYTES
                 last.waiting_bytes += size
                 total += size
                 continue
             peer = routes.get(envelope.target, _NOWHERE)
-            if peer is None or (peer is _NOWHERE and (peer := self._by_shard[envelope.target]) is None):
+            if peer is _NOWHERE:
+                peer = self._by_shard[envelope.target]
+            if peer is None:
                 here.append(delivery)
                 continue
             size = len(data)
@@ -244,7 +255,8 @@ class Router:
                 number = peer.sending.sent + len(waiting)
                 out.append(LogSent(target=peer.id, number=number, item=waiting[-1], message=envelope.id))
             else:
-                last, last_target = peer, envelope.target
+                last = peer
+                last_target = envelope.target
             size += ITEM_HEADER_BYTES
             peer.waiting_bytes += size
             total += size
@@ -255,14 +267,14 @@ class Router:
     def _no_route(self, delivery: Delivery, out: list[Effect]) -> None:
         envelope, data = delivery
         if len(data) > MESSAGE_BYTES_MAX:
-            reason = f"a message of {len(data)} bytes; at most {MESSAGE_BYTES_MAX} are carried"
+            reason = f"a message of {len(data)} bytes exceeds the limit of {MESSAGE_BYTES_MAX} bytes"
         else:
             reason = str(self._no_channel(envelope.target) or "")
-        # Its sender keeps the dead letter. If that is not here, the message waits, so that epochs have it.
+        # Dead letters are stored with their sender. If it is remote, queue the message so that epochs include it.
         if reason and self.is_here(envelope.source):
             self._dead_letter(delivery, reason, out)
         else:
-            # The message was accepted, so it waits however many do. The limit refuses later turns and input.
+            # An accepted message is never dropped. The queue limit only rejects later turns and input.
             self.unrouted.append(delivery)
             self._count_waiting(delivery)
 
@@ -277,7 +289,8 @@ class Router:
         return self._no_channel(target) or self._no_room(target, size)
 
     def _no_channel(self, target: str) -> Refused | None:
-        topology, me = self._streams.topology, self._streams.participant
+        topology = self._streams.topology
+        me = self._streams.participant
         host = None if topology is None else topology.host_of(AgentId(target))
         if host is None or self.is_away(target):
             return None
@@ -286,7 +299,7 @@ class Router:
     def _no_room(self, target: str, size: int) -> Overloaded | None:
         if len(self.unrouted) >= UNROUTED_MESSAGES_MAX or self.unrouted_bytes + size > UNROUTED_BYTES_MAX:
             waiting = f"{len(self.unrouted)} messages of {self.unrouted_bytes} bytes"
-            return Overloaded(f"nobody hosts {target}, and {waiting} wait already for agents that nobody hosts")
+            return Overloaded(f"nobody hosts {target}, and the queue of unrouted messages is full ({waiting})")
         return None
 
     def mark_ahead(self, deliveries: Iterable[Delivery], out: list[Effect]) -> None:
@@ -298,23 +311,23 @@ class Router:
                 self.before_sending(peer, out)
 
     def route(self, deliveries: Iterable[Delivery]) -> list[tuple[str, int, bytes]]:
-        """Where `send` would put each message now: participant and number, or "" and 0. For the log."""
-        found: list[tuple[str, int, bytes]] = []
+        """Predict (peer, sequence number, data) for each message of `send`. Local or unrouted: ("", 0, data)."""
+        routes: list[tuple[str, int, bytes]] = []
         numbers: dict[ParticipantId, int] = {}
         for envelope, data in deliveries:
             peer = self._find(envelope.target)
             if type(peer) is not Peer or peer.sending is None or len(data) > MESSAGE_BYTES_MAX:
-                found.append(("", 0, data))
+                routes.append(("", 0, data))
                 continue
             number = numbers.get(peer.id, peer.sending.sent + len(peer.waiting)) + 1
             numbers[peer.id] = number
-            found.append((peer.id, number, data))
-        return found
+            routes.append((peer.id, number, data))
+        return routes
 
     # --- outside input ------------------------------------------------------------------------------------------------
 
     def has_had(self, message: Envelope) -> bool:
-        """Whether this is outside input that an agent here has received before, by another way."""
+        """Whether this is a duplicate of external input that a local agent has received."""
         if not came_with_token(message.source, message.id) or self.inputs.digest(message.id) is None:
             return False
         return self.is_here(message.target)
@@ -322,17 +335,17 @@ class Router:
     def not_had(
         self, deliveries: Iterable[Delivery], numbers: Iterable[int], out: list[Effect], *, source: str = ""
     ) -> tuple[list[Delivery], list[int]]:
-        """Remove outside input that agents here have received before. The rest counts as received from now on."""
-        found: list[Delivery] = []
-        left: list[int] = []
+        """Filter out duplicate external input, and record the rest as received."""
+        new_deliveries: list[Delivery] = []
+        new_numbers: list[int] = []
         for delivery, number in zip(deliveries, numbers, strict=True):
             if not came_with_token(delivery[0].source, delivery[0].id) or self.is_new(delivery, out, source=source):
-                found.append(delivery)
-                left.append(number)
-        return found, left
+                new_deliveries.append(delivery)
+                new_numbers.append(number)
+        return new_deliveries, new_numbers
 
     def is_new(self, delivery: Delivery, out: list[Effect], *, source: str = "") -> bool:
-        """As `not_had`, for one input that came with a token."""
+        """Deduplicate one input with an idempotency key. A key reused with other content yields a dead letter."""
         message = delivery[0]
         if not self.is_here(message.target) or self.inputs.add(message):
             return True

@@ -1,4 +1,4 @@
-"""All streams of one participant: its peers, what leaves to each, what is acknowledged and what is sent again.
+"""Manages a participant's streams to all peers: framing, acknowledgements and retransmission.
 
 Each frame names the incarnation and the sessions of both ends. So these are kept here, with the topology that has them.
 Other parts put items onto the streams: messages come from `participant.machine.router`, markers from
@@ -44,9 +44,9 @@ class Streams:
         logged: Turns are logged. What they send, and acknowledgements of what they received, wait for the log.
         peers: Peers by id.
         outgoing_bytes: Bytes that are not acknowledged: the sum of the peers' `outgoing_bytes`.
-        dirty: Peers that the next flush looks at, in the order in which they got something.
-        resumed: Where the streams with each peer stand, according to the log of the process before.
-        broken: Peers whose streams could not go on in this topology.
+        dirty: Peers that the next flush must visit, in order of first activity.
+        resumed: Stream positions by peer, recovered from the previous process's turn log.
+        broken: Peers whose streams could not be resumed in this topology.
     """
 
     topology: Topology | None
@@ -67,7 +67,7 @@ class Streams:
         self._counts = counts
         self._limits = limits
         self._acknowledge_bytes = limits.window_bytes // 4
-        """After so many received bytes an acknowledgement leaves at once. Otherwise the sender might have to stop."""
+        """Acknowledge immediately after this many bytes, so that the sender's window does not fill up."""
         self._connected: dict[ParticipantId, None] = {}
         self._gated: dict[ParticipantId, Peer] = {}
         """Peers with something that waits for the log."""
@@ -75,7 +75,7 @@ class Streams:
         """Peers that wait for an acknowledgement -> when it leaves at the latest. All have the same delay, so this is
         in order."""
         self._resend_at = NEVER
-        """No sending end has anything to do by itself before this instant."""
+        """Lower bound on the next retransmission timeout."""
 
     def statistics(self) -> dict[str, int]:
         """Counters of all streams, and what they hold now."""
@@ -93,12 +93,13 @@ class Streams:
             "outgoing_bytes": self.outgoing_bytes,
         }
 
-    # --- what leaves --------------------------------------------------------------------------------------------------
+    # --- sending ------------------------------------------------------------------------------------------------------
 
     def flush(self, newest_epoch: int, now: Instant, out: list[Effect]) -> None:
-        """Add a frame for each peer that has something to get."""
+        """Emit frames for each peer with pending items or acknowledgements."""
         if self.dirty:
-            dirty, self.dirty = self.dirty, {}
+            dirty = self.dirty
+            self.dirty = {}
             for peer in dirty.values():
                 self._flush_peer(peer, newest_epoch, now, out)
 
@@ -232,10 +233,10 @@ class Streams:
             peer.sending.reconnected(now)
         self.dirty[peer.id] = peer
 
-    # --- the log of turns ---------------------------------------------------------------------------------------------
+    # --- turn log -----------------------------------------------------------------------------------------------------
 
     def positions(self) -> list[tuple[ParticipantId, int, int]]:
-        """Peers with news: who, number up to which everything from it is taken in, and that it has acknowledged."""
+        """Return (peer, last item received, last item it acknowledged) for each peer active since the last flush."""
         return [
             (
                 peer.id,
@@ -274,22 +275,24 @@ class Streams:
         """
         self.broken.clear()
         self.topology = topology
-        to = {channel.target for channel in topology.outgoing(self.participant)}
-        from_ = {channel.source for channel in topology.incoming(self.participant)}
-        before, self.peers = self.peers, {}
-        begun = []
+        targets = {channel.target for channel in topology.outgoing(self.participant)}
+        sources = {channel.source for channel in topology.incoming(self.participant)}
+        before = self.peers
+        self.peers = {}
+        new_peers = []
         for other in topology.participants():
-            if other not in to and other not in from_:
+            if other not in targets and other not in sources:
                 continue
             member = topology.member(other)
-            assert member is not None, "a channel to a stranger"
-            sends, receives = other in to, other in from_
+            assert member is not None, "the peer is not a member"
+            sends = other in targets
+            receives = other in sources
             peer = before.get(other)
             if peer is not None and peer.session != member.session and not self._goes_on(peer, topology, now, out):
                 peer = None
             if peer is None:
                 peer = self._new_peer(topology, member, now, out, sends=sends, receives=receives)
-                begun.append(peer)
+                new_peers.append(peer)
                 if other in self._connected:
                     self._reconnect(peer, now)
             else:
@@ -299,7 +302,7 @@ class Streams:
                 self.outgoing_bytes -= held - peer.outgoing_bytes
             self.peers[other] = peer
         self._forget(before.values())
-        return begun
+        return new_peers
 
     def clear(self) -> None:
         """Forget topology and streams, because an incarnation begins."""
@@ -348,17 +351,17 @@ class Streams:
         return peer
 
     def _goes_on(self, peer: Peer, topology: Topology, now: Instant, out: list[Effect]) -> bool:
-        """Continue the streams with a peer, if its new session goes on from its log. Returns whether it does."""
-        me, member = topology.member(self.participant), topology.member(peer.id)
+        """Keep the streams if the peer's new session continues from its turn log. Return whether they were kept."""
+        me = topology.member(self.participant)
+        member = topology.member(peer.id)
         assert me is not None, "a topology without us"
-        assert member is not None, "a channel to a stranger"
+        assert member is not None, "the peer is not a member"
         if line_of(member) != peer.line:
             return False
         try:
             self._rebase(peer, me, member)
         except RemoteProtocolError as error:
-            # The peer has lost items that it had acknowledged, or claims some that were never sent. No stream can go on
-            # from there.
+            # The peer lost items that it had acknowledged, or claims items that were never sent.
             self._break(member, error, out)
             return False
         peer.session = Session(member.session)
@@ -371,7 +374,7 @@ class Streams:
         """Begin the digests of both streams where the later of the two sessions resumed.
 
         Raises:
-            RemoteProtocolError: A stream cannot do so.
+            RemoteProtocolError: The resume position is inconsistent with a stream.
         """
         if peer.sending is not None:
             peer.sending.rebase(stream_base(me, member))

@@ -1,1 +1,1 @@
-"""Makes a local snapshot of the agents at a cut, and loads agents from a local snapshot. Pure."""
+"""Creates a participant's local snapshot at a cut, and loads agents from one. The caller provides all I/O."""

@@ -1,4 +1,8 @@
-"""Writes one agent as chunks, and makes its record. Chunks that the last committed epoch has for it are not written again."""
+"""Encodes one agent as content-addressed chunks, and builds the snapshot record that references them.
+
+`freeze_agent` runs at the cut, `write_agent` writes the chunks, and `describe` builds the record. Chunks that the last
+committed epoch has are reused. A *host* is an agent's runtime object, and a *cell* holds one state field.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,7 @@ _LISTS: Final = ("mailbox", "timers", "outputs", "journal", "questions", "letter
 
 
 class FrozenAgent(NamedTuple):
-    """What an agent has at the cut beside its state. The state itself is found through the cut clock."""
+    """Everything about an agent at a cut except its state fields, which keep their own copy-on-write history."""
 
     mailbox: tuple[tuple[Any, bytes], ...] = ()
     timers: tuple[tuple[int, int, Any, bytes], ...] = ()
@@ -55,16 +59,18 @@ class FrozenAgent(NamedTuple):
     replies: tuple[Block, ...] = ()
     ledgers: tuple[str, ...] = ()
     origin: int | None = None
-    """Driver time from which its timers and questions count; None: it has none."""
+    """Driver time to which timers and questions are relative, or None if there are none."""
     stored: AgentSnapshot | None = None
-    """See `AgentHost.stored`."""
+    """The previous record of a sleeping agent whose state is still being loaded."""
     past: int = 0
+    """The agent's history digest."""
     waits: SleepingTurn | None = None
+    """The suspended turn, if the agent can sleep while that turn waits."""
     files: FilesAtCut | None = None
     carried: CarriedState | None = None
-    """See `AgentHost.carried`."""
+    """State that is kept undecoded because this process has no compatible class."""
     unknown: tuple[tuple[str, SavedField], ...] = ()
-    """See `AgentState.unknown`."""
+    """Saved fields that the class does not declare."""
 
     def undecoded(self, name: str) -> SavedField | None:
         """A field that is written back as it was loaded; None if the agent's class has read it."""
@@ -82,7 +88,7 @@ IDLE: Final = FrozenAgent()
 
 
 def freeze_agent(host: AgentHost, origin: int) -> FrozenAgent:
-    """Copies no message, since they are immutable. That of a running turn is still in the mailbox."""
+    """Capture an agent at the cut. Messages are immutable and not copied; a running turn's is still in the mailbox."""
     waiting = host.mailbox or host.retries or host.timers or host.outputs or host.journals or host.carried
     if not (waiting or host.dead or host.letters or host.replies or host.unheard or host.stored or host.files):
         return FrozenAgent(past=host.past, unknown=host.state.unknown) if host.past or host.state.unknown else IDLE
@@ -111,7 +117,7 @@ class WrittenAgent(NamedTuple):
     """An agent in one epoch, and what the next epoch needs to know about it."""
 
     host: AgentHost
-    """The host itself, not its id: another host with the same id has a history of its own."""
+    """Compared by identity, because another host with the same id has a separate change history."""
     frozen: FrozenAgent
     cells: dict[str, SavedCell]
     lists: dict[str, tuple[Chunk, ...]]
@@ -150,9 +156,10 @@ def write_agent(
 def _list(
     name: str, agent: FrozenAgent, old: WrittenAgent, writer: ChunkWriter
 ) -> Generator[None, None, tuple[Chunk, ...]]:
-    items, chunks = getattr(agent, name), old.lists.get(name, ())
+    items = getattr(agent, name)
+    chunks = old.lists.get(name, ())
     if name == "mailbox" and (agent.waits or _asleep_in_mailbox(agent)):
-        # While it wakes, new messages are added to chunks that have not been read. Only the header changes for that.
+        # A waking agent's new messages are appended to its unread chunks, so the header needs its own chunk.
         count = _asleep_in_mailbox(agent) + len(items)
         return (yield from lasting_chunks((data for _, data in items), count, chunks, writer))
     if (
@@ -186,7 +193,8 @@ def _timers(agent: FrozenAgent) -> Iterator[bytes]:
 
 def describe(written: WrittenAgent) -> Generator[None, None, AgentSnapshot]:
     """The agent's part of the local snapshot, once all packs are finished. Yields after each small step."""
-    host, agent = written.host, written.frozen
+    host = written.host
+    agent = written.frozen
     fields = []
     for name, saved in written.cells.items():
         shape, serializer, written_by = _format_of(name, written)
@@ -270,17 +278,17 @@ def _files_of(agent: FrozenAgent) -> Files | None:
 
 
 def _schedules(agent: FrozenAgent) -> tuple[str, ...]:
-    marks = {timer.set_by for each in agent.timers if (timer := each[2].timer) is not None}
+    marks = {timer.set_by for entry in agent.timers if (timer := entry[2].timer) is not None}
     return tuple(sorted(marks - {"", BY_HANDLER}))
 
 
 def record_of(agent: AgentSnapshot) -> Record:
-    """An agent's part as a table holds it."""
+    """Encode an agent's snapshot as a table record."""
     return Record(msgspec.msgpack.encode(agent), state_bytes_of(agent), timed=agent.timers_at is not None)
 
 
 def state_bytes_of(agent: AgentSnapshot) -> int:
-    """Of all its chunks."""
+    """Return the total uncompressed size of an agent's chunks."""
     return sum(ref.bytes for ref in agent_refs(agent))
 
 

@@ -1,4 +1,8 @@
-"""Makes a participant's copies of sleeper files (`protocol.epochs.sleeper_files`): from records, or from the store."""
+"""Creates local sleeper files, either from agent records or by copying them from the store.
+
+A *sleeper file* (`protocol.epochs.sleeper_files`) is an immutable, sorted, paged file, like an SSTable. It holds the
+snapshot records of sleeping agents, whose state is only in the store.
+"""
 
 from __future__ import annotations
 
@@ -35,17 +39,17 @@ if TYPE_CHECKING:
     from protocol.ports import ObjectStore
 
 Growth: TypeAlias = dict[tuple[str, int], tuple[int, int, int]]
-"""Kind and shard -> agents, bytes of state, and open questions."""
+"""Net change in (agents, state bytes, open questions) for each (kind, shard)."""
 
 _SAMPLES_MIN: Final = 8
-"""The first so many agents of a form are samples, and ever fewer after them. A restore needs one that still counts."""
+"""Agents sampled per state layout before sampling thins out. A restore needs one live sample to check its code."""
 _RECORDS_PER_STEP: Final = 16
 _PACKS_AT_ONCE: Final = 4
 _TURNS_PER_PAGE: Final = 256
 
 
 class Scratch(Protocol):
-    """Room on this machine's disk, for as long as the object lives."""
+    """A temporary local file that is deleted with this object."""
 
     size: int
 
@@ -68,9 +72,9 @@ class LocalFile(SleeperFile):
         super().__init__(scratch.read, directory, scratch.size, "the local copy of sleeping agents' records")
         self.directory = directory
         self.chunks: tuple[ChunkRef, ...] = ()
-        """Where a committed epoch has it; none: no epoch has."""
+        """The file's chunks in a committed epoch. Empty until an epoch has stored it."""
         self.next_due = min(self.dues, default=NEVER)
-        """The earliest of `dues`. Those move on as timers come due."""
+        """The earliest of the pages' timer deadlines (`dues`), which advance as timers fire."""
         self.timed = self.next_due < NEVER or self.has_turns
         self.unread_replies = False
         """See `Sleepers.unread_replies`."""
@@ -80,7 +84,7 @@ def copy_file(store: ObjectStore, ref: SleeperFileRef, new_scratch: NewScratch) 
     """Copy a stored file, a few packs at a time. Each chunk is checked, and no record is decoded. Blocks.
 
     Args:
-        store: Where it is.
+        store: The object store to read from.
         ref: The file.
         new_scratch: Where the copy goes.
     """
@@ -92,9 +96,9 @@ def copy_file(store: ObjectStore, ref: SleeperFileRef, new_scratch: NewScratch) 
         data = store.get(pack_key(pack), size_max=PACK_OBJECT_BYTES_MAX)
         return [*map(ChunkReader(store, {pack: data}).read, chunks)]
 
-    together = _PACKS_AT_ONCE if distant(store) else 1
-    for start in range(0, len(rows), together):
-        for chunk in chain.from_iterable(side_by_side(store, read, rows[start : start + together])):
+    concurrency = _PACKS_AT_ONCE if distant(store) else 1
+    for start in range(0, len(rows), concurrency):
+        for chunk in chain.from_iterable(side_by_side(store, read, rows[start : start + concurrency])):
             scratch.append(chunk)
     file = LocalFile(scratch, ref.directory)
     file.chunks = ref.chunks
@@ -108,10 +112,10 @@ def write_file(
     """Write a file. Yields after each small step.
 
     Args:
-        records: Sorted by id. None stands for one that is left out, so that a step stays small.
-        growth: See `Summary.shards`.
-        new_scratch: Where the file goes.
-        page_bytes: A page ends at about so many bytes of records.
+        records: Sorted by id. None is a skipped record, which still counts towards the next yield.
+        growth: The per-shard totals for the file's summary.
+        new_scratch: Creates the destination file.
+        page_bytes: Target size of the records in one page.
     """
     writer = _Writer(new_scratch(), page_bytes)
     for number, record in enumerate(records, 1):
@@ -169,9 +173,11 @@ class _Writer:
     def write_turns(self) -> Generator[None, None, None]:
         self._end_page()
         self._turns.sort(reverse=True)
-        scratch, pages = self._scratch, []
+        scratch = self._scratch
+        pages = []
         for first in range(0, len(self._turns), _TURNS_PER_PAGE):
-            rows, start = self._turns[first : first + _TURNS_PER_PAGE], scratch.size
+            rows = self._turns[first : first + _TURNS_PER_PAGE]
+            start = scratch.size
             scratch.append(encode_frame(rows))
             pages.append(TurnPage(start, scratch.size, rows[-1][0], b"".join(row[3] for row in rows)))
             yield
@@ -182,11 +188,11 @@ class _Writer:
     def finish(self, growth: Growth) -> LocalFile:
         questions: dict[str, dict[int, int]] = {}
         shards: dict[str, dict[int, tuple[int, int, int]]] = {}
-        for place in sorted(self._counts.keys() | growth.keys()):
-            agents, size, asked = growth.get(place, (0, 0, 0))
-            shards.setdefault(place[0], {})[place[1]] = self._counts[place], agents, size
-            if asked:
-                questions.setdefault(place[0], {})[place[1]] = asked
+        for shard in sorted(self._counts.keys() | growth.keys()):
+            agents, size, question_count = growth.get(shard, (0, 0, 0))
+            shards.setdefault(shard[0], {})[shard[1]] = self._counts[shard], agents, size
+            if question_count:
+                questions.setdefault(shard[0], {})[shard[1]] = question_count
         self._frame(dict(self._packs))
         schedules = {kind: sorted(marks) for kind, marks in self._schedules.items() if any(marks)}
         self._frame(Summary(shards, self._samples, sorted(self._ledgers), self._replies, schedules, questions))
@@ -200,7 +206,9 @@ class _Writer:
             self._directory.dues.append(min(dues, default=NEVER))
             self._frame(self._keys)
             self._frame(self._records)
-            self._keys, self._records, self._size = {}, [], 0
+            self._keys = {}
+            self._records = []
+            self._size = 0
 
     def _frame(self, value: object) -> None:
         self._directory.offsets.append(self._scratch.size)

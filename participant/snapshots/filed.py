@@ -1,13 +1,15 @@
-"""The sleeping agents of a participant whose records are in sleeper files (`protocol.epochs.sleeper_files`), and not in memory.
+"""An on-disk index of sleeping agents (agents whose state is only in the store), organized like an LSM tree.
 
-The participant has a copy of each file on its disk. So it knows at once whether a message wakes an agent or begins one, also while
-the store is away.
+Their snapshot records are *filed* in immutable sleeper files (`protocol.epochs.sleeper_files`). A `View` restricts a
+file to the shards hosted here. Each file has a local copy, so the participant can tell whether a message wakes an agent
+or creates one, even while the store is unavailable.
 
 Rules:
-    * Only records of committed epochs get into a file. So writing or merging files changes no agent, and each cut may take the files
-      as they are.
-    * An agent that leaves the files is *lifted*. Its old record stays there, so the layers of each epoch must hide it: with a newer
-      record, or with a tombstone. That ends when one of these is filed.
+    * Only records of committed epochs are filed. Writing or merging files therefore changes no agent, and a cut can
+      use the files as they are.
+    * An agent that wakes or is deleted is *lifted*. Its old record stays in the file, so each epoch must shadow it with
+      a newer record or a tombstone, until that is filed in turn.
+    * A *purge* merges all files to erase the names of deleted and moved agents from the store.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ if TYPE_CHECKING:
     from protocol.ports import ObjectStore
 
 MERGED_AT: Final = 4
-"""A file is merged with all newer ones when together they have so many times its bytes."""
+"""A file is merged with all newer ones when their combined size is this multiple of its own."""
 _CHUNK_PIECES: Final = 4
 """Larger chunks keep the list of a large file short."""
 
@@ -50,17 +52,18 @@ class FrozenFiles(NamedTuple):
 
     views: tuple[View, ...] = ()
     chunks: tuple[tuple[ChunkRef, ...], ...] = ()
-    """`LocalFile.chunks` of each."""
+    """The stored chunks of each view's file."""
     state_bytes: int = 0
     purge_at: int = 0
 
     def store(self, writer: ChunkWriter, damaged: Container[str]) -> Generator[None, None, FrozenFiles]:
-        """Write the files that no epoch has whole. Returns them all with their chunks. Yields after each small step."""
-        stored, size = list(self.chunks), _CHUNK_PIECES * writer.limits.piece_bytes
+        """Write files that have no intact stored copy, and return all with their chunks. Yields after each step."""
+        stored = list(self.chunks)
+        size = _CHUNK_PIECES * writer.limits.piece_bytes
         for number, (view, refs) in enumerate(zip(self.views, self.chunks, strict=True)):
             if refs and not any(ref.pack in damaged for ref in refs):
                 continue
-            # In packs of their own, damage to some agent's state does not take the records of all others.
+            # Use separate packs, so that a corrupt pack of agent state does not also destroy the index.
             writer.finish_pack()
             writer.know(ref for ref in refs if ref.pack not in damaged)
             chunks: list[Chunk] = []
@@ -72,42 +75,44 @@ class FrozenFiles(NamedTuple):
         return self._replace(chunks=tuple(stored))
 
     def packs(self) -> set[str]:
-        """Those that hold the files."""
+        """Return the packs that hold the files."""
         return {ref.pack for refs in self.chunks for ref in refs}
 
     def named(self) -> FiledSleepers | None:
-        """See `LocalSnapshot.sleepers`. Call this on the result of `store`."""
+        """Return the references for `LocalSnapshot.sleepers`. Call this on the result of `store`."""
         files = tuple(replace(view.ref, chunks=refs) for view, refs in zip(self.views, self.chunks, strict=True))
         return FiledSleepers(files=files, purge_at=self.purge_at) if files else None
 
     def record(self) -> Record:
-        """`named` as a table holds it."""
+        """Encode the file references as a table record."""
         timed = any(local(view).timed for view in self.views)
         return Record(msgspec.msgpack.encode(self.named()), self.state_bytes, timed) if self.views else GONE
 
     def committed(self) -> None:
-        """Later cuts may name these chunks."""
+        """Allow later cuts to reuse these chunks."""
         for view, refs in zip(self.views, self.chunks, strict=True):
             local(view).chunks = refs
 
 
 class Filed:
+    """The sleeper files of one participant. An agent is *live* if it is in a local shard and not lifted or deleted."""
+
     def __init__(self) -> None:
         self.views: tuple[View, ...] = ()
         """The oldest first."""
         self.lifted: dict[str, tuple[int, int]] = {}
         """Agent -> bytes of state, and open questions, in its old record."""
         self.questions = 0
-        """Open ones, of the agents that count."""
+        """Number of open questions of live agents."""
         self.purge_at = 0
-        """See `FiledSleepers.purge_at`."""
+        """The epoch at which the next purge is due, or 0."""
         self.has_strangers = False
-        """The files name agents that are forgotten or have moved, and `purge_at` may not take care of them."""
+        """Whether the files name deleted or moved agents that no scheduled purge is sure to cover."""
         self.tombstones = 0
-        """At most so many lifted agents are forgotten."""
+        """Upper bound on the number of lifted agents that were deleted."""
         self.merging: set[SleeperFile] = set()
         self._records = self._agents = self._state_bytes = 0
-        """Of all files; of the agents that count; and of the state of these."""
+        """Records in all files, live agents, and the state size of live agents."""
 
     @classmethod
     def copy_of(
@@ -117,7 +122,7 @@ class Filed:
         store: ObjectStore,
         new_scratch: NewScratch,
     ) -> Filed:
-        """The agents of these shards. Blocks, and raises `StoreError`."""
+        """Copy the stored files that cover these shards to local disk. Blocks, and may raise `StoreError`."""
         filed = cls()
         refs = [replace(ref, shards=own) for ref in stored.files if (own := ref.shards & shards)]
         files = side_by_side(store, lambda ref: copy_file(store, ref, new_scratch), refs)
@@ -132,12 +137,12 @@ class Filed:
         return self._find(agent) is not None
 
     def get(self, agent: str) -> AgentSnapshot | None:
-        """An agent's record; None: it is not among these."""
+        """Return a live agent's record, or None."""
         entry = self._find(agent)
         return None if entry is None else entry.record()
 
     def lift(self, agent: str) -> AgentSnapshot | None:
-        """As `get`. The agent is not among these any more."""
+        """Remove a live agent from the index and return its record, or None."""
         record = self.get(agent)
         if record is not None:
             self.lifted[agent] = state_bytes_of(record), record.questions_count
@@ -147,7 +152,7 @@ class Filed:
         return record
 
     def hide(self, agent: str) -> bool:
-        """An agent is gone. Returns whether it needs a tombstone."""
+        """Delete an agent. Return whether it needs a tombstone."""
         self.lift(agent)
         if agent in self.lifted:
             self.tombstones += 1
@@ -155,20 +160,21 @@ class Filed:
         return agent in self.lifted
 
     def after(self, start: str) -> Iterator[str]:
-        """The ids behind `start`, in order."""
-        found = entries(self.views, after=start, records=False)
-        return (each.agent for each in found if each.due is not False and each.agent not in self.lifted)
+        """Yield the ids of live agents after `start`, in order."""
+        # `due is False` marks a tombstone.
+        candidates = entries(self.views, after=start, records=False)
+        return (entry.agent for entry in candidates if entry.due is not False and entry.agent not in self.lifted)
 
     def records(self) -> Iterator[AgentSnapshot]:
         """All records, in order."""
-        found = entries(self.views)
-        return (each.record() for each in found if each.due is not False and each.agent not in self.lifted)
+        candidates = entries(self.views)
+        return (entry.record() for entry in candidates if entry.due is not False and entry.agent not in self.lifted)
 
     def records_in(self, view: View) -> Iterator[AgentSnapshot | None]:
-        """For each entry of one file: the agent's record, or None if it is not among these. The files may change meanwhile."""
-        for each in entries((view,)):
-            found = self._find(each.agent)
-            yield None if found is None else (each if found.view.file is view.file else found).record()
+        """Yield the current record for each entry of a file, or None if it is not live. Tolerates concurrent merges."""
+        for entry in entries((view,)):
+            current = self._find(entry.agent)
+            yield None if current is None else (entry if current.view.file is view.file else current).record()
 
     def samples(self) -> Iterator[AgentSnapshot]:
         return filter(None, (self.get(agent) for view in self.views for agent in view.file.summary().samples))
@@ -178,7 +184,7 @@ class Filed:
         return (pack for view in reversed(self.views) for pack in view.file.packs())
 
     def freeze(self) -> FrozenFiles:
-        """What a cut needs."""
+        """Capture the current set of files for a cut."""
         chunks = tuple(local(view).chunks for view in self.views)
         return FrozenFiles(self.views, chunks, self._state_bytes, self.purge_at)
 
@@ -186,26 +192,29 @@ class Filed:
         return None if agent in self.lifted else find(self.views, agent)
 
     def _set(self, views: Iterable[View]) -> None:
-        kept, self._records = [], 0
+        kept = []
+        self._records = 0
         self._agents, self._state_bytes = -len(self.lifted), -sum(size for size, _ in self.lifted.values())
-        self.questions = -sum(asked for _, asked in self.lifted.values())
+        self.questions = -sum(questions for _, questions in self.lifted.values())
         for view in views:
             own, records = view_counts(view)
-            self.has_strangers |= sum(each[0] for each in own.values()) < records
-            if any(each[0] for each in own.values()):
+            self.has_strangers |= sum(counts[0] for counts in own.values()) < records
+            if any(counts[0] for counts in own.values()):
                 kept.append(view)
                 self._records += records
-                self._agents += sum(each[1] for each in own.values())
-                self._state_bytes += sum(each[2] for each in own.values())
-                self.questions += sum(each[3] for each in own.values())
+                for _, agents, state_bytes, questions in own.values():
+                    self._agents += agents
+                    self._state_bytes += state_bytes
+                    self.questions += questions
         self.views = tuple(kept)
         if not kept:
-            self.purge_at, self.has_strangers = 0, False
+            self.purge_at = 0
+            self.has_strangers = False
 
     # --- restores and moves -------------------------------------------------------------------------------------------
 
     def restored(self, shift: int, covers: Callable[[str], bool]) -> None:
-        """Timers count so much later in this driver's time, and effect ledgers that are at hand need no mention."""
+        """Shift timers into this driver's time, and drop references to effect ledgers that this host `covers`."""
         views = []
         for file, ref in self.views:
             known = {*ref.known, *filter(covers, file.summary().ledgers)}
@@ -215,19 +224,19 @@ class Filed:
         self.views = tuple(views)
 
     def add_ledger(self, name: str, shards: Shards) -> None:
-        """See `AgentHost.has_done`; for all agents of these shards."""
+        """Record that this effect ledger may hold steps of any agent in these shards."""
         views = []
         for file, ref in self.views:
             ledgers = dict(ref.ledgers)
-            if about := ref.shards & shards:
-                ledgers[name] = about | ledgers.get(name, about)
+            if affected := ref.shards & shards:
+                ledgers[name] = affected | ledgers.get(name, affected)
             if len(ledgers) > LEDGERS_CARRIED_MAX:
                 ledgers = {MANY: Shards.union(ledgers.values())}
             views.append(View(file, replace(ref, ledgers=ledgers)))
         self.views = tuple(views)
 
     def extend(self, other: Filed) -> None:
-        """Take the agents of further shards."""
+        """Add the agents of newly hosted shards."""
         self.lifted |= other.lifted
         self.purge_at = min(filter(None, (self.purge_at, other.purge_at)), default=0)
         self.has_strangers |= other.has_strangers
@@ -238,7 +247,7 @@ class Filed:
         self.views += other.views
 
     def drop(self, gone: Shards) -> list[str]:
-        """These shards have left. Returns their lifted agents."""
+        """Remove shards that moved to another host. Return their lifted agents."""
         lifted = [agent for agent in self.lifted if agent in gone]
         for agent in lifted:
             del self.lifted[agent]
@@ -253,16 +262,17 @@ class Filed:
         return min(dues, default=None)
 
     def take_due(self, now: int) -> list[str]:
-        """Agents of one page whose timers are due. They are told once, so the caller must lift them."""
+        """Return the agents of one page whose timers are due. Each is returned once, so the caller must lift it."""
         for view in self.views:
-            file, until = local(view), now - view.ref.shift
+            file = local(view)
+            until = now - view.ref.shift
             if file.next_due <= until:
                 page = file.dues.index(file.next_due)
                 timers = {agent: due for agent, due in file.keys(page).items() if due is not None and due is not False}
                 file.dues[page] = min((due for due in timers.values() if due > until), default=NEVER)
                 file.next_due = min(file.dues)
-                found = (self._find(agent) for agent, due in timers.items() if due <= until)
-                return [each.agent for each in found if each is not None and each.view is view]
+                due_entries = (self._find(agent) for agent, due in timers.items() if due <= until)
+                return [entry.agent for entry in due_entries if entry is not None and entry.view is view]
         return []
 
     # --- writing ------------------------------------------------------------------------------------------------------
@@ -271,13 +281,15 @@ class Filed:
         """Put the records of agents, and tombstones, into a new file."""
         growth: Growth = {}
         for record in records:
-            was_there, before = record.id in self.lifted, self.lifted.pop(record.id, (0, 0))
-            there, size = int(not is_tombstone(record)), state_bytes_of(record)
-            _grow(growth, place_of(record.id), there - was_there, size - before[0], record.questions_count - before[1])
+            existed = record.id in self.lifted
+            before = self.lifted.pop(record.id, (0, 0))
+            exists = int(not is_tombstone(record))
+            size = state_bytes_of(record)
+            _grow(growth, place_of(record.id), exists - existed, size - before[0], record.questions_count - before[1])
             self.questions += record.questions_count
-            self._agents += there
+            self._agents += exists
             self._state_bytes += size
-        ordered = sorted(records, key=lambda each: each.id)
+        ordered = sorted(records, key=lambda record: record.id)
         file = at_once(write_file(ordered, growth, new_scratch, page_bytes))
         shards = Shards.all_of(kind for kind, _ in growth)
         self.views += (View(file, SleeperFileRef(directory=file.directory, shards=shards)),)
@@ -285,16 +297,19 @@ class Filed:
         return file
 
     def plan_purge(self, epoch: int) -> None:
-        """Say when the names of strangers leave the store, as a table does. `epoch` is the newest one."""
+        """Schedule a purge if one is needed. Its delay from `epoch` grows with the index, to amortize the cost."""
         if self.has_strangers and self.views and not self.purge_at:
-            self.purge_at, self.has_strangers = epoch + 1 + self._agents // PURGED_PER_EPOCH, False
+            self.purge_at = epoch + 1 + self._agents // PURGED_PER_EPOCH
+            self.has_strangers = False
 
     def begin_merge(self, *, purge: bool) -> tuple[View, ...]:
-        """The newest files, if they are worth merging; with `purge` all. The caller must `merge` them."""
+        """Reserve the newest files if they are worth merging, or all with `purge`. The caller must `merge` them."""
         free = tuple(takewhile(lambda view: view.file not in self.merging, reversed(self.views)))
         sizes = [view.file.size for view in free]
-        ripe = (count for count, size in enumerate(accumulate(sizes), 1) if size >= MERGED_AT * sizes[count - 1])
-        count = max(ripe, default=0)
+        mergeable_counts = (
+            count for count, size in enumerate(accumulate(sizes), 1) if size >= MERGED_AT * sizes[count - 1]
+        )
+        count = max(mergeable_counts, default=0)
         mostly_old = self._records > 2 * (self._agents + len(self.lifted))
         if not self.merging and (purge or mostly_old or (not count and len(free) >= SLEEPER_FILES_MAX)):
             count = len(free)
@@ -302,8 +317,9 @@ class Filed:
         return free[:count][::-1]
 
     def merge(self, views: tuple[View, ...], new_scratch: NewScratch, page_bytes: int) -> Generator[None, None, None]:
-        """Put one file in place of these, unless shards leave meanwhile. Yields after each small step."""
-        files, growth = [view.file for view in views], cast("Growth", {})
+        """Replace these files with one, unless their shards change meanwhile. Yields after each small step."""
+        files = [view.file for view in views]
+        growth = cast("Growth", {})
         bottom = self.views[:1] == views[:1]
         # Tombstones that are not filed yet hide names which this merge keeps.
         purges = self.views == views and not self.tombstones and self.purge_at
@@ -312,10 +328,14 @@ class Filed:
             for shard, (_, *more) in view_counts(view)[0].items():
                 _grow(growth, shard, *more)
             yield
-        records = (
-            bounded_ledgers(each.record()) if each.due is not False else None if bottom else tombstone(each.agent)
-            for each in entries(views)
-        )
+
+        def merged_record(entry: FiledAgent) -> AgentSnapshot | None:
+            if entry.due is not False:
+                return bounded_ledgers(entry.record())
+            # A tombstone can be dropped only if no older file remains for it to shadow.
+            return None if bottom else tombstone(entry.agent)
+
+        records = map(merged_record, entries(views))
         file = yield from write_file(records, growth, new_scratch, page_bytes)
         self.merging.difference_update(files)
         start = next((number for number, view in enumerate(self.views) if view.file is files[0]), 0)
@@ -330,20 +350,21 @@ class Filed:
 
 
 def local(view: View) -> LocalFile:
-    """A participant reads only from its own copies."""
+    """Return a view's file, which on a participant is always a local copy."""
     return cast("LocalFile", view.file)
 
 
 def view_counts(view: View) -> tuple[dict[tuple[str, int], tuple[int, int, int, int]], int]:
-    """`Summary.shards` with `Summary.questions` for the shards that count, and the number of all records in the file."""
-    bits, summary = view.ref.shards.bits, view.file.summary()
+    """Return (records, agents, state bytes, questions) for each shard of the view, and the file's record count."""
+    bits = view.ref.shards.bits
+    summary = view.file.summary()
     counts = {
-        (kind, shard): (*each, summary.questions.get(kind, {}).get(shard, 0))
+        (kind, shard): (*totals, summary.questions.get(kind, {}).get(shard, 0))
         for kind, shards in summary.shards.items()
-        for shard, each in shards.items()
+        for shard, totals in shards.items()
     }
-    own = {place: each for place, each in counts.items() if bits.get(place[0], 0) >> place[1] & 1}
-    return own, sum(each[0] for each in counts.values())
+    own = {key: totals for key, totals in counts.items() if bits.get(key[0], 0) >> key[1] & 1}
+    return own, sum(totals[0] for totals in counts.values())
 
 
 def _grow(growth: Growth, shard: tuple[str, int], agents: int, size: int, questions: int) -> None:

@@ -1,6 +1,7 @@
-"""Writes lists of messages, timers, replies and the like as chunks.
+"""Encodes lists of messages, timers and replies as content-addressed chunks for a snapshot.
 
-`before` is what the last committed epoch has for the same list. All functions yield after each small step.
+`before` holds the same list's chunks in the last committed epoch, which are reused where possible. All functions are
+generators that yield after each small step, so that the event loop can run.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ if TYPE_CHECKING:
 _Block = TypeVar("_Block")
 
 PARTS_PER_STEP: Final = 512
-"""So many messages or timers are encoded between two yields. That takes some 0.3 ms."""
+"""Messages or timers encoded between two yields, which takes about 0.3 ms."""
 SHIFTING_BYTES: Final = 16 * 1024
-"""Mean size of `shifting_chunks`. A change writes one of them anew, and a record that names them all."""
+"""Mean chunk size of `shifting_chunks`. A change rewrites one chunk, plus the record that lists them all."""
 BLOCK_CHUNKS_MAX: Final = 32
-"""A block that has grown in so many epochs is written as one chunk again."""
+"""A block that has grown by this many incremental chunks is rewritten as one."""
 
 _items_of: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
@@ -38,7 +39,7 @@ _items_of: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 def array_chunks(
     parts: Iterable[bytes], count: int, before: Chunks, writer: ChunkWriter
 ) -> Generator[None, None, Chunks]:
-    """Chunks that joined are one msgpack array of encoded parts. Without parts there are no chunks."""
+    """Write encoded parts as chunks that concatenate to one msgpack array. An empty list has no chunks."""
     if not count:
         return ()
     return (yield from joined_chunks(container_header(count, is_map=False), parts, before, writer))
@@ -47,7 +48,7 @@ def array_chunks(
 def lasting_chunks(
     parts: Iterable[bytes], count: int, before: Chunks, writer: ChunkWriter
 ) -> Generator[None, None, Chunks]:
-    """As `array_chunks`, for what may lie for weeks and be large: dead letters, and the steps of a waiting turn."""
+    """Like `array_chunks`, for large, long-lived lists that grow at the end, such as dead letters and journals."""
     # The header has a chunk of its own, so that the other chunks stay the same when items are added.
     header = writer.put(container_header(count, is_map=False), {chunk.digest: chunk for chunk in before[:1]})
     pieces = (part[start : start + PIECE_BYTES] for part in parts for start in range(0, len(part), PIECE_BYTES))
@@ -57,9 +58,9 @@ def lasting_chunks(
 def shifting_chunks(
     parts: Iterable[bytes], count: int, before: Chunks, writer: ChunkWriter
 ) -> Generator[None, None, Chunks]:
-    """As `array_chunks`, for a list in which items come and go at any place, as timers do.
+    """Like `array_chunks`, for a list with insertions and removals anywhere, such as timers.
 
-    An item's own bytes decide whether a chunk ends with it. So a change leaves the chunks behind it as they are.
+    Chunk boundaries are content-defined, so a change does not affect later chunks.
     """
     header = writer.put(container_header(count, is_map=False), {chunk.digest: chunk for chunk in before[:1]})
     chunks = yield from joined_chunks(b"", parts, before, writer, lambda part: crc32(part) % SHIFTING_BYTES < len(part))
@@ -73,7 +74,7 @@ def joined_chunks(
     writer: ChunkWriter,
     ends: Callable[[bytes], bool] | None = None,
 ) -> Generator[None, None, Chunks]:
-    """Chunks that joined are the header and the parts. Raises `LimitExceeded` if no restore could join them."""
+    """Write the header and parts as chunks. Raise `LimitExceeded` if the total is too large to restore."""
     known = {chunk.digest: chunk for chunk in before}
     chunks: list[Chunk] = []
     waiting = [header]
@@ -85,12 +86,13 @@ def joined_chunks(
         total += len(part)
         if total > CONTENT_BYTES_MAX:
             raise LimitExceeded(
-                f"more than {CONTENT_BYTES_MAX} bytes of messages, timers or outputs wait in one place, and could not be "
-                "restored; epochs go on when they are fewer"
+                f"a queue of messages, timers or outputs holds more than {CONTENT_BYTES_MAX} bytes and could not be "
+                "restored; epochs will fail until it shrinks"
             )
         if size >= piece_bytes or (ends is not None and ends(part)):
             chunks.append(writer.put(b"".join(waiting), known))
-            waiting, size = [], 0
+            waiting = []
+            size = 0
             yield
         elif len(waiting) % PARTS_PER_STEP == 0:
             yield
@@ -104,17 +106,19 @@ def block_chunks(
     blocks: tuple[_Block, ...], encode: Callable[[_Block], bytes], before: Mapping[_Block, Chunks], writer: ChunkWriter
 ) -> Generator[None, None, dict[_Block, Chunks]]:
     """Chunks for blocks of which only the last one grows. Each block and each chunk is a msgpack array."""
-    found: dict[_Block, Chunks] = {}
+    chunks: dict[_Block, Chunks] = {}
     for block in blocks:
         if block in before:
-            found[block] = before[block]
+            chunks[block] = before[block]
             continue
         data = encode(block)
         kept: Chunks = ()
         if before and block is blocks[-1] and len(before[last := list(before)[-1]]) < BLOCK_CHUNKS_MAX:
-            old, new = _items_of(encode(last)), _items_of(data)
+            old = _items_of(encode(last))
+            new = _items_of(data)
             if len(old) < len(new) and new[: len(old)] == old:
-                data, kept = msgspec.msgpack.encode(new[len(old) :]), before[last]
-        found[block] = (*kept, writer.put(data, {}))
+                data = msgspec.msgpack.encode(new[len(old) :])
+                kept = before[last]
+        chunks[block] = (*kept, writer.put(data, {}))
         yield
-    return found
+    return chunks

@@ -53,13 +53,16 @@ def read_fields(snapshot: AgentSnapshot, read: Callable[[Iterable[ChunkRef]], by
 
 
 def _read_field(agent: str, field: FieldRef, read: Callable[[Iterable[ChunkRef]], bytes]) -> SavedField:
-    segments, removed = [read(segment) for segment in field.segments], read(field.removed)
+    segments = [read(segment) for segment in field.segments]
+    removed = read(field.removed)
     if field.serializer != "json":
         return SavedField(field.shape, field.serializer, segments, removed, field.preserved)
     if segments and field.shape != "keyed":
         segments = [b"".join(segments)]
     name = f"field {field.name} of {agent}"
-    return SavedField(field.shape, "msgpack", [from_json(each, name) for each in segments], from_json(removed, name))
+    return SavedField(
+        field.shape, "msgpack", [from_json(segment, name) for segment in segments], from_json(removed, name)
+    )
 
 
 def read_agent(snapshot: AgentSnapshot, read: Callable[[Iterable[ChunkRef]], bytes]) -> SavedAgent:
@@ -80,7 +83,7 @@ def read_agent(snapshot: AgentSnapshot, read: Callable[[Iterable[ChunkRef]], byt
         decode_journal(read(snapshot.journal), f"finished steps of {snapshot.id}"),
         decode_questions(read(snapshot.questions), f"questions of {snapshot.id}"),
         decode_letters(read(snapshot.letters), f"dead letters of {snapshot.id}"),
-        [each for ref in snapshot.replies for each in decode_replies(read((ref,)), f"replies of {snapshot.id}")],
+        [reply for ref in snapshot.replies for reply in decode_replies(read((ref,)), f"replies of {snapshot.id}")],
     )
 
 
@@ -98,11 +101,11 @@ def load_agent(
         host: The host of an agent of the same kind. It runs no turn.
         snapshot: The agent's part.
         read: Returns the verified bytes of chunks, joined.
-        now: Driver time, nanoseconds. Timers run on from here.
-        allowed: The right to unpickle, where a field was saved with cloudpickle.
+        now: Driver time in nanoseconds, from which timers resume.
+        allowed: Permission to unpickle fields that were saved with cloudpickle.
 
     Raises:
-        RecoveryError: The part does not fit the agent's class.
+        RecoveryError: The snapshot is incompatible with the agent's class.
         StoreError: From `read`. Also `ObjectCorrupt`, if the mailbox cannot be decoded.
     """
     saved = read_agent(snapshot, read)
@@ -126,16 +129,16 @@ def load_agent(
 
 
 def split_envelopes(data: bytes, name: str) -> list[bytes]:
-    """Split a msgpack array into encoded envelopes. Without bytes there are none."""
+    """Split a msgpack array into encoded envelopes. Empty data gives an empty list."""
     try:
         return [bytes(raw) for raw in _raws(data)] if data else []
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise ObjectCorrupt("get", name, f"not what it must be: {error}") from None
+        raise ObjectCorrupt("get", name, f"invalid list of messages: {error}") from None
 
 
 def split_timers(data: bytes, name: str) -> list[tuple[int, bytes]]:
-    """Split a msgpack array into timers: nanoseconds left at the cut, and encoded envelope. Without bytes there are none."""
+    """Split a msgpack array into (nanoseconds left at the cut, encoded envelope). Empty data gives an empty list."""
     try:
         return [(left, bytes(raw)) for left, raw in _timers(data)] if data else []
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise ObjectCorrupt("get", name, f"not what it must be: {error}") from None
+        raise ObjectCorrupt("get", name, f"invalid list of timers: {error}") from None

@@ -1,4 +1,8 @@
-"""Makes the objects of a local snapshot of format 2, or finds that those of the last committed epoch still hold."""
+"""Encodes the store objects of a local snapshot (format 2), and decides when the previous snapshot can be reused.
+
+A snapshot has a *head* (metadata and channel positions) and a *table* of agent records. The table is a stack of
+incremental *layers*, each stored in an object that references the one below.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +25,14 @@ if TYPE_CHECKING:
     from protocol.epochs.manifest import LocalSnapshot
 
 _ENTRY_BYTES: Final = 16
-"""More than the headers of one entry of a layer."""
+"""Upper bound on the encoding overhead of one layer entry."""
 WITH_HEAD_BYTES_MAX: Final = 128 * KIB
 """A larger layer gets an object of its own, because the leader reads the head's object in each epoch."""
 CLOCKS_APART_NS_MAX: Final = 500_000_000
-"""Readers tell the age of a repeated snapshot by the leader's wall clock. So one with timers is repeated only while that clock and
-the participant's own agree so well."""
+"""Maximum drift between the leader's and the participant's clocks for reusing a snapshot that has timers.
+
+Readers compute the age of a reused snapshot from the leader's wall clock.
+"""
 
 
 class Objects(NamedTuple):
@@ -39,7 +45,7 @@ class Objects(NamedTuple):
 
 
 def still_holds(old: LocalSnapshot, new: LocalSnapshot, *, timed: bool) -> bool:
-    """Whether an earlier head may stand for a new one with the same agents: only markers and time have passed."""
+    """Whether an earlier head with the same agents can be reused, because only markers and time have advanced."""
     if _lasting(old) != _lasting(new) or not channels_quiet(old, new):
         return False
     return not timed or clocks_agree(old, new)
@@ -48,16 +54,16 @@ def still_holds(old: LocalSnapshot, new: LocalSnapshot, *, timed: bool) -> bool:
 def channels_quiet(old: LocalSnapshot, new: LocalSnapshot) -> bool:
     """Whether no message was in flight at the earlier cut, and none has crossed a channel since."""
     return all(
-        now.last is not UNSET and now.last <= then.sent and now.ended == then.ended
-        for then, now in zip(old.outgoing, new.outgoing, strict=True)
+        current.last is not UNSET and current.last <= previous.sent and current.ended == previous.ended
+        for previous, current in zip(old.outgoing, new.outgoing, strict=True)
     ) and all(
-        now.last is not UNSET and now.last <= then.closed_at and not then.messages
-        for then, now in zip(old.incoming, new.incoming, strict=True)
+        current.last is not UNSET and current.last <= previous.closed_at and not previous.messages
+        for previous, current in zip(old.incoming, new.incoming, strict=True)
     )
 
 
 def clocks_agree(old: LocalSnapshot, new: LocalSnapshot) -> bool:
-    """See `CLOCKS_APART_NS_MAX`."""
+    """Whether the leader and the participant measured about the same time between two snapshots."""
     if not (old.started_at and new.started_at):
         return False
     return abs((new.started_at - old.started_at) - ((new.clock or 0) - (old.clock or 0))) <= CLOCKS_APART_NS_MAX
@@ -69,12 +75,12 @@ def _lasting(head: LocalSnapshot) -> LocalSnapshot:
 
 def write_objects(head: Head, table: Table) -> Generator[None, None, Objects]:
     """Encode the head, and the table's top layer unless that is stored. Yields after each small step."""
-    # Readers also count the ids in a layer.
-    stored = 0 if not table.layers or table.layers[-1].name else len("".join(table.layers[-1].records).encode())
-    if table.size + stored + table.agents * _ENTRY_BYTES > SNAPSHOT_OBJECT_BYTES_MAX:
+    # The reader's size limit includes the agent ids of a layer.
+    id_bytes = 0 if not table.layers or table.layers[-1].name else len("".join(table.layers[-1].records).encode())
+    if table.size + id_bytes + table.agents * _ENTRY_BYTES > SNAPSHOT_OBJECT_BYTES_MAX:
         raise LimitExceeded(
             f"the records of {table.agents} agents that are awake take {table.size} bytes, and could not be restored; "
-            "epochs go on when agents are forgotten. Let them sleep sooner (idle_after), or spread them over more hosts"
+            "epochs will fail until there are fewer. Forget agents, lower idle_after, or add hosts"
         )
     new: dict[str, bytes] = {}
 
@@ -89,10 +95,12 @@ def write_objects(head: Head, table: Table) -> Generator[None, None, Objects]:
     if top.name and table.size > ALONE_BYTES:
         return Objects(add(top.name, []), new)
     frames = []
-    for frame in layer_frames((agent, top.patched.get(agent) or (each.data,)) for agent, each in top.records.items()):
+    for frame in layer_frames(
+        (agent, top.patched.get(agent) or (record.data,)) for agent, record in top.records.items()
+    ):
         frames.append(frame)
         yield
     name = add(lower[-1].name if lower else "", frames)
-    # A small table is in each object, and so may be in one that no epoch names any more. No later layer lies on it.
+    # A small table is repeated in every object, so this name may outlive its epoch. No later layer builds on it.
     top.name = top.name or name
     return Objects(add(name, []) if len(new[name]) > WITH_HEAD_BYTES_MAX else name, new)

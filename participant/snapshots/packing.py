@@ -1,4 +1,4 @@
-"""Puts the chunks of one epoch of a participant into packs.
+"""Groups an epoch's chunks (content-addressed pieces of state) into packs, the objects written to the store.
 
 A pack has no id before it is finished, so a `Chunk` learns its pack later, and `ChunkRef`s are made at the end. The
 first packs of an epoch are small, and later ones are larger. So only a small part of the state waits in memory, and a
@@ -25,10 +25,9 @@ _T = TypeVar("_T")
 PACK_BYTES_MIN: Final = 2 * MIB
 """Only the last pack may be smaller than this."""
 PACK_CHUNKS_MAX: Final = 8_192
-"""Most chunks in one pack. All of them learn their pack in one step, which must be short."""
+"""Maximum chunks per pack. Their `pack` is set in one uninterrupted step, which must be short."""
 PACK_SHARE: Final = 64
-"""A pack is finished when it has this part (1/64) of all uncompressed bytes so far. So packs in memory stay below 2 %
-of the state."""
+"""A pack is finished at 1/64 of the uncompressed bytes written so far, so it buffers under 2% of the state."""
 PIECE_BYTES: Final = 64 * KIB
 """Large values are cut into pieces of this size. One slice encodes one piece, and an append to a long text rewrites
 one."""
@@ -46,9 +45,9 @@ class EncodingLimits(msgspec.Struct, frozen=True, kw_only=True):
     pack_chunks: int = PACK_CHUNKS_MAX
     filed_at: int = SLEEPERS_FILED_AT
     page_bytes: int = 32 * KIB
-    """Records in one page of a sleeper file. To wake an agent, its page is unfolded."""
+    """Target page size of a sleeper file. Waking an agent decompresses its page."""
     salt: bytes = b""
-    """Goes into each pack of an encrypted store. A pack's name is its digest, and would confirm a guess of a small value."""
+    """Added to each pack of an encrypted store. Otherwise its name, a digest, could confirm a guess of its content."""
 
 
 PRODUCTION: Final = EncodingLimits()
@@ -85,7 +84,7 @@ class Pack(NamedTuple):
 
 
 def join(parts: list[bytes]) -> bytes:
-    """Join parts, and free them. A thread should do this: it lets the event loop run while it copies a megabyte or more."""
+    """Join parts in place. Call from a worker thread: copies of a megabyte or more let the event loop run."""
     parts[:] = [b"".join(parts)]
     return parts[0]
 
@@ -109,7 +108,7 @@ class ChunkWriter:
         """Uncompressed bytes of all new chunks."""
 
     def put(self, data: bytes, known: Mapping[Digest, Chunk], *, compress: bool = True) -> Chunk:
-        """Return a chunk with these bytes. It is written now, unless it is `known` or this epoch has written it before."""
+        """Return the chunk for these bytes, writing it unless it is `known` or already written in this epoch."""
         name = digest(data)
         chunk = known.get(name) or self._new.get(name)
         if chunk is not None:
@@ -118,7 +117,8 @@ class ChunkWriter:
         chunk = self._new[name] = Chunk(name, len(data))
         self._waiting.append(chunk)
         self.written_bytes += len(data)
-        size, limits = self._builder.size_bytes, self.limits
+        size = self._builder.size_bytes
+        limits = self.limits
         if len(self._waiting) >= limits.pack_chunks or (
             size >= limits.pack_bytes_min and (size >= limits.pack_bytes or size * PACK_SHARE >= self.written_bytes)
         ):
@@ -126,14 +126,14 @@ class ChunkWriter:
         return chunk
 
     def know(self, refs: Iterable[ChunkRef]) -> None:
-        """Do not write these chunks again. The last committed epoch must name them."""
+        """Register chunks for reuse. The last committed epoch must reference them, or they may be deleted."""
         for ref in refs:
             chunk = Chunk(Digest(ref.digest), ref.bytes)
             chunk.pack = Digest(ref.pack)
             self._new.setdefault(chunk.digest, chunk)
 
     def forget(self) -> None:
-        """Free what only `put` needs, since no more chunks come."""
+        """Free the deduplication index after the last chunk."""
         assert not self._waiting, "a pack is not finished"
         self._new = {}
 
@@ -150,7 +150,7 @@ class ChunkWriter:
 
 
 def at_once(steps: Generator[None, None, _T]) -> _T:
-    """Run small steps without a pause, and return their result."""
+    """Run a generator to completion and return its result."""
     while True:
         try:
             next(steps)

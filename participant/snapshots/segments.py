@@ -9,15 +9,15 @@ Theory of operation:
       change of 1 % of the entries would touch every segment: 0.99 ** 500 is almost 0. Each manifest names base and
       overlays itself, so it does not depend on older manifests.
     * `OVERLAYS_MAX` overlays are merged into one. When the overlays have half as many entries as the base, the field is
-      written anew. So the number of chunks, and the bytes that a restore reads, stay within a constant factor.
+      rewritten. So the number of chunks, and the bytes that a restore reads, stay within a constant factor.
     * A list or dict in a `value` field is written as its header, and one chunk for each block of 32 items
       (`participant.state.long.blocks`). A block that the last committed epoch has keeps its chunk, wherever it is now.
-      So are long ones inside a value, between the other bytes of it.
+      Long lists and dicts nested inside a value are chunked the same way.
     * Everything else is cut into pieces of `EncodingLimits.piece_bytes`. A piece with a known digest is not written
       again.
 
-All of this is done by generators. They yield after about 64 KiB or a few hundred entries, since the event loop waits
-meanwhile.
+A *cell* holds one field. The encoders are generators that yield after about 64 KiB or a few hundred entries, because
+they block the event loop.
 """
 
 from __future__ import annotations
@@ -46,12 +46,11 @@ if TYPE_CHECKING:
     Steps: TypeAlias = Generator[None, None, "SavedCell"]
 
 ENTRIES_PER_STEP: Final = 128
-"""So many entries of keyed state are looked at between two yields. That takes about 0.1 ms."""
+"""Entries of keyed state processed between two yields, which takes about 0.1 ms."""
 FEW_ENTRIES: Final = 8
-"""Up to so many entries are encoded one by one."""
+"""Smaller batches are encoded entry by entry."""
 OVERLAYS_MAX: Final = 50
-"""If 1 % of the entries change in each epoch, the field is written anew before a merge is due. A restore reads at most so many small
-segments more."""
+"""Bounds the overlays that a restore reads. At 1% change per epoch, a full rewrite comes before a merge is due."""
 BLOCK_BYTES_MIN: Final = 1024
 """Small blocks are joined into chunks of at least about this size, since each reference needs some 145 bytes in the
 local snapshot."""
@@ -59,7 +58,7 @@ local snapshot."""
 _PAIR: Final = b"\x92"
 """Header of an entry: an array of key and value."""
 _ENTRY_OVERHEAD_BYTES: Final = 1 + 2 * 9
-"""The header of the pair, and for key and value a header or a whole number each."""
+"""The pair's header, plus a header or an integer for both key and value."""
 _UTF8_BYTES_MAX: Final = 4
 _UNKNOWN: Final = 1 << 62
 """Stands for a size that cannot be found cheaply."""
@@ -145,7 +144,7 @@ def _changed(cell: object, generation: int, since: int, saved: SavedCell | None,
     if isinstance(stored, Split):
         if not writer.as_json:
             return (yield from _split(stored, saved, writer))
-        # Lines of JSON are joined only at the top.
+        # The JSON format supports blocks only at the top level.
         return (yield from _blocks(as_blocks(split.joined(stored)), is_map=True, saved=saved, writer=writer))
     if isinstance(stored, Blocks):
         return (yield from _blocks(stored, is_map=cell.form.is_map, saved=saved, writer=writer))
@@ -197,49 +196,51 @@ def _split(stored: Split, saved: SavedCell | None, writer: ChunkWriter) -> Steps
     plan: dict[object, SavedCell] = {}
     waiting: list[bytes] = []
 
-    def between(place: object) -> Generator[None, None, None]:
+    def flush_pending(key: object) -> Generator[None, None, None]:
         if waiting:
-            plan[place] = yield from _pieces(_cut(b"".join(waiting), writer), before.get(place), writer)
+            plan[key] = yield from _pieces(_cut(b"".join(waiting), writer), before.get(key), writer)
             waiting.clear()
 
     for piece in stored.pieces():
         if isinstance(piece, Blocks):
-            path, is_map = paths[id(piece)], container_of(piece[0]) is dict
-            yield from between(len(plan))
+            path = paths[id(piece)]
+            is_map = container_of(piece[0]) is dict
+            yield from flush_pending(len(plan))
             plan[path] = yield from _blocks(piece, is_map=is_map, saved=before.get(path), writer=writer)
         elif len(piece) < BLOCK_BYTES_MIN:
             waiting.append(piece)
         else:  # a long text is not written again for a counter beside it
-            yield from between(len(plan))
+            yield from flush_pending(len(plan))
             waiting.append(piece)
-            yield from between(len(plan))
-    yield from between(len(plan))
-    return SavedCell(tuple(segment for each in plan.values() for segment in each.segments), plan=plan)
+            yield from flush_pending(len(plan))
+    yield from flush_pending(len(plan))
+    return SavedCell(tuple(segment for part in plan.values() for segment in part.segments), plan=plan)
 
 
 def _blocks(stored: Blocks, *, is_map: bool, saved: SavedCell | None, writer: ChunkWriter) -> Steps:
     """Write the header, then one chunk for each block, or for several small ones."""
     known: dict[bytes, tuple[tuple[bytes, ...], tuple[Chunk, ...]]] = {}
     if saved is not None and isinstance(saved.plan, _BlocksPlan):
-        for index, each in enumerate(zip(saved.plan.groups, saved.segments[1:], strict=True), 1):
-            known[each[0][0]] = each
+        for index, group_chunks in enumerate(zip(saved.plan.groups, saved.segments[1:], strict=True), 1):
+            known[group_chunks[0][0]] = group_chunks
             if index % ENTRIES_PER_STEP == 0:
                 yield
 
-    def written(at: int) -> tuple[tuple[bytes, ...], tuple[Chunk, ...]]:
-        """The old group that begins here. A small one is not used, so that it joins its neighbours."""
+    def reusable_group(at: int) -> tuple[tuple[bytes, ...], tuple[Chunk, ...]]:
+        """Return the saved group that starts at this block. Small groups are not reused, so that they get merged."""
         group, chunks = known.get(stored[at], ((), ()))
-        here = stored[at : at + len(group)]
-        return (here, chunks) if here == group and 2 * sum(map(len, group)) >= BLOCK_BYTES_MIN else ((), ())
+        current = stored[at : at + len(group)]
+        return (current, chunks) if current == group and 2 * sum(map(len, group)) >= BLOCK_BYTES_MIN else ((), ())
 
     groups: list[tuple[bytes, ...]] = []
     segments: list[tuple[Chunk, ...]] = []
     start = 0
     while start < len(stored):
-        group, chunks = written(start)
+        group, chunks = reusable_group(start)
         if not group:
-            end, size = start + 1, len(stored[start])
-            while end < len(stored) and size < BLOCK_BYTES_MIN and not written(end)[0]:
+            end = start + 1
+            size = len(stored[start])
+            while end < len(stored) and size < BLOCK_BYTES_MIN and not reusable_group(end)[0]:
                 end, size = end + 1, size + len(stored[end])
             group = stored[start:end]
             old, chunks = known.get(group[0], ((), ()))
@@ -320,9 +321,9 @@ class _Wanted(NamedTuple):
     """Number of the cut whose values are written."""
     keys: list[Any]
     gone: list[Any]
-    """Gets the keys that did not exist at the cut."""
+    """Output: the keys that did not exist at the cut."""
     present: list[Any] | None = None
-    """Gets the other keys."""
+    """Output: the keys that did."""
 
     def batches(self) -> Iterator[tuple[list[Any], list[Any]]]:
         """Keys and their stored values, as many at once as fit into one step."""
@@ -336,28 +337,35 @@ def _segments(wanted: _Wanted, writer: ChunkWriter) -> Generator[None, None, Seg
     cell = wanted.cell
     if cell.serializer == "msgpack" and cell.form is not None:
         return (yield from _encoded_segments(wanted, writer))
-    present, gone = wanted.present, wanted.gone
+    present = wanted.present
+    gone = wanted.gone
     segments: list[tuple[Chunk, ...]] = []
     entries: list[bytes] = []
     count = size = 0
     target = writer.limits.segment_bytes
-    encode, write_key = ENCODER.encode, cell.key_schema.write
+    encode = ENCODER.encode
+    write_key = cell.key_schema.write
     for batch, values in wanted.batches():
         at = 0
         while at < len(batch):
             fitting = _surely_fitting(batch, values, at, target - size)
-            part, held = batch[at : at + (fitting or FEW_ENTRIES)], values[at : at + (fitting or FEW_ENTRIES)]
-            at += len(part)
+            part_keys, part_values = (
+                batch[at : at + (fitting or FEW_ENTRIES)],
+                values[at : at + (fitting or FEW_ENTRIES)],
+            )
+            at += len(part_keys)
             if fitting:
                 # Encode all entries in one call, as an array, and leave out the array's header.
-                joined = encode(list(zip(part, held, strict=True)))[len(container_header(fitting, is_map=False)) :]
+                joined = encode(list(zip(part_keys, part_values, strict=True)))[
+                    len(container_header(fitting, is_map=False)) :
+                ]
                 entries.append(joined)
                 size += len(joined)
                 count += fitting
                 if present is not None:
-                    present.extend(part)
+                    present.extend(part_keys)
                 continue
-            for key, value in zip(part, held, strict=True):
+            for key, value in zip(part_keys, part_values, strict=True):
                 if value is MISSING:
                     gone.append(key)
                     continue
@@ -369,7 +377,9 @@ def _segments(wanted: _Wanted, writer: ChunkWriter) -> Generator[None, None, Seg
                 count += 1
                 if size >= target:
                     segments.append((yield from _segment(entries, count, writer)))
-                    entries, count, size = [], 0, 0
+                    entries = []
+                    count = 0
+                    size = 0
         yield
     if entries:
         segments.append((yield from _segment(entries, count, writer)))
@@ -377,15 +387,17 @@ def _segments(wanted: _Wanted, writer: ChunkWriter) -> Generator[None, None, Seg
 
 
 def _encoded_segments(wanted: _Wanted, writer: ChunkWriter) -> Generator[None, None, Segments]:
-    """As `_segments`, for values that are kept encoded. Their lengths tell where a segment ends, so bytes are copied once."""
-    present, gone = wanted.present, wanted.gone
+    """Like `_segments`, for already encoded values. Their lengths give the boundaries, so bytes are copied once."""
+    present = wanted.present
+    gone = wanted.gone
     segments: list[tuple[Chunk, ...]] = []
     parts: list[bytes] = []
     count = size = 0
     target = writer.limits.segment_bytes
     encode = wanted.cell.key_schema.write
     for keys, stored in wanted.batches():
-        batch, values = keys, stored
+        batch = keys
+        values = stored
         try:
             sizes = list(map(len, values))
         except TypeError:
@@ -403,8 +415,10 @@ def _encoded_segments(wanted: _Wanted, writer: ChunkWriter) -> Generator[None, N
             # The last entry of a segment is the one that reaches the target size.
             parts.extend(chain.from_iterable(zip(heads[at:end], values[at:end], strict=True)))
             segments.append((yield from _segment(parts, count + end - at, writer)))
-            parts, count = [], 0
-            at, began = end, ends[end]
+            parts = []
+            count = 0
+            at = end
+            began = ends[end]
         parts.extend(chain.from_iterable(zip(heads[at:], values[at:], strict=True)))
         count += len(batch) - at
         size = ends[-1] - began
@@ -415,9 +429,9 @@ def _encoded_segments(wanted: _Wanted, writer: ChunkWriter) -> Generator[None, N
 
 
 def _surely_fitting(keys: list[Any], values: list[Any], at: int, room: int) -> int:
-    """How many entries from `at` on surely need less than `room` bytes. The number is halved until it fits.
+    """Return a number of entries from `at` on that is guaranteed to fit into `room` bytes, found by halving.
 
-    0: there are only a few, or one of them is MISSING.
+    Returns 0 if only a few fit, or if their size cannot be bounded cheaply (for example, one is `MISSING`).
     """
     count = len(keys) - at
     while count >= FEW_ENTRIES:
@@ -444,8 +458,12 @@ def _segment(entries: list[bytes], count: int, writer: ChunkWriter) -> Generator
     whole = b"".join([container_header(count, is_map=False), *entries])
     # An ordinary segment exceeds the target only by its last entry, and stays whole. If that entry is huge, the segment
     # is cut.
-    stays = len(whole) < 2 * writer.limits.segment_bytes
-    for piece in [to_json(whole) if writer.as_json else whole] if stays else _cut(whole, writer):
+    pieces: Iterable[bytes | memoryview]
+    if len(whole) < 2 * writer.limits.segment_bytes:
+        pieces = [to_json(whole) if writer.as_json else whole]
+    else:
+        pieces = _cut(whole, writer)
+    for piece in pieces:
         chunks.append(writer.put(bytes(piece), {}))
         yield
     return tuple(chunks)

@@ -1,7 +1,8 @@
-"""Decides which blobs of workspaces an epoch writes, and puts them on new shelves (`protocol.epochs.shelves`). Pure.
+"""Decides which workspace blobs (file contents) an epoch must write, and groups them into shelves.
 
-A shelf of the last epoch is named again, unless half of its bytes are not needed any more, or it is one of many small ones.
-An agent also names the shelves of other agents that have its content, by the same rule.
+A *shelf* (`protocol.epochs.shelves`) is a few chunks of blobs plus an index. An existing shelf is reused unless half of
+its bytes are no longer needed, or it is one of many small ones. By the same rule, an agent can reuse the shelves of
+other agents with the same content.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ T = TypeVar("T")
 _CHUNK_BYTES: Final = 512 * KIB
 _SHELF_CHUNKS: Final = 8
 _BLOB_BYTES: Final = 40
-"""What a blob takes in the index."""
+"""Size of a blob's index entry."""
 _MERGED_AT: Final = 16
-"""So many shelves of about one size become one, if each has less than a megabyte."""
+"""This many shelves of similar size are merged, if each is under a megabyte."""
 
 
 def staying(old: Shelves, needed: Container[Digest]) -> list[Shelf]:
-    """The shelves that the next epoch names again."""
+    """Return the shelves that the next epoch reuses."""
     by_size: dict[int, list[Shelf]] = {}
     for shelf in old.shelves:
         size = sum(ref.bytes for ref in shelf.chunks)
@@ -44,11 +45,11 @@ def staying(old: Shelves, needed: Container[Digest]) -> list[Shelf]:
 
 
 SHARED_BYTES_MIN: Final = 256 * KIB
-"""Less content is written again, which is cheaper than to search for it."""
+"""Below this size, rewriting content is cheaper than searching other agents' shelves for it."""
 
 
 class ShelfPool:
-    """Shelves that an epoch may name for any agent: they are in the last committed epoch, or were just written."""
+    """Shelves that any agent may reuse, because they are in the last committed epoch or were just written."""
 
     def __init__(self, known: Shelves) -> None:
         self._known = known
@@ -56,12 +57,12 @@ class ShelfPool:
 
     def covering(self, missing: set[Digest], size_of: Callable[[Digest], int]) -> Iterator[tuple[Shelf, set[Digest]]]:
         """The shelves that mostly consist of `missing` blobs, each with those blobs."""
-        left = sum(map(size_of, missing))
+        missing_bytes = sum(map(size_of, missing))
         for shelf in reversed(self.shelves):
-            if left < SHARED_BYTES_MIN:
+            if missing_bytes < SHARED_BYTES_MIN:
                 return
             size = sum(ref.bytes for ref in shelf.chunks)
-            if not SHARED_BYTES_MIN <= size < 2 * left:
+            if not SHARED_BYTES_MIN <= size < 2 * missing_bytes:
                 continue
             try:
                 names = missing.intersection(self._known.index(shelf))
@@ -70,24 +71,26 @@ class ShelfPool:
             useful = sum(map(size_of, names))
             if 2 * useful > size:
                 missing = missing - names
-                left -= useful
+                missing_bytes -= useful
                 yield shelf, names
 
 
 def shelve(blobs: Iterable[tuple[Digest, bytes]], writer: ChunkWriter) -> Iterator[list[Chunk]]:
     """Write blobs. Yields each shelf: its index, and then its other chunks."""
     chunks = _groups(blobs, lambda blob: len(blob[1]) + _BLOB_BYTES, _CHUNK_BYTES)
-    written = ((listed(each), writer.put(b"".join(data for _, data in each), {})) for each in chunks)
+    written = ((listed(group), writer.put(b"".join(data for _, data in group), {})) for group in chunks)
     for shelf in _groups(written, lambda _: 1, _SHELF_CHUNKS):
         yield [writer.put(msgspec.msgpack.encode([index for index, _ in shelf]), {}), *(chunk for _, chunk in shelf)]
 
 
 def _groups(items: Iterable[T], weight: Callable[[T], int], full: int) -> Iterator[list[T]]:
-    group, size = [], 0
+    group = []
+    size = 0
     for item in items:
         group.append(item)
         if (size := size + weight(item)) >= full:
             yield group
-            group, size = [], 0
+            group = []
+            size = 0
     if group:
         yield group

@@ -1,8 +1,11 @@
-"""Agents that are asleep: all that a participant keeps of one is its record, which names chunks of a committed epoch. Pure.
+"""Helpers for sleeping (passivated) agents, of which a participant keeps only the snapshot record. No I/O.
 
-A message or a timer gives such an agent a host at once. That host has the record as `AgentHost.stored`, collects
-messages and runs no turn, until `load_stored` has given it the chunks. If the agent sleeps in a turn, that turn's mailbox and
-journal are in these chunks. New messages come behind them, and answers stay in the mailbox until then.
+The record references chunks of a committed epoch. A message or timer immediately creates a *host*, the agent's runtime
+object, with the record in `AgentHost.stored`. The agent is then *waking*: it queues messages but runs no turn until
+`load_stored` has loaded the chunks.
+
+An agent can also sleep during a suspended turn (`AgentHost.away`). Its mailbox and journal are then in the chunks. New
+messages go after the stored ones, and answers wait in the mailbox until it is loaded.
 """
 
 from __future__ import annotations
@@ -29,12 +32,12 @@ if TYPE_CHECKING:
 
 
 def is_forgotten(record: AgentSnapshot) -> bool:
-    """Whether only outputs are left of this agent. One that could not be made has no state either, but has messages."""
+    """Whether the agent was deleted and only outputs remain. An agent whose construction failed still has messages."""
     return record.state_version == NO_STATE and not record.mailbox_count
 
 
 def is_quiet(host: AgentHost) -> bool:
-    """Whether nothing of an agent waits, except timers and a turn that is put away. All else stays where operators see it."""
+    """Whether the agent may sleep: only timers and a suspended turn are pending. Other work must stay visible."""
     has_work = (host.mailbox or host.questions) and not _stays_away(host)
     waits = has_work or host.retries or host.outputs or host.letters or host.dead
     return not waits and not host.forgotten and host.stored is None
@@ -45,19 +48,19 @@ def _stays_away(host: AgentHost) -> bool:
 
 
 def without_bodies(host: AgentHost) -> tuple[Envelope, ...]:
-    """See `SleepingTurn.messages`."""
+    """Return the mailbox's envelopes without bodies and headers, for `SleepingTurn.messages`."""
     return tuple(replace(message, body=b"", headers=()) for message, _ in host.mailbox)
 
 
 def turn_at_cut(host: AgentHost, origin: int) -> SleepingTurn | None:
-    """See `AgentSnapshot.waits`. `origin` is `AgentSnapshot.timers_at`."""
+    """Return the suspended turn with times relative to `origin`, or None if the agent cannot sleep in one."""
     if host.away is None or not _stays_away(host) or not all(message.version for message, _ in host.mailbox):
         return None
     return host.stored.waits if host.stored else replace(host.away, messages=without_bodies(host)).shifted(-origin)
 
 
 def was_quiet(record: AgentSnapshot) -> bool:
-    """As `is_quiet`, at a cut. The record must also tell when its first timer is due."""
+    """Like `is_quiet`, for a snapshot record. A record with timers must also say when the first is due."""
     has_work = (record.mailbox_count or record.questions_count) and record.waits is None
     waits = has_work or record.outputs_count or record.letters_count or record.dead
     return not waits and record.state_version != NO_STATE and (not record.timers_count or record.timers_at is not None)
@@ -74,27 +77,27 @@ def first_timer(record: AgentSnapshot) -> int | None:
 
 
 def with_ledgers(record: AgentSnapshot, ledgers: Iterable[str]) -> AgentSnapshot:
-    """See `AgentHost.has_done`."""
+    """Return the record with additional effect ledgers that may hold the agent's steps."""
     return replace(record, ledgers=tuple(sorted(added(dict.fromkeys(record.ledgers), ledgers))))
 
 
 def bounded_ledgers(record: AgentSnapshot) -> AgentSnapshot:
-    """The record with no more ledgers than an agent carries."""
+    """Return the record with its list of effect ledgers reduced to the per-agent limit."""
     return with_ledgers(replace(record, ledgers=()), record.ledgers) if record.ledgers else record
 
 
 def samples(records: Iterable[AgentSnapshot]) -> list[AgentSnapshot]:
-    """One record of each kind, state version, and set of fields and schedules. Code that fits none of its like is found by loading these."""
-    return list({form_of(each): each for each in records}.values())
+    """Pick one record per state layout. Loading these detects code that is incompatible with a whole group."""
+    return list({form_of(record): record for record in records}.values())
 
 
 def form_of(record: AgentSnapshot) -> tuple[object, ...]:
-    """See `samples`."""
+    """Return the record's state layout: kind, state version, schedules and field names."""
     return record.id.partition("/")[0], record.state_version, record.schedules, *[field.name for field in record.fields]
 
 
 def waking(host: AgentHost, record: AgentSnapshot) -> AgentHost:
-    """Let a new host stand for a sleeping agent."""
+    """Initialize a new host from a sleeping agent's record, without loading its state."""
     host.stored = record
     host.away = host.slept_in = turn_of(record)
     host.descend(record.was or record.id)
@@ -103,13 +106,13 @@ def waking(host: AgentHost, record: AgentSnapshot) -> AgentHost:
 
 
 def load_stored(host: AgentHost, saved: SavedAgent, allowed: PickleAllowed | None, *, migrate: bool = True) -> None:
-    """Give a waking agent what its record names. It keeps what has come meanwhile. `migrate` is as in `AgentHost.load`.
+    """Load a waking agent's state, keeping the messages queued meanwhile. `migrate` is passed to `AgentHost.load`.
 
     Raises:
-        RecoveryError: That does not fit its class. It is still waking then.
+        RecoveryError: The state is incompatible with the class. The agent remains in the waking state.
     """
     record = host.stored
-    assert record is not None, "it wakes once"
+    assert record is not None, "the agent is already awake"
     if isinstance(host.agent, Unmade):
         raise RecoveryError(host.agent.why)
     host.load(
@@ -129,8 +132,9 @@ def load_stored(host: AgentHost, saved: SavedAgent, allowed: PickleAllowed | Non
         allowed=allowed,
         migrate=migrate,
     )
-    for each in record.waits.questions if record.waits else ():
-        question = host.questions[each.token]
-        question.at, question.asked_at = question.at + each.at, each.asked_at
+    for stored_question in record.waits.questions if record.waits else ():
+        question = host.questions[stored_question.token]
+        question.at = question.at + stored_question.at
+        question.asked_at = stored_question.asked_at
     host.stored = None
     host.touch()

@@ -1,11 +1,11 @@
 """The records of all agents in one epoch, as a stack of layers (`protocol.epochs.layers`).
 
-A table never changes. The next epoch's table shares its layers, and has one more with the records that have changed. So epochs
-that overlap need no copies. Merges keep the stack low and small:
+Tables are immutable. The next epoch's table shares the existing layers and adds one with the changed records, so
+overlapping epochs need no copies. Compaction bounds the stack, as in an LSM tree:
 
-* `MERGED_AT` layers of about one size become one.
-* All become one when they take twice the bytes of the records.
-* All become one some time after an agent was removed, so that its name leaves the store.
+* `MERGED_AT` layers of similar size are merged into one.
+* All layers are merged when they take twice the size of the live records.
+* All layers are merged some time after an agent is removed, to erase its name from the store (a *purge*).
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ if TYPE_CHECKING:
 
 MERGED_AT: Final = 16
 ALONE_BYTES: Final = KIB
-"""A table of up to this size is written whole. Its snapshot then needs no other one."""
+"""A table up to this size is written in full, so its snapshot depends on no earlier one."""
 PATCHED_FROM_BYTES: Final = 400
-"""A shorter record has at most two references."""
+"""Minimum record size for delta encoding. A shorter record has at most two chunk references."""
 PURGED_PER_EPOCH: Final = 100
-"""A removed agent's name stays for one epoch for each so many agents. That spreads the cost of writing all records."""
+"""A purge is delayed by one epoch per this many agents, which amortizes rewriting all records."""
 _ENTRIES_PER_STEP: Final = 256
 
 
@@ -38,7 +38,7 @@ class Record(NamedTuple):
     """Empty: there is no such agent."""
     state_bytes: int = 0
     timed: bool = False
-    """It has timers or questions, for which time runs."""
+    """Whether the agent has timers or questions, which depend on elapsed time."""
 
     def names(self, packs: Iterable[str]) -> bool:
         """Whether it has a reference to one of these packs."""
@@ -63,7 +63,7 @@ class Layer:
         """Digest of the object that holds it; "": none does."""
 
     def add(self, agent: str, record: Record, patches: tuple[Step, ...] = ()) -> None:
-        """Take a record. It is stored by its patches if they are much smaller."""
+        """Add a record, stored as patches if these are much smaller."""
         size = sum(map(step_bytes, patches))
         self.records[agent] = record
         if patches and 3 * size < 2 * len(record.data):
@@ -74,11 +74,13 @@ class Layer:
 
     @property
     def level(self) -> int:
-        """Grows by one with sixteen times the size."""
+        """The size tier, which increases by one for each factor of 16."""
         return (self.size >> 8).bit_length() // 4
 
 
 class Table(NamedTuple):
+    """A stack of layers, with totals over the live records."""
+
     layers: tuple[Layer, ...] = ()
     """The oldest first."""
     agents: int = 0
@@ -86,7 +88,7 @@ class Table(NamedTuple):
     """Bytes of all records."""
     state_bytes: int = 0
     timed: int = 0
-    """Number of records that are."""
+    """Number of records with `Record.timed` set."""
     purge_at: int = 0
     """The epoch that writes all records, because an agent was removed; 0: none was."""
 
@@ -126,11 +128,11 @@ class Table(NamedTuple):
                 purge_at = epoch + self.agents // PURGED_PER_EPOCH
             if number % _ENTRIES_PER_STEP == 0:
                 yield
-        sound = next((number for number, layer in enumerate(below) if layer.name == doubted), len(below))
-        if stored and not (changes or sound < len(below) or 0 < purge_at <= epoch):
+        intact_layers = next((number for number, layer in enumerate(below) if layer.name == doubted), len(below))
+        if stored and not (changes or intact_layers < len(below) or 0 < purge_at <= epoch):
             return self
-        whole = not stored or 0 < purge_at <= epoch or min(size, self.size) <= ALONE_BYTES
-        keep = 0 if whole else min(_kept(below, top, size), sound)
+        rewrite_all = not stored or 0 < purge_at <= epoch or min(size, self.size) <= ALONE_BYTES
+        keep = 0 if rewrite_all else min(_kept(below, top, size), intact_layers)
         if keep < len(below):
             top = yield from _merged((*below[keep:], top), bottom=not keep)
         return Table((*below[:keep], top), agents, size, state_bytes, timed, purge_at if keep else 0)
@@ -153,7 +155,7 @@ def _kept(below: Sequence[Layer], top: Layer, size: int) -> int:
 
 
 def _merged(layers: Sequence[Layer], *, bottom: bool) -> Generator[None, None, Layer]:
-    """One layer in place of several. At the bottom it needs no patches, and no word of agents that are gone."""
+    """Merge layers into one. A bottom layer needs neither patches nor tombstones."""
     merged = Layer()
     gone: set[str] = set()
     for layer in reversed(layers):
@@ -167,6 +169,6 @@ def _merged(layers: Sequence[Layer], *, bottom: bool) -> Generator[None, None, L
             elif bottom or agent not in layer.patched:
                 merged.add(agent, record)
             else:
-                steps = [each.patched.get(agent, ()) for each in layers if agent in each.records]
-                merged.add(agent, record, tuple(step for some in steps for step in some) if all(steps) else ())
+                steps = [source.patched.get(agent, ()) for source in layers if agent in source.records]
+                merged.add(agent, record, tuple(step for patches in steps for step in patches) if all(steps) else ())
     return merged

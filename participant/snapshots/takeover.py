@@ -1,13 +1,13 @@
-"""Decides what a participant takes over from an epoch. Pure.
+"""Plans which agents and messages a participant loads from an epoch during a restore. No I/O.
 
 Each agent comes from the local snapshot of the participant that hosted it at the cut: state, mailbox, timers and
 outputs that waited. Messages in flight to the agent come after its mailbox, one channel after the other, each in its
 order. They are in the mailbox before anything newer can arrive. So messages keep their order, wherever sender and
 receiver are now.
 
-A local snapshot may also have messages to agents that its participant did not host. They are sent on from where their
-sender is now, so that they stay ahead of its newer messages. If the sender is not known, they are sent on from one
-*heir*: the participant of the same name, or else the host of its first agent, or else the first member. All
+A local snapshot may also hold messages to agents that its participant did not host. The sender's new host forwards
+these, so that they stay ahead of the sender's newer messages. If the sender is unknown, the old participant's *heir*
+forwards them: the member with the same name, or else the new host of its first agent, or else the first member. All
 participants compute the same heir.
 """
 
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 
 class Numbers(NamedTuple):
-    """The numbers from which the ids of fresh agents' first messages are derived (`protocol.members.Member.fresh`)."""
+    """Seeds for the first message ids of new agents (`protocol.members.Member.fresh`). `rest` is the default."""
 
     rest: int = 0
     own: Mapping[str, int] = MappingProxyType({})
@@ -71,7 +71,7 @@ class Plan(NamedTuple):
 
 
 class Placed(msgspec.Struct, frozen=True):
-    """Agents by their names and by their shards."""
+    """A set of agents, given by name or by shard."""
 
     agents: Container[str]
     shards: Shards
@@ -94,37 +94,39 @@ def plan(
     placed: dict[str, str] = {}
     names: list[str] = []
     mine: tuple[str, ...] = ()
-    own, hosting = NO_SHARDS, set()
+    own = NO_SHARDS
+    hosting = set()
     for member in members:
         names.append(member.id)
         placed.update(dict.fromkeys(member.agents, member.id))
         if member.agents or member.hosts:
             hosting.add(member.id)
         if member.id == me:
-            mine, own = member.agents, member.shards
+            mine = member.agents
+            own = member.shards
     if manifest is None:
         return Plan({}, tuple(sorted(mine)), (), fresh_shards=own)
     agents: dict[str, tuple[str, ...]] = {}
     inherits = []
-    held: set[str] = set()
+    in_epoch: set[str] = set()
     for old in manifest.members:
-        held.update(renames.get(agent, agent) for agent in old.agents)
+        in_epoch.update(renames.get(agent, agent) for agent in old.agents)
         here = tuple(agent for agent in sorted(old.agents) if placed.get(renames.get(agent, agent)) == me)
         if here:
             agents[old.participant] = here
-        # The loss of a member without agents brings no rollback, so what it inherits would be lost with it. A cluster without
-        # an identity keeps the plain rule, because a stored log of turns may begin from a restore that followed it.
+        # Losing a member without agents causes no rollback, so its inherited messages would be lost. A cluster without
+        # an identity keeps the simpler rule, because a stored turn log may start from a restore that used it.
         prefer_hosts = hosting and old.participant not in names and (manifest.identity or old.left)
-        able = hosting if prefer_hosts else names
-        if heir_of(old.participant, renamed_ids(old.agents, renames), able, placed) == me:
+        candidates = hosting if prefer_hosts else names
+        if heir_of(old.participant, renamed_ids(old.agents, renames), candidates, placed) == me:
             inherits.append(old.participant)
     shards = {old.participant: old.shards & own for old in manifest.members if old.shards and old.shards & own}
-    fresh = tuple(agent for agent in sorted(mine) if agent not in held)
+    fresh = tuple(agent for agent in sorted(mine) if agent not in in_epoch)
     return Plan(agents, fresh, tuple(inherits), shards, own - Shards.union(shards.values()))
 
 
 def heir_of(participant: str, agents: Iterable[str], members: Iterable[str], placed: Mapping[str, str]) -> str:
-    """The heir of a participant of the epoch. It sends on messages whose sender is not known."""
+    """Return the member that forwards an old participant's messages when their sender is unknown."""
     names = sorted(members)
     if participant in names:
         return participant
@@ -132,7 +134,7 @@ def heir_of(participant: str, agents: Iterable[str], members: Iterable[str], pla
 
 
 def goes_on_here(held: Iterable[Delivery], me: str, senders: Mapping[str, str], *, heir: bool) -> list[Delivery]:
-    """The messages that are sent on from here, of those that a participant of the epoch had for agents that it did not host.
+    """Select which of an old participant's undelivered messages this participant must forward.
 
     Args:
         held: These messages, in order.
@@ -140,12 +142,12 @@ def goes_on_here(held: Iterable[Delivery], me: str, senders: Mapping[str, str], 
         senders: That participant's agents, by their names in the epoch -> their host now; "": there is none.
         heir: Whether this participant is the heir, and sends on messages whose sender is not known.
     """
-    found = []
+    forwarded = []
     for delivery in held:
         host = senders.get(delivery[0].source, "")
         if host == me or (heir and not host):
-            found.append(delivery)
-    return found
+            forwarded.append(delivery)
+    return forwarded
 
 
 def in_flight(
@@ -189,7 +191,7 @@ def renamed_bytes(data: bytes, renames: Mapping[str, str], name: str) -> bytes:
 
 
 class StateHash:
-    """Digest over all loaded agents, sorted by id. It is the same for the same epoch and placement (I26)."""
+    """Digest of all loaded agents, in id order. The same epoch and placement always give the same digest."""
 
     def __init__(self) -> None:
         self._hasher = blake3(b"cleancut restored state\0")

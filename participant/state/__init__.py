@@ -1,4 +1,4 @@
-"""Agents' saved fields: values in turns, their past for cuts, and how they are encoded. Pure."""
+"""Agents' saved fields: transactional updates, copy-on-write history for snapshots, and encoding. See `fields`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The values of one field of one agent: committed form, and the buffers of a turn. See `participant.state`."""
+"""Cells, each of which holds one state field of one agent.
+
+A cell has a *committed form* (an immutable scalar or encoded bytes), which snapshots read, and a *working copy*, which
+the running turn changes. A commit calls `prepare`, `change` (if turns are logged) and `apply`; a rollback calls `drop`.
+`participant.state.fields` describes the design.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +37,11 @@ IS_JUST: Final[dict[type | None, Callable[[Any], bool]]] = {
     bool: lambda value: type(value) is bool,
     None: lambda _: False,
 }
-"""By `Schema.plain`: whether `Schema.check_plain` has nothing to say. Asked first, because that takes much longer."""
+"""Fast checks by scalar type. A value that passes can skip the much slower `Schema.check_plain`."""
 
 
 class PlainCell(Cell):
-    """A `value` of int, str, bool, float or bytes: kept as it is."""
+    """A `value` field of type int, str, bool, float or bytes, stored unencoded."""
 
     __slots__ = ("_is_just", "committed", "current", "schema")
 
@@ -51,9 +56,10 @@ class PlainCell(Cell):
 
     def set(self, value: Any) -> None:  # noqa: ANN401 - of the declared type
         """Write inside a turn."""
-        state, is_just = self.state, self._is_just
+        state = self.state
+        fast_check = self._is_just
         state.check_write(self)
-        if not is_just(value):
+        if not fast_check(value):
             value = self.schema.check_plain(value, state.agent_id, self.name)
         self.current = value
         if not self.touched:
@@ -86,18 +92,18 @@ class PlainCell(Cell):
         return self.committed if past is RELEASED else past
 
     def load(self, segments: list[bytes], removed: bytes, allowed: PickleAllowed | None) -> None:
-        """Take saved bytes as the committed state; see `load_cell`."""
+        """Load the committed state from a snapshot."""
         value = self.schema.decode(_only(segments)) if segments else cast("Value[Any]", self.spec).default
         self.note(None, RELEASED)
         self.current = self.committed = value
 
     def clear(self) -> None:
-        """Back to the default."""
+        """Reset to the default."""
         self.current = self.committed = cast("Value[Any]", self.spec).default
 
 
 class ObjectCell(Cell):
-    """A `value` of any other type: kept encoded."""
+    """A `value` field of any other type, stored encoded."""
 
     __slots__ = ("form", "live", "mutable", "prepared", "replayed", "stored", "written")
 
@@ -114,7 +120,7 @@ class ObjectCell(Cell):
         self.prepared: Any = MISSING
         self.stored: Any = MISSING
         self.replayed = False
-        """A replay has set it, and it was not checked yet."""
+        """Whether the value comes from a log replay and has yet to be validated."""
         self.clear()
 
     @property
@@ -132,7 +138,7 @@ class ObjectCell(Cell):
                 return MISSING
             self._renew()
         elif self.mutable and not self.touched and not self.form.is_form_of(self.stored, self.live):
-            # Somebody outside of any turn has a reference to the working copy, and changed it.
+            # The cached working copy was modified through a reference held outside any turn.
             self._renew()
         if not self.mutable:
             return self.live
@@ -159,7 +165,7 @@ class ObjectCell(Cell):
 
     def _renew(self) -> None:
         loaded = self.form.load(self.stored)
-        # The program may read on the event loop while a blocking handler runs. It must not replace that handler's copy.
+        # A read on the event loop can race with a blocking handler's thread, and must not replace that handler's copy.
         if not self.touched:
             self.live = loaded
 
@@ -179,7 +185,8 @@ class ObjectCell(Cell):
         self.prepared = self.form.again(self.live, base, self.state.agent_id, self.name) if self.mutable else base
 
     def change(self) -> Change | None:
-        prepared, stored = self.prepared, self.stored
+        prepared = self.prepared
+        stored = self.stored
         if prepared is stored or prepared == stored:
             return None
         return (self.name, self.form.logged(prepared, () if stored is MISSING else stored), NOTHING)
@@ -209,7 +216,7 @@ class ObjectCell(Cell):
         self.touched = False
 
     def _detached(self) -> bool:
-        """Whether nothing that came into the working copy in this turn is known to anybody else now."""
+        """Replace objects that this turn added to the working copy with private copies. Return whether it worked."""
         try:
             return self.stored is not MISSING and self.form.detach(self.live, self.prepared, self.stored)
         except Exception:  # noqa: BLE001 - a model's own validation may raise anything
@@ -225,26 +232,27 @@ class ObjectCell(Cell):
         return self.stored if past is RELEASED else past
 
     def load(self, segments: list[bytes], removed: bytes, allowed: PickleAllowed | None) -> None:
-        """Take saved bytes as the committed state; see `load_cell`."""
+        """Load the committed state from a snapshot."""
         self.note(None, RELEASED)
         self.clear()
         if segments:
             self.stored = self.form.restore(_only(segments), allowed, self.state.agent_id, self.name)
 
     def clear(self) -> None:
-        """Back to the default."""
+        """Reset to the default."""
         self.replayed = False  # An undo can unset a replayed value, which leaves nothing to check.
         default = cast("Value[Any]", self.spec).fresh_default()
-        self.live, self.turns = MISSING, 0
+        self.live = MISSING
+        self.turns = 0
         self.stored = MISSING if default is MISSING else self.form.save(default, self.state.agent_id, self.name)
 
 
 class WholeCell(Cell):
-    """The state of an agent with `capture` and `restore` of its own.
+    """The state of an agent that implements `capture` and `restore` itself.
 
-    It is captured before each turn: a turn that raises is rolled back to that, and a cut that meets the turn running holds
-    it. So each turn of such an agent costs one `capture()`; what is large or busy belongs into `keyed` and `value`. Between
-    turns it is captured only when a cut is being encoded, since nothing but turns changes an agent.
+    State is captured before each turn, for a rollback and for cuts taken during the turn. Each turn thus costs one
+    `capture()`, so large or frequently changed data belongs in `keyed` and `value` fields. Between turns, state is
+    captured only when a cut is encoded, since only turns change an agent.
     """
 
     __slots__ = ("agent", "form", "fresh", "gives", "stored")
@@ -260,7 +268,7 @@ class WholeCell(Cell):
         self.fresh: Any = MISSING
         """Captured for the log, at the end of the turn that commits now."""
         self.gives = True
-        """What is loaded is given to the agent; else it is only looked at."""
+        """Whether `load` passes the state to the agent's `restore`, or only validates and stores it."""
 
     @property
     def serializer(self) -> Serializer:
@@ -279,9 +287,9 @@ class WholeCell(Cell):
         return self.stored
 
     def capture_before_turn(self) -> None:
-        """Capture, for a rollback and for a cut that meets the turn.
+        """Capture the state for a rollback, and for cuts taken during the turn.
 
-        A state that cannot be saved does not keep the agent from working: it fails the epochs that need it, and a rollback.
+        Unsavable state does not block the turn. The error is deferred until an epoch or a rollback needs the state.
         """
         try:
             self.capture_now()
@@ -290,8 +298,9 @@ class WholeCell(Cell):
         self.touch()
 
     def change(self) -> Change | None:
-        """See `Cell`: turn commit has it captured. Raises `Unsavable`: such a turn cannot be logged, so it fails."""
-        before, self.stored = self.stored, MISSING
+        """Capture the new state for the turn log. Raises `Unsavable`, which fails the turn."""
+        before = self.stored
+        self.stored = MISSING
         try:
             self.fresh = self.capture_now()
         finally:
@@ -301,45 +310,46 @@ class WholeCell(Cell):
         return (self.name, self.form.logged(self.fresh, ()), NOTHING)
 
     def replay(self, payload: msgspec.Raw, removed: msgspec.Raw, allowed: PickleAllowed | None) -> None:
-        """See `Cell`. The agent gets it when the replay is through: `restored`."""
+        """Store a logged state. `give_to_agent` passes it to the agent once the replay has finished."""
         self.note(None, RELEASED)
         self.stored = self.form.replayed(payload, (), allowed, self.state.agent_id, self.name)
 
     def give_to_agent(self) -> None:
-        """After a replay: let the agent have what it came to."""
+        """Pass the committed state to the agent's `restore`, as after a replay."""
         if self.stored is not MISSING and not isinstance(self.stored, Unsavable):
             self.give(self.stored)
 
     def give(self, stored: Any, *, own: bool = False) -> None:  # noqa: ANN401 - a committed form
-        """Let the agent take its state; `own`: this very object gave it, before a turn that failed.
+        """Call the agent's `restore` and verify the result. `own` means that this is the rollback of a failed turn.
 
         Raises:
-            RecoveryError: It did not, or only a part: the next epoch would make the loss final. Not for `own` state: an agent that
-                keeps a count of its failures, say, must not stop at the first.
+            RecoveryError: `restore` ignored some state, a loss that the next epoch would make permanent. With `own`
+                this is only a warning, since an agent may deliberately keep something such as a failure count.
         """
         before = self._plain_state()
         state = self.form.load(stored)
         self.agent.restore(state)
         after = self._plain_state()
-        state = self.form.load(stored)  # `restore` may have kept and changed the other one
+        state = self.form.load(stored)  # `restore` may have modified the first copy
         lost, other = _left(before, state, after)
-        hint = "that its capture() gave; set it there, or leave it out of capture()"
+        hint = "returned by its capture(); set it in restore(), or omit it from capture()"
         if lost and not own:
-            raise RecoveryError(f"agent {self.state.agent_id}: its restore() does not take back {lost} {hint}")
+            raise RecoveryError(f"agent {self.state.agent_id}: its restore() does not restore {lost} {hint}")
         if lost or other:
-            left = " and ".join(filter(None, (lost, other)))
-            log.warning("agent %s: its restore() does not take back %s %s", self.state.agent_id, left, hint)
+            unrestored = " and ".join(filter(None, (lost, other)))
+            log.warning("agent %s: its restore() does not restore %s %s", self.state.agent_id, unrestored, hint)
 
     def _plain_state(self) -> Any:  # noqa: ANN401 - any value
-        """What the agent would save now; MISSING: it cannot tell."""
+        """Return a copy of what the agent would save now, or `MISSING` if that fails."""
         try:
             return self.form.load(self.form.save(self.agent.capture(), "", ""))
-        except Exception:  # noqa: BLE001 - an agent that has neither started nor come back may have nothing to capture
+        except Exception:  # noqa: BLE001 - an agent that was neither started nor restored may have nothing to capture
             return MISSING
 
     def apply(self) -> None:
         self.note(None, self.stored)
-        self.stored, self.fresh = self.fresh, MISSING
+        self.stored = self.fresh
+        self.fresh = MISSING
         self.touched = False
 
     def drop(self) -> None:
@@ -359,7 +369,7 @@ class WholeCell(Cell):
         return stored
 
     def load(self, segments: list[bytes], removed: bytes, allowed: PickleAllowed | None) -> None:
-        """Give saved bytes to the agent's `restore`; see `load_cell`."""
+        """Load the committed state from a snapshot, and pass it to the agent if `gives` is set."""
         self.stored = self.form.restore(_only(segments), allowed, self.state.agent_id, self.name)
         if self.gives:
             self.give(self.stored)
@@ -367,25 +377,25 @@ class WholeCell(Cell):
 
 
 def _left(before: Any, given: Any, after: Any) -> tuple[str, str]:  # noqa: ANN401 - any values
-    """What an agent did not take of its state: what is lost for certain, and what may be none of its state.
+    """Describe what `restore` ignored, as (parts that are certainly lost, parts that may be mere metadata).
 
-    A capture may also say where or by what code it was made: a host's name, a version. Such a part is another one elsewhere, but never
-    empty.
+    A capture may include metadata such as a host name or a code version. That differs between processes, but unlike
+    unrestored state it is never empty.
     """
     if not (isinstance(before, dict) and isinstance(given, dict) and isinstance(after, dict)):
         return ("the state" if _is_left(before, given, after) else ""), ""
-    left = [key for key in given if key in before and key in after and _is_left(before[key], given[key], after[key])]
-    lost = left if len(left) == len(given) else [key for key in left if not before[key]]
-    return " and ".join(map(repr, lost)), " and ".join(repr(key) for key in left if key not in lost)
+    ignored = [key for key in given if key in before and key in after and _is_left(before[key], given[key], after[key])]
+    lost = ignored if len(ignored) == len(given) else [key for key in ignored if not before[key]]
+    return " and ".join(map(repr, lost)), " and ".join(repr(key) for key in ignored if key not in lost)
 
 
 def _is_left(before: Any, given: Any, after: Any) -> bool:  # noqa: ANN401 - any values
-    """Whether a part is as it was, and not what was to be taken; False where that cannot be told."""
+    """Whether a part kept its old value instead of taking the given one. False if they cannot be compared."""
     if before is MISSING or after is MISSING:
         return False
     try:
         return bool(after == before) and not after == given  # noqa: SIM201 - arrays have an `==` of their own
-    except Exception:  # noqa: BLE001 - so have other classes of users
+    except Exception:  # noqa: BLE001 - a user's `__eq__` may raise anything
         return False
 
 

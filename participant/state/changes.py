@@ -1,4 +1,4 @@
-"""What a turn made of one field, as it is logged."""
+"""The representation of a turn's change to one state field in the turn log."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ import msgspec
 NOTHING: Final = msgspec.Raw(b"\xc0")
 """No payload, or no removed keys: msgpack's nil."""
 
-# A value has no keys to remove. In their place, its change says whether the payload is the whole value (`NOTHING`) or edits.
+# A `value` field has no removed keys, so that slot says whether the payload is the full value (`NOTHING`) or edits.
 LIST_EDITS: Final = msgspec.Raw(b"\x00")
 DICT_EDITS: Final = msgspec.Raw(b"\x01")
 SPLIT_EDITS: Final = msgspec.Raw(b"\xc3")
-"""See `participant.state.long.split.logged`."""
+"""The payload edits long lists or dicts nested inside the value (`participant.state.long.split.logged`)."""
 UNSET: Final = msgspec.Raw(b"\xc2")
-"""An undo has gone back to before the value was first set."""
+"""An undo reverted the field to before it was first set."""
 
 
 # Plain tuples: a named one takes three times as long to decode, and these are most of what a replay decodes.
 Change: TypeAlias = tuple[str, msgspec.Raw, msgspec.Raw]
-"""What a turn made of one field: its name, payload, removed keys."""
+"""A change to one field: (name, payload, removed keys)."""

@@ -1,7 +1,7 @@
-"""The last commit of an agent's fields, for a read-only handler. Pure.
+"""Read-only views of an agent's last committed state, for read-only handlers. No I/O.
 
-Committed forms never change (`participant.state.fields`), so a view only refers to them. It decodes its own copy of what
-is read, and so never sees the working copies of a running turn.
+Committed values are stored in an immutable form (`participant.state.fields`), so a view only references them. It
+decodes a private copy on each read, and never sees the uncommitted changes of a running turn.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ class CommittedState:
     """Views of all fields of one agent.
 
     Args:
-        state: The agent's.
-        reader: Names the handler in errors.
-        lasting: Turns may commit while the views are used. Then keyed fields are copied, without their values.
+        state: The agent's state.
+        reader: The handler's name, for errors.
+        lasting: Whether turns may commit while the views are in use. If so, keyed fields are shallow-copied.
     """
 
     def __init__(self, state: AgentState, reader: str, *, lasting: bool) -> None:
         self._reader = reader
         self._copies: list[tuple[Any, Any, Any]] = []
-        """Each mutable value that was read, behind its cell and its committed form."""
+        """(Cell, committed form, decoded copy) for each mutable value that was read."""
         self.cells: dict[str, Any] = {}
         for name, cell in state.cells.items():
             if isinstance(cell, KeyedState):
@@ -43,13 +43,13 @@ class CommittedState:
     def load(self, cell: ObjectCell | KeyedState[Any, Any], stored: object) -> Any:  # noqa: ANN401 - of the declared type
         """A copy of a committed value."""
         value = _loaded(cell, stored)
-        # An unchanged object may have another pickle each time.
+        # Pickles cannot be checked for changes, because an unchanged object may pickle differently each time.
         if cell.mutable and cell.serializer != "cloudpickle":
             self._copies.append((cell, stored, value))
         return value
 
     def check_unchanged(self) -> None:
-        """Refuse a change in place. It has only reached a copy, but its author means something else."""
+        """Raise if the handler modified a copy in place, since the change would be silently discarded."""
         for cell, stored, value in self._copies:
             if not _is_unchanged(cell, stored, value):
                 self.refuse(cell.name)
@@ -57,7 +57,7 @@ class CommittedState:
     def refuse(self, field: str) -> NoReturn:
         """Raise for a write."""
         raise LocalProtocolError(
-            f"{self._reader} is read-only, and has changed self.{field}: change a copy, or take read_only=True away"
+            f"{self._reader} is read-only, but modified self.{field}: modify a copy, or remove read_only=True"
         )
 
 
@@ -78,7 +78,8 @@ def _is_unchanged(cell: Any, stored: object, value: object) -> bool:  # noqa: AN
 
 class _ValueView:
     def __init__(self, state: CommittedState, cell: PlainCell | ObjectCell) -> None:
-        self._state, self._cell = state, cell
+        self._state = state
+        self._cell = cell
         self._stored = cell.committed if isinstance(cell, PlainCell) else cell.stored
         self._value: object = MISSING
 
@@ -96,7 +97,8 @@ class _ValueView:
 
 class _KeyedView(MutableMapping[Any, Any]):
     def __init__(self, state: CommittedState, cell: KeyedState[Any, Any], *, lasting: bool) -> None:
-        self._state, self._cell = state, cell
+        self._state = state
+        self._cell = cell
         self._data = dict(cell.data) if lasting else cell.data
 
     def __getitem__(self, key: object) -> object:

@@ -1,21 +1,19 @@
-"""An agent's saved state: `value` and `keyed` fields, turns over them, and the past that cuts need.
+"""An agent's saved state: the `value` and `keyed` descriptors, and the transaction that each turn runs over them.
 
 Theory of operation:
-    * Between turns each field holds its *committed* form: plain objects (int, str, ...) as they are, everything else as
-      encoded bytes. Nothing that a handler can reach is ever in it, so a cut has nothing to copy.
-    * A turn works on buffers: what it writes, and the working copies of mutable values that it read. At turn commit the
-      touched mutable values are encoded again and compared; then all fields change together. A rollback drops the
-      buffers. So an `await` in the middle of a turn hides nothing from a cut: it sees the committed form, the state
-      before the turn.
-    * The past that open cuts need is kept by `participant.state.history`: copy-on-write per key.
-    * After a turn that set or changed a mutable value, the next turn gets a decoded copy of what came in: what an agent
-      sees is what a restore would give it, two fields never share an object, and an object kept elsewhere (by a task that
-      outlives its turn, in a plain attribute) has no way back into the state, and
-      `participant.state.kept` warns of writes to it. A working copy that is kept from turn to turn
-      is compared with the committed form when it is read.
+    * Each field of an agent has a *cell* that holds its *committed form*: scalars as they are, everything else as
+      encoded bytes. A handler cannot mutate that form, so a cut (snapshot) has nothing to copy.
+    * A turn works on buffers: its writes, and decoded *working copies* of the mutable values that it reads. A commit
+      re-encodes and compares these, then updates all fields atomically. A rollback drops the buffers. A cut during an
+      `await` therefore sees the state from before the turn.
+    * `participant.state.history` keeps the old values that open cuts need, with copy-on-write per key.
+    * After a turn sets or changes a mutable value, the next turn gets a decoded copy of the new parts. An agent thus
+      sees what a restore would give it, and two fields never share an object. A reference retained elsewhere, as in a
+      plain attribute or a background task, cannot affect the state; `participant.state.kept` warns of writes to it.
+    * A working copy that is cached between turns is compared with the committed form when it is read.
 
-A handler that reads a mutable value pays for its encoding when it is read and at turn commit, also if it did not change it.
-Long lists and dicts are the exception (`participant.state.long.values`).
+Reading a mutable value costs one encoding at the read and one at the commit, even if it is unchanged. Long lists and
+dicts are the exception (`participant.state.long.values`).
 """
 
 from __future__ import annotations
@@ -52,19 +50,21 @@ V = TypeVar("V")
 
 
 class TurnContext(Protocol):
-    """What says whether a turn has ended."""
+    """The part of a turn's context that shows whether the turn has ended."""
 
     closed: bool
 
     @property
     def outlived(self) -> bool:
-        """It has committed, and has started tasks that may still run."""
+        """Whether the turn has committed but started tasks that may still be running."""
         ...
 
 
 TURN_CONTEXT: Final[ContextVar[TurnContext | None]] = ContextVar("cleancut turn", default=None)
-"""The turn in which the code that runs now was started; a driver sets it. Tasks inherit it: so a task that outlives its turn
-is told from the next turn, which may be open by then."""
+"""The turn that started the running code, set by the driver.
+
+Tasks inherit it, which distinguishes a task that outlives its turn from the turn that is open now.
+"""
 
 
 _step_watch: Final = STEP_WATCH.get
@@ -144,14 +144,14 @@ class AgentState:
         return {*self.cells, *(name for name, _ in self.unknown)}
 
     def in_turn(self) -> bool:
-        """Whether a turn is open, and it is not a task of an earlier one that asks."""
+        """Whether a turn is open and the caller is not a leftover task of an earlier turn."""
         if not self.open:
             return False
         context = TURN_CONTEXT.get()
         return context is None or not context.closed or not self.adopted
 
     def copied(self, cell: Cell, value: T) -> T:
-        """A mutable value was read outside of a turn, which gives a copy. A task of an earlier turn may mean to change it."""
+        """Return a copy that was read outside a turn, watching it for lost writes if a leftover task read it."""
         if (context := TURN_CONTEXT.get()) is not None and context.outlived:
             self.kept.given_late(cell, value)
         return value
@@ -170,7 +170,8 @@ class AgentState:
         """Make the turn's changes the committed state, all or none.
 
         Raises:
-            Unsavable: A value grew in place into something that cannot be saved; the turn is still open, nothing changed.
+            Unsavable: A value grew in place into something that cannot be saved. Nothing is committed, and the
+                turn stays open.
         """
         touched = self.touched
         if len(touched) == 1 and not self.logged and self.record_extras is None:
@@ -180,6 +181,7 @@ class AgentState:
             cell.apply()
             touched.clear()
         elif touched:
+            # Everything that can fail comes before the first `apply`, which makes the commit atomic.
             for cell in touched:
                 cell.prepare()
             if self.record_extras is not None:
@@ -214,7 +216,7 @@ class AgentState:
         self.open = False
 
     def reset(self) -> None:
-        """Return to the committed state, whatever the thread of an abandoned turn has done since. Between turns only."""
+        """Return to the committed state, discarding late writes by an abandoned turn. Between turns only."""
         for cell in self.cells.values():
             if isinstance(cell, WholeCell):
                 cell.give_to_agent()
@@ -227,18 +229,18 @@ class AgentState:
     def check_write(self, cell: Cell) -> None:
         """Refuse a write outside of a turn, and warn of one inside a step."""
         context = TURN_CONTEXT.get()
-        # As `in_turn`, without its call: each write comes here.
+        # `in_turn` is inlined because this runs on every write.
         if not self.open or (context is not None and context.closed and self.adopted):
             raise LocalProtocolError(
-                f"agent {self.agent_id}: {cell.name} was written outside of a turn. State changes only inside a handler, where "
-                f"they take effect together with its sends or not at all; send the agent a message instead"
+                f"agent {self.agent_id}: {cell.name} was written outside of a turn. State can only change inside a "
+                "handler, where it commits atomically with the handler's sends; send the agent a message instead"
             )
         if (watch := _step_watch()) is not None:
             watch.wrote(cell)
 
 
 def list_schema(item: Any) -> Schema:  # noqa: ANN401 - a type form
-    """Of lists of such items."""
+    """Return the schema of ``list[item]``."""
     return Schema(GenericAlias(list, (item,)))
 
 
@@ -260,7 +262,7 @@ class Field(Generic[T]):
 
     def __init__(self, declared: Any, redact: Callable[[Any], Any] | None = None) -> None:  # noqa: ANN401 - a type form
         if redact is not None and not callable(redact):
-            raise TypeError("redact is a function that takes the value and returns what is saved")
+            raise TypeError("redact must be a function that takes the value and returns what to save")
         self.declared = declared
         self.redact = redact
         self.problem = ""
@@ -274,11 +276,11 @@ class Field(Generic[T]):
 
     def __set_name__(self, owner: type, name: str) -> None:
         if name.startswith("_cc_"):
-            raise TypeError(f"{owner.__qualname__}.{name}: names that begin with _cc_ are taken")
+            raise TypeError(f"{owner.__qualname__}.{name}: names that begin with _cc_ are reserved")
         self.name = name
 
     def make_cell(self, state: AgentState, serializer: Serializer) -> Any:  # noqa: ANN401 - a cell
-        """This field's values for one agent."""
+        """Create the cell that holds this field for one agent."""
         raise NotImplementedError
 
     def _whole_form(self, serializer: Serializer) -> Form:
@@ -306,7 +308,7 @@ class Value(Field[T]):
                 self.problem = self.problem or str(error)
 
     def _only_pickled(self, default: object, refusal: Unsavable) -> bytes:
-        """The agent's class is not made yet, so its serializer is not known. A default that suits none is refused at once."""
+        """Pickle a default that msgpack rejects, since the agent's serializer is not known yet. Raise if both fail."""
         try:
             return PickleForm(self.declared).save(default, "", "default")
         except Unsavable as error:
@@ -355,10 +357,11 @@ class Keyed(Field[V], Generic[K, V]):
         self.key_schema = Schema(key_type)
         if self.key_schema.kind is Kind.MUTABLE:
             raise TypeError(f"keys of type {self.key_schema.shown} can change: use str, int, bytes or tuples of them")
-        key, item = self.key_schema.declared, self.schema.declared
+        key = self.key_schema.declared
+        item = self.schema.declared
         self.decode_keys = list_schema(key).decode
         self.pairs = list_schema(GenericAlias(tuple, (key, item)))
-        """Of a segment, ``[[key, value], ...]``."""
+        """The schema of a stored segment, ``[[key, value], ...]``."""
         self.decode_plain = self.pairs.decode
         self.decode_raw = _raw_decoder(self.key_schema)
 
@@ -388,7 +391,7 @@ _WHOLE_FIELD.name = "capture"
 
 
 def whole_cell(agent: StateOwner, state: AgentState, serializer: Serializer) -> WholeCell:
-    """The one cell of what an agent captures by itself."""
+    """Create the cell for an agent that implements `capture` and `restore`."""
     schema = _WHOLE_FIELD.schema
     form: Form = PickleForm(Any) if serializer == "cloudpickle" else CapturedForm(schema)
     return WholeCell(_WHOLE_FIELD, state, form, agent)
@@ -405,11 +408,12 @@ def value(declared: object, *, default: Any = MISSING, redact: Callable[[Any], A
         declared: Its type: int, str, list[str], a dataclass, a msgspec Struct, ... What is set is checked against it.
         default: First value; each agent gets its own copy. Without one, reading before the first write raises
             AttributeError.
-        redact: Gets a copy of each new value, and returns it without secrets. Only that is saved, and later turns see it.
+        redact: Receives a copy of each new value and returns it without secrets. Only the result is saved, and later
+            turns see that result.
 
     Raises:
-        TypeError: The default is not of the type. A type or a default that needs cloudpickle is refused when the agent's
-            class is made, unless that is its serializer.
+        TypeError: The default does not match the type. A type or default that needs cloudpickle is rejected when the
+            agent's class is defined, unless the class uses that serializer.
     """
     return Value(declared, default, redact)
 
@@ -419,11 +423,11 @@ def keyed(key_type: type[K], value_type: type[V], *, redact: Callable[[V], V] | 
 @overload
 def keyed(key_type: type[K], value_type: object, *, redact: Callable[[Any], Any] | None = None) -> Keyed[K, Any]: ...
 def keyed(key_type: Any, value_type: Any, *, redact: Callable[[Any], Any] | None = None) -> Keyed[Any, Any]:
-    """Many saved values of an agent by key; only what changed is written in an epoch. `redact` is as in `value`.
+    """A saved mapping of an agent. An epoch writes only the changed entries. `redact` works as in `value`.
 
     Raises:
-        TypeError: Keys of the type can change or have no schema. A value type without schema is refused when the agent's
-            class is made.
+        TypeError: The key type is mutable or has no schema. A value type without a schema is rejected when the agent's
+            class is defined.
     """
     return Keyed(key_type, value_type, redact)
 

@@ -1,15 +1,13 @@
-"""How a value that is not plain is kept between turns: the committed form and the ways to and from it.
+"""Codecs between a non-scalar state value and its *committed form*, the immutable encoding kept between turns.
 
-Three forms, chosen per field:
-    * `WholeForm`: the msgpack bytes of the value. `ArrayForm` is the same, and compares faster.
-    * `BlocksForm`: for a `value` declared as list or dict (`participant.state.long.blocks`). A block that a turn did not change
-      keeps its bytes *and* its identity, so it is neither logged nor written in an epoch.
+Each field uses one of these:
+    * `WholeForm`: the value's msgpack bytes. `ArrayForm` is a variant that compares arrays faster.
+    * `BlocksForm`: for a `value` declared as list or dict (`participant.state.long.blocks`). An unchanged block keeps
+      its bytes *and* its identity, so it is neither logged nor written in an epoch.
     * `PickleForm`: cloudpickle, opt-in per agent.
 
-`RedactedForm` is for a field with ``redact=``: what the hook returns is committed in place of the value.
-
-It runs before the value is committed, not when an epoch is written. So the log of turns never has the secret either, and the next turn
-sees what a restore would give it.
+`RedactedForm` wraps a form for a field with ``redact=``. The hook runs before the commit, not when an epoch is written,
+so the secret never reaches the turn log either, and the next turn sees what a restore would give it.
 """
 
 from __future__ import annotations
@@ -41,7 +39,7 @@ class Form(Protocol):
     """The committed form of one field's values. Committed forms are immutable and compare by content."""
 
     mutable: bool
-    """Values can change in place: turn commit encodes what was read."""
+    """Whether values can change in place, so that a commit must re-encode those that were read."""
     serializer: Literal["msgpack", "cloudpickle"]
     is_map: bool
     """Blocks are maps, not arrays."""
@@ -51,31 +49,31 @@ class Form(Protocol):
         ...
 
     def again(self, value: Any, before: Any, agent: str, path: str) -> Any:  # noqa: ANN401 - any value, any form
-        """The same for a value that may have changed in place since it had the form `before`."""
+        """Re-encode a value that may have changed in place since it was encoded as `before`."""
         ...
 
     def is_form_of(self, stored: Any, value: Any) -> bool:  # noqa: ANN401 - any value, any form
-        """Whether a value is what `load` would give; False also where that costs too much to tell."""
+        """Whether `value` matches `stored`. May return False if checking is too expensive."""
         ...
 
     def detach(self, value: Any, stored: Any, before: Any) -> bool:  # noqa: ANN401 - any value, any form
-        """Put copies in place of what came into a value when its form went from `before` to `stored`.
+        """Replace the parts of `value` that changed between `before` and `stored` with unshared copies.
 
         Returns:
-            Whether that was done; if not, `load` a new one.
+            True on success. Otherwise the caller must `load` a new value.
         """
         ...
 
     def load(self, stored: Any) -> Any:  # noqa: ANN401 - any value, any form
-        """A new value."""
+        """Decode a committed form into a new value."""
         ...
 
     def restore(self, data: bytes, allowed: PickleAllowed | None, agent: str, path: str) -> Any:  # noqa: ANN401 - any form
-        """The committed form out of stored bytes; raises what decoding raises, or `Unsavable`."""
+        """Validate snapshot bytes and return their committed form. Raises decoding errors or `Unsavable`."""
         ...
 
     def logged(self, stored: Any, before: Any) -> msgspec.Raw:  # noqa: ANN401 - any form
-        """A committed form for the write-ahead log, given the one before; ``()``: there was none."""
+        """Encode a change for the turn log. `before` is the previous committed form, or ``()``."""
         ...
 
     def replayed(
@@ -86,11 +84,11 @@ class Form(Protocol):
         agent: str,
         path: str,
     ) -> Any:  # noqa: ANN401 - any form
-        """The committed form out of what `logged` gave; raises as `restore` does."""
+        """Apply a payload from `logged` and return the new committed form. Raises like `restore`."""
         ...
 
     def check(self, stored: Any) -> None:  # noqa: ANN401 - any form
-        """Raise as `restore` does, if this was logged by code whose classes had other fields."""
+        """Validate a replayed form against the current classes. Raises like `restore`."""
         ...
 
 
@@ -144,7 +142,7 @@ class WholeForm:
 
 
 class ArrayForm(WholeForm):
-    """Of one array. It is compared where it lies, because each turn that reads a large one would copy it four times."""
+    """Stores one array and compares it in place. Otherwise each turn that reads it would copy it four times."""
 
     def again(self, value: Any, before: bytes, agent: str, path: str) -> bytes:  # noqa: ANN401 - an array
         return before if self.is_form_of(before, value) else self.save(value, agent, path)
@@ -163,7 +161,7 @@ def whole_form(schema: Schema) -> WholeForm:
 
 
 class BlocksForm:
-    """`Blocks`; none for an empty value."""
+    """Stores a list or dict as `Blocks`. An empty value has no blocks."""
 
     serializer: Literal["msgpack", "cloudpickle"] = "msgpack"
     mutable = True
@@ -176,7 +174,7 @@ class BlocksForm:
 
     @staticmethod
     def fits(schema: Schema) -> bool:
-        """Whether values of this type are cut in blocks."""
+        """Whether values of this type can be split into blocks."""
         return schema.container is not None
 
     def save(self, value: Any, agent: str, path: str) -> Blocks:  # noqa: ANN401 - of the declared type
@@ -184,7 +182,7 @@ class BlocksForm:
 
     def again(self, value: Any, before: Blocks, agent: str, path: str) -> Blocks:  # noqa: ANN401
         if type(value) is not self._cls:
-            self._schema.encode(value, agent, path)  # refuses it, with the reason
+            self._schema.encode(value, agent, path)  # raises a descriptive error
         blocks: list[bytes] = []
         known = len(before)
         sure = known > 0 and self._schema.is_sure(value)
@@ -195,7 +193,7 @@ class BlocksForm:
             try:
                 data = self._schema.encode(items, agent, path)
             except Unsavable:
-                self._schema.encode(value, agent, path)  # names the path from the whole value's beginning
+                self._schema.encode(value, agent, path)  # raises with a path relative to the whole value
                 raise
             blocks.append(before[index] if index < known and data == before[index] else data)
         if len(blocks) == known and all(map(_same, blocks, before)):
@@ -227,7 +225,7 @@ class BlocksForm:
         return True
 
     def _items_per_block(self, value: Any, before: Blocks) -> int:  # noqa: ANN401 - a list or dict
-        """As before, so that boundaries stay; anew where there was no full block."""
+        """Keep the previous block size so that boundaries stay stable, or estimate one if there was no full block."""
         if len(before) > 1:
             return max(BLOCK_ITEMS_MIN, size_of(before[0])[0], size_of(before[1])[0])
         sample = next(_cut(value, BLOCK_ITEMS), None)
@@ -268,7 +266,7 @@ def apply_edits(payload: msgspec.Raw, before: Blocks, *, is_map: bool) -> Blocks
     for index, block in _decode_blocks(changed):
         blocks[index] = block
     if None in blocks:
-        raise msgspec.DecodeError(f"block {blocks.index(None)} is in no record")
+        raise msgspec.DecodeError(f"block {blocks.index(None)} is missing from the log")
     return Blocks(cast("list[bytes]", blocks))
 
 
@@ -296,7 +294,7 @@ class PickleForm:
         return before if data == before else data
 
     def is_form_of(self, stored: bytes, value: Any) -> bool:  # noqa: ANN401 - of the declared type
-        """See `Form`: equal objects may pickle to other bytes."""
+        """Always False, since equal objects may pickle to different bytes."""
         return False
 
     def detach(self, value: Any, stored: bytes, before: bytes) -> bool:  # noqa: ANN401 - of the declared type
@@ -330,11 +328,11 @@ class PickleForm:
         return data
 
     def check(self, stored: bytes) -> None:
-        """See `Form`: that would run code."""
+        """Do nothing, since validating a pickle would run its code."""
 
 
 def encoding_of(value: Any, named: Callable[[Any], Any]) -> bytes | None:  # noqa: ANN401 - anything
-    """The encoding, or None where it fails: the check that follows names the part to blame."""
+    """Encode a value after tagging it with `named`. Return None on failure, which the full check then reports."""
     try:
         return ENCODER.encode(named(value))
     except Exception:  # noqa: BLE001 - a pydantic model's own code may raise anything
@@ -356,7 +354,7 @@ def _same(one: bytes, other: bytes) -> bool:
 
 
 class RedactedForm:
-    """A `Form` around one that keeps a value in one piece."""
+    """Wraps a whole-value `Form` and applies a field's ``redact`` hook before saving."""
 
     def __init__(self, form: Form, redact: Callable[[Any], Any]) -> None:
         self._form = form
@@ -375,7 +373,7 @@ class RedactedForm:
     def _redacted(self, stored: object, agent: str, path: str) -> object:
         copy = self._form.load(stored)  # the hook may change it, and the turn still needs its own
         try:
-            kept = self._redact(copy)
+            redacted = self._redact(copy)
         except Exception as error:  # noqa: BLE001 - the user's code; its message may quote the secret
             raise Unsavable(agent, path, type_name(copy), f"its redact function raised {type_name(error)}") from None
-        return self._form.save(kept, agent, f"redacted {path}")
+        return self._form.save(redacted, agent, f"redacted {path}")

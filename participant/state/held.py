@@ -1,4 +1,4 @@
-"""Commits an agent's state while its handler goes on, and may still hold parts of that state.
+"""Commits an agent's state in the middle of a handler, which may still hold references into that state.
 
 ::
 
@@ -7,10 +7,10 @@
     lines.append(text)      # still changes the field
 
 Theory of operation:
-    * The working copy of a `value` stays the working copy of the next turn.
-    * So does that of a key of a `keyed` field, if reference counts show that the handler holds it or a part of it. The
-      others are let go, or a loop over many keys would encode all of them at each commit.
-    * A loop over the keys of a field goes on with the keys that it began with.
+    * The working copy (the decoded, mutable object) of a `value` field is carried over into the next turn.
+    * An entry of a `keyed` field is carried over only if reference counts show that the handler holds some part of it.
+      Otherwise a loop over many keys would re-encode all of them at each commit.
+    * A loop over a field's keys continues with the keys that it started with.
 """
 
 from __future__ import annotations
@@ -48,7 +48,8 @@ def commit_and_keep(state: AgentState) -> None:
     if state.record_extras is not None:
         state.record_extras.check_commit()
     state.changes = [change for cell in state.touched if state.logged and (change := cell.change()) is not None]
-    touched, state.touched = state.touched, []
+    touched = state.touched
+    state.touched = []
     for cell in touched:
         if isinstance(cell, KeyedState):
             _apply_keyed(cell)
@@ -73,7 +74,8 @@ def has_changed(state: AgentState) -> bool:
 
 
 def _apply_value(cell: ObjectCell) -> None:
-    live, cell.live = cell.live, MISSING
+    live = cell.live
+    cell.live = MISSING
     cell.apply()
     cell.live = live
     cell.touch()
@@ -83,15 +85,17 @@ def _apply_value(cell: ObjectCell) -> None:
 
 def _apply_keyed(cell: KeyedState[Any, Any]) -> None:
     if _counts([cell.data])[0] > _ALONE + 1:
-        cell.data = dict(cell.data)  # an iterator has it
-    writes, live = cell.writes, cell.live
+        cell.data = dict(cell.data)  # an active iterator references the old dict
+    writes = cell.writes
+    live = cell.live
     keys = [key for key in writes if writes[key] is not DELETED] if cell.mutable else []
     keys = [key for key in keys if _is_held([writes[key]], own=1 + (live.get(key) is writes[key]))]
     if len(keys) > HELD_VALUES_MAX:
         del keys[HELD_VALUES_MAX // 2 : -HELD_VALUES_MAX // 2]
         warn_once(
-            f"an agent {cell.state.agent_id.partition('/')[0]} holds more than {HELD_VALUES_MAX} values of self.{cell.name} "
-            f"across ctx.commit(). A change through such a reference may not be saved; read self.{cell.name}[key] again",
+            f"an agent {cell.state.agent_id.partition('/')[0]} holds more than {HELD_VALUES_MAX} values of "
+            f"self.{cell.name} across ctx.commit(). A change through such a reference may not be saved; "
+            f"read self.{cell.name}[key] again",
             cell.spec,
         )
     held = {key: writes[key] for key in keys}
@@ -105,21 +109,22 @@ def _apply_keyed(cell: KeyedState[Any, Any]) -> None:
 
 
 def _is_held(level: list[Any], *, own: int) -> bool:
-    """Whether something in the list's one value can be changed from elsewhere. The field has `own` references to it."""
+    """Whether any mutable part of `level[0]` is referenced elsewhere. The field itself has `own` references to it."""
     seen: set[int] = set()
     while level:
         if any(count > _ALONE + own and _can_change(level[at]) for at, count in enumerate(_counts(level))):
             return True
         seen.update(map(id, level))
-        level, own = [part for each in level for part in _parts(each) if id(part) not in seen], 1
+        level = [part for parent in level for part in _parts(parent) if id(part) not in seen]
+        own = 1
     return False
 
 
 def _parts(holder: Any) -> list[Any]:  # noqa: ANN401 - any value
     parts = vars(holder).values() if type(holder).__dictoffset__ else gc.get_referents(holder)
-    return [each for each in parts if not isinstance(each, _NO_STATE)]
+    return [part for part in parts if not isinstance(part, _NO_STATE)]
 
 
 def _can_change(value: object) -> bool:
-    # What can be hashed by its content does not change: a tuple, a date, a frozen record.
+    # Objects that hash by content are immutable, such as tuples, dates and frozen records.
     return type(value).__hash__ in {None, object.__hash__}

@@ -1,13 +1,12 @@
-"""The past of one field: what changed between cuts, and what it was at one.
+"""Copy-on-write history of a state field: which keys changed between cuts (snapshots), and their values at a cut.
 
 Theory of operation:
-    * A cut adds one to the participant's `CutClock`; no field is touched. Each field keeps its changes by *interval*, the
-      time between two cuts: key -> value before its first change in it. The first change after a cut opens the interval.
-      The value at cut g is the oldest entry of the intervals from g on, else today's. The keys changed since an older
-      cut are the keys of the intervals between them.
-    * An interval keeps old values only while some cut that has not read this field needs them; the keys stay until the
-      epoch they matter for has committed. Intervals that no question can tell apart become one: a thousand epochs that
-      abort one after the other leave what a single one would.
+    * A cut only increments the participant's `CutClock`. Each field records its changes per *interval* between two
+      cuts, mapping each key to its value before the first change. The value at cut g is the oldest entry in the
+      intervals from g on, or else the current value.
+    * Old values are kept only while an open cut has yet to read the field. Keys are kept until the epoch that needs
+      them commits.
+    * Intervals that no remaining cut separates are merged, so a thousand aborted epochs use the memory of one.
 """
 
 from __future__ import annotations
@@ -37,13 +36,13 @@ class _Mark:
 MISSING: Final[Any] = _Mark("missing")
 """No value: never set, or no such key."""
 DELETED: Final[Any] = _Mark("deleted")
-"""In a turn's buffer: the key goes at turn commit."""
+"""In a turn's write buffer: delete the key at commit."""
 RELEASED: Final[Any] = _Mark("released")
 """In an interval: the key changed, and no cut needs its old value."""
 
 
 class CutClock:
-    """The number of cuts so far and what of the past is still wanted; shared by all agents of a participant."""
+    """Counts a participant's cuts and tracks which of them still need history. Shared by all its agents."""
 
     __slots__ = ("generation", "marks", "newest_open", "open", "touched")
 
@@ -55,7 +54,7 @@ class CutClock:
         self.newest_open = -1
         """The last of `open`, or -1."""
         self.marks: tuple[int, ...] = ()
-        """Cuts that epochs compare with or are taken at: "what changed" is asked from one to another. Ascending."""
+        """The cuts of open epochs and of their base epochs, ascending. Changes are queried between these."""
         self.touched: dict[str, None] = {}
         """Agents that may have changed since the last cut. The next one need not look at the others."""
 
@@ -67,7 +66,7 @@ class CutClock:
         return self.generation
 
     def close(self, generation: int) -> None:
-        """Nobody reads this cut any more; closing twice is fine."""
+        """Release a cut whose values are no longer read. Idempotent."""
         if generation in self.open:
             self.open.remove(generation)
             self.newest_open = self.open[-1] if self.open else -1
@@ -117,15 +116,15 @@ class Cell:
         """Encode what the turn touched; raise `Unsavable` before anything has changed."""
 
     def change(self) -> Change | None:
-        """What the turn made of this field, for a log; between `prepare` and `apply`. None: it is what it was."""
+        """Return the turn's change for the log, or None if unchanged. Call between `prepare` and `apply`."""
         raise NotImplementedError
 
     def replay(self, payload: msgspec.Raw, removed: msgspec.Raw, allowed: PickleAllowed | None) -> None:
-        """Take a logged change over; between turns. Raises what decoding raises."""
+        """Apply a logged change between turns. Propagates decoding errors."""
         raise NotImplementedError
 
     def check_replayed(self) -> None:
-        """After a replay that changed this field: raise ValueError if its values have what the code does not."""
+        """Validate replayed values, raising `ValueError` if they have data that the current classes lack."""
 
     def apply(self) -> None:
         """Make the turn's values the committed ones; cannot fail."""
@@ -136,15 +135,15 @@ class Cell:
         raise NotImplementedError
 
     def working_copies(self) -> list[Any]:
-        """Values that the turn has read or set and can change in place; of many only the newest."""
+        """Return the mutable values that the turn has read or set, or only the newest if there are many."""
         return []
 
     def committed_form(self, key: object) -> object:
-        """Of a value that can change in place. It stays the same object until a turn changes the value."""
+        """Return a mutable value's encoding, which stays the same object until a turn changes the value."""
         raise NotImplementedError
 
     def touch(self) -> None:
-        """Have turn commit look at this field."""
+        """Include this field in the turn's commit or rollback."""
         if not self.touched:  # another thread may have done it since the caller looked
             self.touched = True
             self.state.touched.append(self)
@@ -162,7 +161,7 @@ class Cell:
         return self.changes
 
     def _compact(self) -> None:
-        """Release values that no open cut needs, and join intervals that no mark tells apart."""
+        """Release values that no open cut needs, and merge intervals that no mark separates."""
         clock = self.clock
         oldest_open = clock.open[0] if clock.open else clock.generation + 1
         kept: list[tuple[int, dict[Any, Any], bool]] = []
@@ -181,7 +180,7 @@ class Cell:
     def note(self, key: object, old: object) -> None:
         """Record that `key` is about to change from `old`."""
         if not self.clock.generation:
-            return  # before the first cut nobody can ask what has changed
+            return  # no history is needed before the first cut
         changes = self.interval()
         if key not in changes:
             if self.clock.newest_open > self.read_through:
@@ -208,10 +207,10 @@ class Cell:
         return keys
 
     def forget(self, before: int, read_through: int) -> None:
-        """Let go of the past.
+        """Discard history that is no longer needed.
 
         Args:
-            before: Intervals that began before this cut matter to nobody's question "what changed since".
+            before: Intervals that started before this cut are dropped.
             read_through: Cuts up to this one have read this field.
         """
         self.read_through = max(self.read_through, read_through)

@@ -1,12 +1,12 @@
-"""Warns of state that the function of a step changes. A finished step does not run again, so a restart loses the change.
+"""Warns when a step's function changes agent state. A finished step is not re-run, so a restart loses the change.
 
-An assignment is seen when it is made. A change in place, such as ``self.notes.append(...)`` or the same on an argument, is
-seen by comparing the turn's working copies from time to time. The handler may change them, too, while steps run. So a
-change counts only if the handler has not run since the last look. Looks are taken when a step begins or ends, and before
-and after the handler is given the end of another one.
+Assignments are detected immediately. In-place changes, such as ``self.notes.append(...)``, are detected by checking the
+turn's working copies (its decoded mutable values). The handler may also change these while steps run, so a change is
+attributed to a step only if the handler was idle since the last check. Checks happen when a step starts or ends, and
+before and after the handler receives another step's outcome.
 
-An agent with its own ``capture`` has no working copies. The attributes that this method names are compared instead, since
-it must not be called within a turn. These and arrays cost more, and are watched only in some calls of each step.
+An agent with its own ``capture`` has no working copies, and that method must not be called during a turn, so the
+attributes that it references are checked instead. These and arrays are expensive, and are only sampled.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 STEP_WATCH: Final[ContextVar[StepWatch | None]] = ContextVar("cleancut step watch", default=None)
-"""Of the step in which the running code was started."""
+"""The watcher of the step that started the running code."""
 
 
 class HandlerAtRest(Protocol):
     """The tasks of a turn's handler."""
 
     looks: Looks | None
-    """Set while steps are watched. It must look whenever the handler has come to rest."""
+    """Set while steps are watched. The handler's scheduler must run a check whenever the handler becomes idle."""
 
     def rest(self) -> object:
-        """Two results are equal only if no code of the handler has run in between. None: it may be running."""
+        """Return a marker that stays equal as long as no handler code runs, or None if it may be running now."""
         ...
 
     def waits_outside(self) -> bool:
@@ -58,11 +58,11 @@ class _Seen(msgspec.Struct):
     make: Callable[[], Watch]
     watch: Watch
     step: str = ""
-    """The last one that is known to have got it."""
+    """The last step known to have received this object."""
 
 
 class Looks:
-    """Compares what one turn has of its agent's state, as long as one of its steps runs."""
+    """Detects in-place changes to a turn's working copies while any of its steps runs."""
 
     __slots__ = ("_handler", "_rest", "_state", "seen", "steps")
 
@@ -74,30 +74,31 @@ class Looks:
         self.steps: dict[StepWatch, None] = {}
 
     def add(self, key: object, name: str, about: object, make: Callable[[], Watch]) -> None:
-        """Compare one more thing from now on."""
+        """Start watching an object, up to a limit."""
         if key not in self.seen and len(self.seen) < NEAR_MAX:
             self.seen[key] = _Seen(name, about, make, make())
 
     def after_handler(self) -> None:
-        """Take what the handler has changed as it is, so that later changes can be told from it."""
+        """Accept the handler's changes as the new baseline."""
         if self._handler.rest() != self._rest:
             self.look()
 
     def look(self) -> None:
-        """Warn of what has changed while the handler rested. The thread of a step may call this, too."""
-        before, now = self._rest, self._handler.rest()
+        """Warn about changes made while the handler was idle. May also be called from a step's thread."""
+        before = self._rest
+        now = self._handler.rest()
         changed = []
-        for each in tuple(self.seen.values()):
-            if not each.watch.unchanged():
-                each.watch = each.make()
-                changed.append(each)
+        for watched in tuple(self.seen.values()):
+            if not watched.watch.unchanged():
+                watched.watch = watched.make()
+                changed.append(watched)
         self._rest = now
         if not changed or now is None or not before == now == self._handler.rest() or not self._state.in_turn():
             return
-        for each in changed:
-            if each.step or not self._handler.waits_outside():
+        for watched in changed:
+            if watched.step or not self._handler.waits_outside():
                 names = sorted({step.name for step in tuple(self.steps)})[:3]
-                _warn(each.step or " or ".join(names), self._state, each.name, each.about)
+                _warn(watched.step or " or ".join(names), self._state, watched.name, watched.about)
 
 
 class StepWatch:
@@ -114,7 +115,7 @@ class StepWatch:
         self._thorough = self._over = False
 
     def read(self, cell: Cell, value: object) -> None:
-        """The step has got a working copy."""
+        """Record that the step has read a working copy."""
         if cell.state is self._state and not self._over:
             looks = self._looks or self._join()
             looks.after_handler()
@@ -124,12 +125,12 @@ class StepWatch:
 
     def wrote(self, cell: Cell) -> None:
         """The step has assigned to a field."""
-        if cell.state is self._state:  # else it has made another agent, whose ``__init__`` sets first values
+        if cell.state is self._state:  # otherwise the step is constructing another agent
             _warn(self.name, self._state, cell.name, cell.spec)
 
     async def around(self, call: Callable[[], Awaitable[T]], arguments: Iterable[object]) -> T:
-        """Make the call, and await it."""
-        outside = STEP_WATCH.set(self)
+        """Run the step's function with this watcher active."""
+        reset_token = STEP_WATCH.set(self)
         try:
             if self._state.touched:
                 self._begin(arguments)
@@ -140,10 +141,10 @@ class StepWatch:
                 looks.look()
                 looks.steps.pop(self, None)
                 if not looks.steps:
-                    # The commit must find no reference to a working copy, or it takes that for a kept one.
+                    # Drop these references, or the commit would mistake them for ones that the user retained.
                     self._handler.looks = None
                     looks.seen.clear()
-            STEP_WATCH.reset(outside)
+            STEP_WATCH.reset(reset_token)
 
     def _begin(self, arguments: Iterable[object]) -> None:
         if self._handler.looks is not None:
@@ -153,7 +154,8 @@ class StepWatch:
             for value in cell.working_copies():
                 self._add(self._looks or self._join(), cell, value)
         if (whole := self._state.cells.get("capture")) is not None and whole.shape == "whole":
-            looks, agent = self._looks or self._join(), whole.agent
+            looks = self._looks or self._join()
+            agent = whole.agent
             for name in _captured(agent.__class__).intersection(vars(agent)) if self._thorough else ():
                 looks.add(name, name, type(agent), partial(_watch_attribute, agent, name))
         if self._looks is not None:
@@ -188,19 +190,23 @@ def _watch_attribute(agent: object, name: str) -> Watch:
 @lru_cache(1024)
 def _captured(cls: Any) -> frozenset[str]:  # noqa: ANN401 - an agent's class
     """Names that ``capture`` uses, itself or through other methods and properties of its class."""
-    names, waiting = set[str](), [getattr(cls.capture, "__code__", None)]
+    names = set[str]()
+    waiting = [getattr(cls.capture, "__code__", None)]
     while waiting:
         if isinstance(code := waiting.pop(), CodeType):
             members = [getattr(cls, name, None) for name in set(code.co_names) - names]
             names.update(code.co_names)
-            waiting += (*code.co_consts, *(getattr(getattr(each, "fget", each), "__code__", None) for each in members))
+            waiting += (
+                *code.co_consts,
+                *(getattr(getattr(member, "fget", member), "__code__", None) for member in members),
+            )
     return frozenset(names)
 
 
 def _warn(step: str, state: AgentState, field: str, about: object) -> None:
     warn_once(
-        f"step {step} has changed self.{field} of an agent {state.agent_id.partition('/')[0]}. A finished step does not run "
-        "again, so the change is lost if its turn runs again. Return the value from the step, and change the state in the "
-        "handler",
+        f"step {step} has changed self.{field} of an agent {state.agent_id.partition('/')[0]}. A finished step does "
+        "not run again, so the change is lost if its turn runs again. Return the value from the step, and change the "
+        "state in the handler",
         about,
     )

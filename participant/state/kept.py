@@ -1,4 +1,4 @@
-"""Warns of a write through a list, dict or record that a program has kept from an earlier turn. It is never saved.
+"""Warns about writes through a reference to state that was retained from an earlier turn. They are never saved.
 
 ::
 
@@ -6,16 +6,14 @@
     self.memory.lines.append(text)          # in a later turn: `history` does not change
 
 Theory of operation:
-    * When a turn commits, the reference count of a working copy tells whether somebody else still has it. The field then
-      lets go of that copy, so the two never change together by luck.
-    * Most such references end with the turn, as that of its message does. What is still held when the next turn begins is
-      watched, until it is released.
-    * A turn that has changed such an object, and not the field, gets the warning. A turn that changes both has
-      probably copied the one into the other.
-    * A task that has outlived its turn gets copies of the fields that it reads. If it has changed one, the next turn warns.
+    * At a commit, the reference count of a working copy (a field's decoded value) shows whether user code still holds
+      it. If so, the field discards that copy, so that such writes never work by accident.
+    * Most references end with the turn. Any that remain when the next turn starts are watched until released.
+    * A turn that changes a watched object but not its field gets the warning. A turn that changes both has probably
+      copied one into the other.
+    * A task that outlives its turn reads copies of fields. If it changes one, the next turn warns.
 
-Objects inside a value are looked at only in the first turns that use the field, and then ever more rarely, since that
-costs several microseconds. The same holds for the elements of arrays.
+Nested objects and array elements cost several microseconds to check, so they are sampled with decreasing frequency.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ def _counts(objects: list[Any]) -> list[int]:
 
 
 _ALONE: Final = _counts([[]])[0]
-"""The count of an object that only the list given to `_counts` has. It depends on the version of Python."""
+"""The reference count of an object held only by the list passed to `_counts`. Depends on the Python version."""
 
 
 class _Reference:
@@ -52,11 +50,11 @@ class _Reference:
         self.objects = [value]
         self.watch: Watch | None = None
         self.late = False
-        """A task has got it after the end of its turn."""
+        """Whether a task read the object after its turn had ended."""
         self.turns = 0
-        """That have committed since it was kept."""
+        """Turns committed since the object was retained."""
         self.own = _ALONE
-        """The object's count if nobody else has it."""
+        """The object's reference count once user code has released it."""
         self.stored: object = None
         """The field's committed form when the turn began."""
 
@@ -72,12 +70,13 @@ class _Reference:
         return True
 
     def forget_parts(self) -> None:
-        """Take the object as it is when the next turn begins."""
-        self.watch, self.own = None, _ALONE
+        """Take a new baseline when the next turn starts."""
+        self.watch = None
+        self.own = _ALONE
 
 
 class Kept:
-    """What the program has kept of one agent's state."""
+    """Tracks the references into one agent's state that user code has retained."""
 
     __slots__ = ("references",)
 
@@ -86,28 +85,29 @@ class Kept:
         """By the object's id."""
 
     def note(self, cell: Cell, key: object, level: list[Any], *, own: int, items: bool = True) -> bool:
-        """A turn commits. Returns whether the program has kept its working copy, or a part of it.
+        """At a commit, return whether user code has retained any part of a working copy.
 
         Args:
             cell: The field.
-            key: Of a keyed field.
+            key: The entry's key in a keyed field, otherwise None.
             level: The working copy alone, in a list. A variable of the caller would count as a reference.
             own: How many references the field has to it.
             items: Also look at the items of lists and dicts. Those of long ones are shared between turns.
         """
         if _counts(level)[0] > _ALONE + own and self._add(cell, key, level[0]):
             return True
-        if cell.turns & (cell.turns - 1):
+        if cell.turns & (cell.turns - 1):  # check nested objects only when the turn count is a power of two
             return False
-        found, left = False, NEAR_MAX
-        while level and left > 0:
+        retained = False
+        budget = NEAR_MAX
+        while level and budget > 0:
             # Each of these has one reference from the object that it is in.
-            level = [part for each in level for part in inner_holders(each, items=items)][:left]
-            left -= len(level)
+            level = [part for parent in level for part in inner_holders(parent, items=items)][:budget]
+            budget -= len(level)
             held = [count > _ALONE + 1 and self._add(cell, key, level[at]) for at, count in enumerate(_counts(level))]
-            found = found or any(held)
-            level = [each for each, is_held in zip(level, held, strict=True) if not is_held]
-        return found
+            retained = retained or any(held)
+            level = [part for part, is_held in zip(level, held, strict=True) if not is_held]
+        return retained
 
     def _add(self, cell: Cell, key: object, value: object) -> bool:
         if _is_frozen(type(value)) and not inner_holders(value):
@@ -117,60 +117,61 @@ class Kept:
         return True
 
     def given_late(self, cell: Cell, value: object) -> None:
-        """A task that has outlived its turn has got this copy."""
+        """Watch a copy that was read by a task that outlived its turn."""
         if len(self.references) < NEAR_MAX:
             late = self.references[id(value)] = _Reference(cell, None, value)
             late.late, late.watch = True, quick_watch(value)
 
     def begin(self) -> None:
-        """A turn begins."""
-        for at, each in [*self.references.items()]:
-            if each.late or not each.begin():
-                self._drop(at)
+        """At the start of a turn, check late copies and stop watching released objects."""
+        for object_id, reference in [*self.references.items()]:
+            if reference.late or not reference.begin():
+                self._drop(object_id)
 
-    def _drop(self, at: int) -> None:
-        each = self.references.pop(at)
-        if each.late and each.watch is not None and not each.watch.unchanged():
+    def _drop(self, object_id: int) -> None:
+        reference = self.references.pop(object_id)
+        if reference.late and reference.watch is not None and not reference.watch.unchanged():
             warn_once(
-                f"a task of an agent {each.cell.state.agent_id.partition('/')[0]} has changed self.{each.cell.name} after the "
-                "end of the turn that started it. That is not saved. Await the task in the handler, or let it send the agent "
-                "a message with participant.ingest",
-                each.cell.spec,
+                f"a task of an agent {reference.cell.state.agent_id.partition('/')[0]} has changed "
+                f"self.{reference.cell.name} after the end of the turn that started it. That is not saved. "
+                "Await the task in the handler, or let it send the agent a message with participant.ingest",
+                reference.cell.spec,
             )
 
     def committed(self) -> None:
-        """A turn has committed."""
-        for each in [*self.references.values()]:
-            if each.watch is None or each.late:
+        """After a commit, warn about retained objects that changed while their field did not."""
+        for reference in [*self.references.values()]:
+            if reference.watch is None or reference.late:
                 continue
-            each.turns += 1
-            cell = each.cell
-            same_field = cell.committed_form(each.key) is each.stored
-            if each.watch.also and not is_sampled(each.turns):
+            reference.turns += 1
+            cell = reference.cell
+            same_field = cell.committed_form(reference.key) is reference.stored
+            if reference.watch.also and not is_sampled(reference.turns):
                 if not same_field:
-                    each.forget_parts()  # a later look could not tell that both have changed in one turn
+                    reference.forget_parts()  # a later check could not tell that both changed in the same turn
                 continue
-            if each.watch.unchanged():
+            if reference.watch.unchanged():
                 continue
-            each.forget_parts()
+            reference.forget_parts()
             if same_field:
                 kind = cell.state.agent_id.partition("/")[0]
                 warn_once(
-                    f"an agent {kind} has changed a {type(each.objects[0]).__name__} that it kept from self.{cell.name} in an "
-                    f"earlier turn. That is not saved, since each turn has a copy of its own. Read self.{cell.name} in each "
-                    "turn, or assign the changed value to it; if the change is not to be saved, keep a copy instead",
+                    f"an agent {kind} has changed a {type(reference.objects[0]).__name__} that it kept from "
+                    f"self.{cell.name} in an earlier turn. That is not saved, since each turn has its own copy. "
+                    f"Read self.{cell.name} in each turn, or assign the changed value to it; "
+                    "if the change should not be saved, keep a copy instead",
                     cell.spec,
                 )
 
     def rolled_back(self) -> None:
-        """A turn has failed, so none of its changes was to be saved."""
-        for each in [*self.references.values()]:
-            if not each.late:
-                each.forget_parts()
+        """Reset the baselines after a failed turn, whose changes were not meant to be saved."""
+        for reference in [*self.references.values()]:
+            if not reference.late:
+                reference.forget_parts()
 
 
 def _cannot_change(cls: Any) -> bool:  # noqa: ANN401 - any class
-    """Many turns may share such an object, as a constant."""
+    """Whether instances are immutable, and so safe to share between turns."""
     config = getattr(cls, "__struct_config__", None) or getattr(cls, "__dataclass_params__", None)
     return getattr(config, "frozen", False) or issubclass(
         cls, tuple | frozenset | str | bytes | int | float | type(None)

@@ -1,4 +1,4 @@
-"""The keys of a keyed field in order, so that a scan costs about what it finds. Only a field that is scanned has them."""
+"""A sorted index of a keyed field's keys, for prefix scans. It is built on the first scan."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _CHANGED_MIN: Final = 64
 
 
 def prefix_type(keys: shape.Type) -> type | tuple[()]:
-    """What a prefix of such keys must be an instance of; ``()``: they have no prefixes."""
+    """Return the type that a prefix of such keys must have, or ``()`` if they do not support prefixes."""
     if isinstance(keys, shape.TupleType | shape.VarTupleType | shape.NamedTupleType):
         return tuple
     if isinstance(keys, shape.StrType):
@@ -25,7 +25,7 @@ def prefix_type(keys: shape.Type) -> type | tuple[()]:
 
 
 class KeyOrder:
-    """A sorted list that never changes, and the keys that came or went since.
+    """An immutable sorted list of keys, plus the set of keys added or removed since it was built.
 
     A blocking handler and the program may scan at the same time, so a scan changes nothing here.
     """
@@ -38,7 +38,7 @@ class KeyOrder:
 
     @property
     def outdated(self) -> bool:
-        """So much has changed without a scan that it is not worth keeping."""
+        """Whether so many keys have changed since the last scan that the index is not worth keeping."""
         return len(self.changed) > len(self.keys) + _CHANGED_MIN
 
     def renewed(self, present: Container[Any]) -> KeyOrder:
@@ -49,11 +49,11 @@ class KeyOrder:
         return KeyOrder([key for key in self.keys if key not in changed] + [key for key in changed if key in present])
 
     def with_prefix(self, prefix: Any, more: Iterable[Any]) -> list[Any]:  # noqa: ANN401 - of the keys' type
-        """These keys and `more`, as far as they begin with the prefix, in order. Some of them may have gone."""
+        """Return the sorted keys, from the index and `more`, that have the prefix. May include deleted keys."""
 
-        def fits(key: Any) -> bool:  # noqa: ANN401 - a key
+        def matches(key: Any) -> bool:  # noqa: ANN401 - a key
             return bool(key[: len(prefix)] == prefix)
 
         keys = self.keys
         later = map(keys.__getitem__, range(bisect_left(keys, prefix), len(keys)))
-        return sorted(dict.fromkeys((*takewhile(fits, later), *filter(fits, (*self.changed, *more)))))
+        return sorted(dict.fromkeys((*takewhile(matches, later), *filter(matches, (*self.changed, *more)))))

@@ -1,4 +1,8 @@
-"""The entries of a `keyed` field of one agent: their committed forms, and the buffers of a turn. See `participant.state`."""
+"""The transactional mapping behind an agent's `keyed` field.
+
+Each entry has a *committed form* (a scalar or encoded bytes), which snapshots read. A turn's writes, and its decoded
+*working copies* of mutable values, are buffered until it commits. `participant.state.fields` describes the design.
+"""
 
 from __future__ import annotations
 
@@ -27,15 +31,15 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 LIVE_KEPT: Final = 64
-"""Decoded copies that one keyed field keeps between turns: a hot key is not decoded each turn, and memory stays flat."""
+"""Decoded values cached per field between turns. Avoids decoding hot keys repeatedly, with bounded memory."""
 LIVE_KEPT_IN_TURN: Final = 1_024
-"""The same while something reads through all keys."""
+"""The cache limit within a turn, which may iterate over all keys."""
 
 
 class KeyedState(Cell, MutableMapping[K, V]):
-    """What a `keyed` field gives: a mapping that is saved key by key.
+    """The value of a `keyed` field: a mapping that is saved key by key.
 
-    Iteration is in order of insertion; after a restore it is in another order, so nothing may depend on it.
+    Iteration follows insertion order, but a restore may change that order, so do not rely on it.
     """
 
     __slots__ = (
@@ -57,7 +61,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
         super().__init__(spec, state)
         self.key_schema = spec.key_schema
         self.form = form
-        """None: plain values."""
+        """The codec of the values, or None for scalars."""
         self.mutable = form is not None and form.mutable
         self.data: dict[Any, Any] = {}
         """Committed forms."""
@@ -98,13 +102,13 @@ class KeyedState(Cell, MutableMapping[K, V]):
         if self.mutable and not self.state.in_turn():
             return cast("V", self.state.copied(self, self.form.load(stored)))
         value = self.live.get(key, MISSING)
-        # As in `ObjectCell.current`.
+        # Decode again if the cached copy was modified through a reference held outside a turn.
         if value is MISSING or (self.mutable and not self.form.is_form_of(stored, value)):
             if len(self.live) >= LIVE_KEPT_IN_TURN:
                 self.live.clear()
             value = self.live[key] = self.form.load(stored)
         if self.mutable:
-            # A blocking handler may have written it meanwhile, as in `ObjectCell._renew`.
+            # `setdefault`, because a blocking handler's thread may have written the key meanwhile.
             value = writes.setdefault(key if type(key) is self.key_schema.plain else self._own(key), value)
             if not self.touched:
                 self.touch()
@@ -121,7 +125,9 @@ class KeyedState(Cell, MutableMapping[K, V]):
 
     def _let_go_of_kept(self) -> None:
         self.turns += 1
-        writes, live, kept = self.writes, self.live, self.state.kept
+        writes = self.writes
+        live = self.live
+        kept = self.state.kept
         for key in islice(writes, NEAR_MAX):
             if writes[key] is not DELETED and kept.note(
                 self, key, [writes[key]], own=1 + (live.get(key) is writes[key])
@@ -129,7 +135,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
                 live.pop(key, None)
 
     def _own(self, key: object) -> Any:  # noqa: ANN401 - a key
-        """The key as it is saved: one of another type that is equal to it has another encoding (True for 1)."""
+        """Normalize a key to its saved type. Equal keys such as True and 1 have different encodings."""
         with contextlib.suppress(Exception):  # a key's own code may raise anything
             copy = self.key_schema.decode(self.key_schema.write(key))
             if copy == key and hash(copy) == hash(key):
@@ -163,9 +169,9 @@ class KeyedState(Cell, MutableMapping[K, V]):
         state.check_write(self)
         if key not in self:
             raise KeyError(key)
-        own = key if type(key) is self.key_schema.plain else self._own(key)
-        self.writes[own] = DELETED
-        self.encodings.pop(own, None)
+        saved_key = key if type(key) is self.key_schema.plain else self._own(key)
+        self.writes[saved_key] = DELETED
+        self.encodings.pop(saved_key, None)
         if not self.touched:
             self.touch()
 
@@ -177,22 +183,23 @@ class KeyedState(Cell, MutableMapping[K, V]):
     def __iter__(self) -> Iterator[K]:
         if not self.writes:
             return iter(self.data)
-        writes, data = self.writes.copy(), self.data  # a blocking handler may add to it while the program looks
+        writes = self.writes.copy()  # a blocking handler's thread may add to it during iteration
+        data = self.data
         kept = [key for key in data if writes.get(key) is not DELETED]
         kept.extend(key for key, value in writes.items() if value is not DELETED and key not in data)
         return iter(kept)
 
     def scan(self, prefix: str | bytes | tuple[Any, ...]) -> Iterator[tuple[K, V]]:
-        """The items whose keys begin with the prefix, in the order of their keys. You may change the field meanwhile.
+        """Iterate in key order over the items whose keys start with the prefix. The field may change meanwhile.
 
         Raises:
-            TypeError: The keys are not text, bytes or tuples; the prefix has another type; or the keys cannot be sorted.
+            TypeError: The keys are not sortable strings, bytes or tuples, or the prefix has a different type.
         """
         self.check_prefix(prefix)
         return ((key, self[key]) for key in self.key_order().with_prefix(prefix, self.writes) if key in self)
 
     def check_prefix(self, prefix: object) -> None:
-        """For the participant: raise `TypeError` unless keys can begin with this."""
+        """Internal: raise `TypeError` unless this is a valid prefix for the key type."""
         if not isinstance(prefix, prefix_type(self.key_schema.info)):
             raise TypeError(
                 f"{self.name}.scan({prefix!r}): keys and prefix must both be str, bytes or tuple, and the keys are "
@@ -200,7 +207,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
             )
 
     def key_order(self) -> KeyOrder:
-        """For the participant: the order of the committed keys."""
+        """Internal: return the sorted index of the committed keys."""
         order = self.order = KeyOrder(self.data) if self.order is None else self.order.renewed(self.data)
         return order
 
@@ -235,22 +242,24 @@ class KeyedState(Cell, MutableMapping[K, V]):
         data = self.data
         source = self.writes if self.form is None else self.prepared
         pairs: list[bytes] = []
-        gone: list[bytes] = []
+        deleted: list[bytes] = []
         for key, written in self.writes.items():
             old = data.get(key, MISSING)
             if written is DELETED:
                 if old is not MISSING:
-                    gone.append(self.key_schema.write(key))
+                    deleted.append(self.key_schema.write(key))
                 continue
             new = source[key]
             if new is old or (new == old and type(new) is type(old)):
                 continue
             encoded = ENCODER.encode(new) if self.form is None else bytes(self.form.logged(new, ()))
             pairs += (b"\x92", self.key_schema.write(key), encoded)
-        if not pairs and not gone:
+        if not pairs and not deleted:
             return None
         payload = b"".join((container_header(len(pairs) // 3, is_map=False), *pairs))
-        removed = msgspec.Raw(b"".join((container_header(len(gone), is_map=False), *gone))) if gone else NOTHING
+        removed = (
+            msgspec.Raw(b"".join((container_header(len(deleted), is_map=False), *deleted))) if deleted else NOTHING
+        )
         return (self.name, msgspec.Raw(payload), removed)
 
     def replay(self, payload: msgspec.Raw, removed: msgspec.Raw, allowed: PickleAllowed | None) -> None:
@@ -270,11 +279,11 @@ class KeyedState(Cell, MutableMapping[K, V]):
             data.update(pairs)
             self.live.clear()
             self.replayed.update(key for key, _ in pairs)
-        gone = spec.decode_keys(removed) if removed != NOTHING else ()
-        for key in gone:
+        deleted = spec.decode_keys(removed) if removed != NOTHING else ()
+        for key in deleted:
             data.pop(key, None)
         if self.clock.generation:
-            for key in (*(key for key, _ in pairs), *gone):
+            for key in (*(key for key, _ in pairs), *deleted):
                 self.note(key, RELEASED)
 
     def check_replayed(self) -> None:
@@ -284,7 +293,8 @@ class KeyedState(Cell, MutableMapping[K, V]):
         self.replayed = set()
 
     def apply(self) -> None:
-        data, new_forms = self.data, self.writes
+        data = self.data
+        new_forms = self.writes
         if self.order is not None:
             self.order.changed.update(key for key, new in self.writes.items() if new is DELETED or key not in data)
             if self.order.outdated:
@@ -295,8 +305,8 @@ class KeyedState(Cell, MutableMapping[K, V]):
         # As `Cell.note`, for many keys at once.
         clock = self.clock
         changes = self.changes if self.generation == clock.generation else self.interval()
-        keeps = clock.newest_open > self.read_through
-        if keeps:
+        keep_old_values = clock.newest_open > self.read_through
+        if keep_old_values:
             self.holds_old = True
         for key, new in new_forms.items():
             old = data.get(key, MISSING)
@@ -309,12 +319,12 @@ class KeyedState(Cell, MutableMapping[K, V]):
             else:
                 data[key] = new
             if clock.generation and key not in changes:
-                changes[key] = old if keeps else RELEASED
+                changes[key] = old if keep_old_values else RELEASED
         new_forms.clear()
         self.touched = False
 
     def _drop_outdated_copies(self) -> None:
-        """What the turn put into a value may be known elsewhere, so the next turn decodes its own."""
+        """Evict changed values from the cache, since user code may still reference objects inside them."""
         if self.mutable:
             self._let_go_of_kept()
         live = self.live
@@ -344,18 +354,18 @@ class KeyedState(Cell, MutableMapping[K, V]):
         """`stored_at` for each of these keys."""
         data = self.data
         if self.generation < generation:
-            # Nothing of this field has changed since the cut: no look into the past is needed.
+            # The field has not changed since the cut, so the history is not needed.
             return list(map(data.get, keys, repeat(MISSING)))
         if any(interval[0] >= generation for interval in self.history):
             return [self.stored_at(generation, key) for key in keys]
-        found = list(map(data.get, keys, repeat(MISSING)))
+        current = list(map(data.get, keys, repeat(MISSING)))
         before = list(map(self.changes.get, keys, repeat(RELEASED)))
-        return [now if old is RELEASED else old for now, old in zip(found, before, strict=True)]
+        return [now if old is RELEASED else old for now, old in zip(current, before, strict=True)]
 
     def keys_at(self, generation: int) -> list[Any]:
         """All keys at a cut, and maybe some that came later: their value at the cut is MISSING.
 
-        One copy in C, since nothing else may run meanwhile; to tell the later ones apart is left to the slices.
+        This cannot be interrupted, so it is a bulk copy. The caller filters out the later keys incrementally.
         """
         data = self.data
         keys = list(data)
@@ -363,7 +373,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
         return keys
 
     def load(self, segments: list[bytes], removed: bytes, allowed: PickleAllowed | None) -> None:
-        """Take saved bytes as the committed state; see `load_cell`."""
+        """Load the committed state from a snapshot."""
         spec = cast("Keyed[K, V]", self.spec)
         self._empty()
         data = self.data
@@ -376,13 +386,13 @@ class KeyedState(Cell, MutableMapping[K, V]):
                 self._load_each(segment, allowed)
         for key in spec.decode_keys(removed) if removed else ():
             data.pop(key, None)
-        if self.clock.generation:  # else nobody can ask: see `note`
+        if self.clock.generation:  # no history is needed before the first cut
             changes = self.interval()
             for key in data:
                 changes.setdefault(key, RELEASED)
 
     def _load_each(self, segment: bytes, allowed: PickleAllowed | None) -> None:
-        """Entry by entry: pickles, and segments that do not fit, whose error names the entry."""
+        """Load entries one at a time. Used for pickles, and for invalid segments so that the error names the entry."""
         spec = cast("Keyed[K, V]", self.spec)
         assert self.form is not None, "plain values are decoded as they are"
         for key, item in spec.decode_raw(segment):
@@ -402,13 +412,14 @@ class KeyedState(Cell, MutableMapping[K, V]):
             self.note(key, RELEASED)
         self.data = {}
         self.order = None
-        self.live, self.turns = {}, 0
+        self.live = {}
+        self.turns = 0
 
 
 def _decodes(spec: Keyed[Any, Any], segment: bytes) -> bool:
-    """Whether all values of a segment fit the declared type: what `WholeForm.restore` asks for each, at once."""
+    """Whether all values of a segment match the declared type, checked in one call."""
     try:
         spec.pairs.load(segment)
-    except Exception:  # noqa: BLE001 - a pydantic model's own validation may raise anything; it is told entry by entry
+    except Exception:  # noqa: BLE001 - a model's validation may raise anything; `_load_each` reports it
         return False
     return True

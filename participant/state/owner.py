@@ -1,4 +1,4 @@
-"""Whose fields they are."""
+"""The interface that state fields need from the agent that owns them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ class StateOwner(Protocol):
     """An agent, as its fields see it."""
 
     _cc_cells: dict[str, Any]
-    """Field -> its values."""
+    """The cell that holds each field's value, by field name."""
 
     @property
     def id(self) -> str:
@@ -17,9 +17,9 @@ class StateOwner(Protocol):
         ...
 
     def capture(self) -> Any:  # noqa: ANN401 - what its author saves
-        """The state of an agent that saves it by itself."""
+        """Return the state of an agent that manages its own serialization."""
         ...
 
     def restore(self, state: Any) -> None:  # noqa: ANN401 - what `capture` gave
-        """Take such a state back."""
+        """Restore a state that `capture` returned."""
         ...

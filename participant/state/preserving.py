@@ -1,8 +1,8 @@
-"""Preserves unknown fields of the records inside an agent's state, such as a new field of a dataclass in a list. Pure.
+"""Preserves unknown fields of records in an agent's state, such as a dataclass field that newer code added. No I/O.
 
 As in protobuf, unknown fields belong to the decoded object. They stay with it when a turn changes or moves it, and are
-deleted with it. But a copy, as from ``dataclasses.replace``, cannot be told from an unrelated new record. So a turn does
-not commit if it both drops a record with an unknown value and writes one of the same class without that field.
+deleted with it. But a copy, as from ``dataclasses.replace``, looks like an unrelated new record. So a turn cannot
+commit if it both drops a record with an unknown value and writes one of the same class without that field.
 
 An agent switches to `PreservingForm` only when it loads such a field, because that form encodes a whole value for each
 change.
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 
 def preserve_record_fields(state: AgentState) -> None:
-    """Switch all of an agent's fields that hold records, since a turn may move a record from one field to another."""
+    """Enable preservation for all fields that hold records, since a turn may move a record between fields."""
     if state.record_extras is not None:
         return
     extras = _Extras(state)
@@ -54,7 +54,7 @@ def preserve_record_fields(state: AgentState) -> None:
 
 
 class _Census:
-    """The records in some committed forms."""
+    """Counts the records and unknown fields in a set of encoded values."""
 
     def __init__(self) -> None:
         self.records: Counter[tuple[type, frozenset[str], bytes]] = Counter()
@@ -110,8 +110,8 @@ class _Extras:
                     self.state.agent_id,
                     name,
                     cls.__name__,
-                    "the turn replaces a record that has this field, which its class lacks, so the value would be lost. "
-                    "Run code that has the field, or raise state_version, with a migration that deletes it",
+                    "the turn replaces a record that has this field, which its class lacks, so the value would be "
+                    "lost. Run code that has the field, or raise state_version, with a migration that deletes it",
                 )
 
 
@@ -152,11 +152,11 @@ class PreservingForm:
         if not remembered:
             return stored
         plain = msgspec.msgpack.decode(self.joined(stored))
-        found = [(record, fields) for record, fields in _records_in(value, plain) if id(record) in remembered]
-        for record, fields in found:
+        records = [(record, fields) for record, fields in _records_in(value, plain) if id(record) in remembered]
+        for record, fields in records:
             for name, item in remembered[id(record)][1].items():
                 fields.setdefault(name, item)
-        return self._stored(msgspec.msgpack.encode(plain)) if found else stored
+        return self._stored(msgspec.msgpack.encode(plain)) if records else stored
 
     def again(self, value: Any, before: Any, agent: str, path: str) -> Any:
         stored = self.save(value, agent, path)
@@ -184,15 +184,15 @@ class PreservingForm:
         unknown = self.schema.unknown_fields(data, value)
         if not unknown:
             return
-        found = list(_extras_in(value, data, unknown))
+        records = list(_extras_in(value, data, unknown))
         if any(field.left_out for field in unknown):
             problem = "The class also has a new field, so this looks like a rename"
-        elif sum(len(extras) for _, extras in found) != len(unknown):
+        elif sum(len(extras) for _, extras in records) != len(unknown):
             problem = "It cannot be preserved in this kind of container"
         else:
             warn_once(
-                f"A saved {self.schema.shown} holds records with the unknown field {unknown[0].name}. It is preserved, and a "
-                "turn that would lose it waits. To delete it, raise state_version and add a migration",
+                f"A saved {self.schema.shown} holds records with the unknown field {unknown[0].name}. It is preserved, "
+                "and a turn that would lose it waits. To delete it, raise state_version and add a migration",
                 self.schema,
             )
             return

@@ -1,4 +1,4 @@
-"""Warnings about what a program may do in every turn."""
+"""Deduplicates warnings that would otherwise be logged on every turn."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The field `workspace`. Its saved value is the digest of a tree; `participant.runtime.workspaces` keeps the folder in line."""
+"""The `workspace` field, a folder whose content is part of an agent's state.
+
+The saved value is the digest of a *tree* (a snapshot of the folder). `participant.runtime.workspaces` keeps the folder
+and the tree in sync.
+"""
 
 from __future__ import annotations
 
@@ -20,24 +24,24 @@ if TYPE_CHECKING:
     from participant.state.owner import StateOwner
 
 STARTED_BY: Final = "STARTED_BY_CLEANCUT"
-"""By this variable in its environment, a program is known to come from a participant's process."""
+"""The environment variable that marks a subprocess as started by a participant."""
 
 
 class NotFetched(LocalProtocolError):
-    """A workspace has no folder here yet. A read that meets this has it fetched, and begins again."""
+    """The workspace has no local folder yet. A read-only handler that hits this is retried after fetching it."""
 
     needs_files = True
 
 
 class WorkspaceCell(PlainCell):
-    """The digest of the tree; "": the folder has never been saved."""
+    """Holds the tree's digest, or "" if the folder has never been saved."""
 
     __slots__ = ("folder",)
 
     def __init__(self, spec: WorkspaceField, state: AgentState) -> None:
         super().__init__(cast("Any", spec), state)
         self.folder: Callable[[], Path | None] = lambda: None
-        """The participant sets it."""
+        """Returns the local folder, if it exists. Set by the participant."""
 
 
 class Workspace:
@@ -50,10 +54,10 @@ class Workspace:
 
     @property
     def path(self) -> Path:
-        """Where it is, as an absolute path. That differs between hosts, and in a fork or a simulation, so do not save it.
+        """The folder's absolute path. Do not save it: it differs between hosts, forks and simulations.
 
         Raises:
-            LocalProtocolError: The agent does not run yet, as in its ``__init__``.
+            LocalProtocolError: The agent is not running yet, as in its ``__init__``.
         """
         if (path := self._cell.folder()) is None:
             raise NotFetched(
@@ -86,7 +90,9 @@ class WorkspaceField(Field[str]):
 
     def __init__(self, pattern: str, ignore: tuple[str, ...], bytes_max: int, *, shared: bool = False) -> None:
         super().__init__(str)
-        self.pattern, self.ignore, self.bytes_max = pattern, ignore, bytes_max
+        self.pattern = pattern
+        self.ignore = ignore
+        self.bytes_max = bytes_max
         self.shared = shared
 
     def __set_name__(self, owner: type, name: str) -> None:
@@ -101,7 +107,7 @@ class WorkspaceField(Field[str]):
         if agent is None:
             return self
         state = agent._cc_state  # noqa: SLF001 - the agent's state is ours
-        # The agent of a read may have fallen asleep meanwhile, and has no cells then.
+        # During a read-only handler, the agent may have gone to sleep and lost its cells.
         return Workspace(state.cells.get(self.name) or WorkspaceCell(self, state))
 
     def __set__(self, agent: StateOwner, tree: object) -> None:
@@ -114,7 +120,7 @@ class WorkspaceField(Field[str]):
 
 
 Folder: TypeAlias = str | os.PathLike[str] | WorkspaceField
-"""A pattern, or what `workspace` has made of one."""
+"""A folder pattern, or the result of `workspace`."""
 
 
 def workspace(
@@ -124,41 +130,41 @@ def workspace(
     bytes_max: int = WORKSPACE_BYTES_MAX,
     shared: bool = False,
 ) -> WorkspaceField:
-    """A folder whose content is state of its agent. The field gives a `Workspace`, to which any program may write.
+    """A folder that is part of its agent's state. The field's value is a `Workspace`, which any program may write to.
 
     Args:
-        folder: Such as ``"./projects/{name}"``. ``{name}`` and ``{kind}`` are the agent's.
-        ignore: Lines as in ``.gitignore``, which outrank that file. ``".git"`` leaves the repository out.
-        bytes_max: If the folder has more, its largest paths are not saved, and an alert names them.
-        shared: People or other agents work in the folder too. Only an undo or a restore reverts files then, and an
-            interrupted step is treated like any external call.
+        folder: A pattern such as ``"./projects/{name}"``. ``{name}`` and ``{kind}`` come from the agent's id.
+        ignore: Patterns in ``.gitignore`` syntax, which override that file. ``".git"`` excludes the repository.
+        bytes_max: Size limit. Above it, the largest paths are not saved, and an alert lists them.
+        shared: Whether users or other agents also work in the folder. If so, only an undo or a restore reverts files,
+            and an interrupted step is treated like any external call.
 
     Raises:
-        ConfigError: An argument has another type.
+        ConfigError: An argument is invalid.
     """
-    given: Any = ignore.splitlines() if isinstance(ignore, str) else ignore
+    ignore_lines: Any = ignore.splitlines() if isinstance(ignore, str) else ignore
     pattern: object = os.fspath(folder) if isinstance(folder, os.PathLike) else folder
     if not isinstance(pattern, str) or not pattern:
-        raise ConfigError("workspace", f"{folder!r} is no folder: give one such as './projects/{{name}}'")
-    if not isinstance(given, list | tuple) or not all(isinstance(line, str) for line in given):
-        raise ConfigError("ignore", f"{ignore!r} is no list of lines as in .gitignore, such as ['*.log', 'build/']")
+        raise ConfigError("workspace", f"expected a folder such as './projects/{{name}}', got {folder!r}")
+    if not isinstance(ignore_lines, list | tuple) or not all(isinstance(line, str) for line in ignore_lines):
+        raise ConfigError("ignore", f"expected .gitignore patterns such as ['*.log', 'build/'], got {ignore!r}")
     if type(bytes_max) is not int or bytes_max < 1:
-        raise ConfigError("bytes_max", f"{bytes_max!r} is no number of bytes, such as 10 * 2**30")
+        raise ConfigError("bytes_max", f"expected a positive number of bytes such as 10 * 2**30, got {bytes_max!r}")
     if type(shared) is not bool:
         raise ConfigError("shared", f"expected True or False, got {shared!r}")
-    return WorkspaceField(pattern, tuple(given), bytes_max, shared=shared)
+    return WorkspaceField(pattern, tuple(ignore_lines), bytes_max, shared=shared)
 
 
 def as_field(given: Folder) -> WorkspaceField:
-    """For the argument ``workspace=`` of an adapter."""
+    """Convert an adapter's ``workspace=`` argument to a new field."""
     return copy.copy(given) if isinstance(given, WorkspaceField) else workspace(given)
 
 
 def current_workspace(name: str | None = None) -> Workspace:
-    """The workspace of the agent whose turn has called this code. With it a tool finds the folder of its conversation.
+    """Return the workspace of the agent whose turn is running. A tool can use it to find its conversation's folder.
 
     Args:
-        name: Of the field, if the agent has several.
+        name: The field's name, if the agent has several workspaces.
 
     Raises:
         LocalProtocolError: No turn runs here, or its agent has no such workspace.

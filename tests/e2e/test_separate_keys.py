@@ -214,11 +214,11 @@ def test_pods_share_a_key_load_no_pickle_of_another_and_end_when_it_is_revoked(
     check = partial(check_states, cleancut("status")["epochs"]["newest_committed"], ["diary/w1"], {"diary": Diary})
     store = connect("shop/store", "shop", writable=False)
     given = {"store": store, "registry": MessageRegistry(), "allow_cloudpickle": True}
-    assert "would run the code of another key" in str(check(keys=keys_in("a/participant.key"), **given))
+    assert "would run code written under another key" in str(check(keys=keys_in("a/participant.key"), **given))
 
     cleancut("agent move diary/w1 worker-2")
     block_until(lambda: two.order().get("w1") == ["hello"])
-    assert "would run the code of another key" in json.dumps(cleancut("agent move diary/w1 a", code=1))
+    assert "would run code written under another key" in json.dumps(cleancut("agent move diary/w1 a", code=1))
     assert "w1" not in a.order()
 
     block_until(lambda: {each["name"] for each in cleancut("keys list")["keys"]} == {"a", "worker-*"})

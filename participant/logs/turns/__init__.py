@@ -1,5 +1,5 @@
-"""The write-ahead log of turns. It records what turns did, so a replay runs no user code.
+"""The turn log: a write-ahead log of the results of turns, so that recovery runs no handlers.
 
-`records` defines the records, `writer` makes them, and `replay` applies them to agents. All of this is pure; the files
-are written by `participant.runtime.persistence.disk.log`.
+`records` defines the records, `writer` creates them, and `replay` applies them to agents. File I/O is in
+`participant.runtime.persistence.disk.log`.
 """

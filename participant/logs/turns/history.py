@@ -1,4 +1,4 @@
-"""Reads an agent's history from the log: its turns and what they did, for people. It needs no class of the user's."""
+"""Lists an agent's turns from the turn log for display, without needing the user's classes."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ Send: TypeAlias = tuple[str, int, msgspec.Raw]
 """One message of a turn: participant whose channel it took (empty: it went to an agent here, or to one that nobody
 hosts yet), number on that channel (0: none), encoded envelope."""
 Timer: TypeAlias = tuple[int, msgspec.Raw]
-"""One timer that a turn set: nanoseconds from turn commit on, encoded envelope."""
+"""A timer that a turn set: delay from the commit in nanoseconds, and encoded envelope."""
 EmittedOutput: TypeAlias = tuple[bytes, str, bytes]
 """One output of a turn: id, sink, msgpack of plain data."""
 
@@ -65,23 +65,23 @@ class TurnRecord(msgspec.Struct, array_like=True, tag=1, gc=False):
     """The agent that sent the message."""
     attempt: int
     at: int
-    """Wall clock, nanoseconds. For people, and for timers after a restart of the computer."""
+    """Wall-clock time in nanoseconds. Used for display, and for timers after a reboot."""
     uptime: int = 0
     """Uptime of the computer in nanoseconds, if the turn set timers. They run from here (`protocol.system.uptime`)."""
     past: int = 0
-    """The agent's past after the turn (`participant.agents.replay.history.past_after`)."""
+    """The agent's history digest after the turn (`participant.agents.replay.history.past_after`)."""
     version: int = 0
-    """The state version that the turn was made on; 0: a release that logged none has written this."""
+    """The version of the state that the turn ran on, or 0 if an older release did not log it."""
     state: bytes = b""
     """That state, if neither an epoch nor an earlier turn has it (`participant.agents.persistence.logged_state`)."""
 
 
 class CommitRecord(TurnRecord, tag=30):
-    """A turn that has ended with ``ctx.commit()``. Its message stays the next to handle, and counts one more commit."""
+    """A turn ended by ``ctx.commit()``. Its message stays first in the mailbox, with its commit count incremented."""
 
 
 class EndedRecord(msgspec.Struct, array_like=True, tag=2, gc=False):
-    """A message was put aside, or its agent was stopped. No turn committed."""
+    """A message became a dead letter, or its agent was stopped. No turn committed."""
 
     agent: str
     message: bytes
@@ -102,7 +102,7 @@ class EndedRecord(msgspec.Struct, array_like=True, tag=2, gc=False):
 
 
 class ReceivedRecord(msgspec.Struct, array_like=True, tag=3, gc=False):
-    """A message came over a channel and is in its agent's mailbox. It was not handled before the end of its batch."""
+    """A message arrived over a channel and was still unhandled when its batch was written."""
 
     source: str
     number: int
@@ -110,17 +110,17 @@ class ReceivedRecord(msgspec.Struct, array_like=True, tag=3, gc=False):
 
 
 class PositionRecord(msgspec.Struct, array_like=True, tag=4, gc=False):
-    """Everything up to this number of an incoming channel was received, with markers, which no other record names."""
+    """An incoming channel was received up to this number. Accounts for markers, which have no record of their own."""
 
     source: str
     number: int
 
 
 class SentRecord(msgspec.Struct, array_like=True, tag=5, gc=False):
-    """An item with this number left on a channel, and no turn sent it.
+    """An item was sent on a channel outside a turn.
 
-    It is a marker or a message. A message came from outside or from another channel, or it waited until somebody hosted
-    its agent. The log has such a message already: as taken, received or sent.
+    It is a marker or a forwarded message: external input, a message from another channel, or one that had waited for a
+    route. Such a message already appears in an earlier record.
     """
 
     target: str
@@ -142,12 +142,12 @@ class LifeRecord(msgspec.Struct, array_like=True, tag=7, gc=False):
     incarnation: int
     session: int
     versions: dict[str, int]
-    """Agent, or kind of agents on demand -> state version of its class."""
+    """State version by agent id, or by kind for on-demand agents."""
     build: str
     boot: str = ""
     """Identifies the boot of the computer on which it runs (`protocol.system.uptime`)."""
     journaled: tuple[bytes, ...] = ()
-    """Only before version 0.3: messages whose turns went on with finished steps from a checkpoint. These were not undone."""
+    """Before version 0.3 only: messages whose turns resumed with a checkpoint's finished steps, and were not undone."""
 
 
 class TakenRecord(msgspec.Struct, array_like=True, tag=8, gc=False):
@@ -159,21 +159,21 @@ class TakenRecord(msgspec.Struct, array_like=True, tag=8, gc=False):
 
 
 class DeliveredRecord(msgspec.Struct, array_like=True, tag=9, gc=False):
-    """Sinks have durably taken these outputs."""
+    """Sinks have durably accepted these outputs."""
 
     outputs: list[bytes]
     """Their ids."""
 
 
 class StreamRecord(msgspec.Struct, array_like=True, tag=10, gc=False):
-    """From here on, channels to and from a peer belong to this line of the peer. With a new line, they begin at 1 again."""
+    """Sets a peer's session lineage. If it changes, the channels to and from that peer restart at number 1."""
 
     peer: str
     line: int
 
 
 class FailedRecord(msgspec.Struct, array_like=True, tag=11, gc=False):
-    """A message has failed and is handled again later, so it is still here."""
+    """Handling a message failed, and it is kept for a retry."""
 
     agent: str
     message: bytes
@@ -203,26 +203,26 @@ class DecidedRecord(msgspec.Struct, array_like=True, tag=13, gc=False):
 
 
 class ResumedRecord(msgspec.Struct, array_like=True, tag=14, gc=False):
-    """A stopped agent goes on."""
+    """A stopped agent was resumed."""
 
     agent: str
 
 
 class ArrivedRecord(msgspec.Struct, array_like=True, tag=15):
-    """Suspended agents are here from now on. The store has their state."""
+    """Suspended agents were handed over to this participant. Their state is in the store."""
 
     order: Resume
     versions: dict[str, int]
     """Agent -> state version of its class."""
     at: int
     uptime: int
-    """The clocks when the order came (`protocol.system.uptime`)."""
+    """With `at`, the clock readings when the `Resume` command arrived (`protocol.system.uptime`)."""
     ledger: str
     """The effect ledger that the agents have here."""
 
 
 class CallRecord(msgspec.Struct, array_like=True, tag=16, gc=False):
-    """A running turn has made a call, or noted its error. Or an agent has sent a signal outside of a turn."""
+    """A running turn made a call or recorded its error, or an agent sent a signal outside a turn."""
 
     agent: str
     entry: FinishedStep | None
@@ -230,19 +230,21 @@ class CallRecord(msgspec.Struct, array_like=True, tag=16, gc=False):
 
 
 class SignalsRecord(msgspec.Struct, array_like=True, tag=17, gc=False):
-    """An agent has taken so many answers and probes out of its mailbox."""
+    """An agent consumed `count` signals (call answers and probes) from its mailbox."""
 
     agent: str
     count: int
 
 
 class ShardsRecord(msgspec.Struct, array_like=True, tag=18):
+    """The hosted shards changed. `closed` are those being handed over."""
+
     held: Shards
     closed: Shards
 
 
 class BegunRecord(msgspec.Struct, array_like=True, tag=19, gc=False):
-    """A message has begun an agent on demand."""
+    """An on-demand agent was created by its first message."""
 
     agent: str
     version: int
@@ -260,11 +262,11 @@ class WokenRecord(msgspec.Struct, array_like=True, tag=20, gc=False):
 
 
 class ForgottenRecord(msgspec.Struct, array_like=True, tag=21, gc=False):
-    """An agent on demand has ended for good."""
+    """An on-demand agent was deleted."""
 
     agent: str
     with_mailbox: bool
-    """Otherwise the messages of others begin a new one."""
+    """Whether its mailbox was deleted too. If not, pending messages from others create a new agent."""
 
 
 class HistoryRecord(msgspec.Struct, array_like=True, tag=TAG, gc=False):
@@ -313,7 +315,7 @@ _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 def history_in(batches: Iterable[Batch], after: int = 0) -> Iterator[bytes]:
-    """The encoded records of the history among those after this number. Raises `ValueError`."""
+    """Yield the encoded history records after this record number. Raises `ValueError` for an invalid batch."""
     for batch in batches:
         for record in map(bytes, _split(batch.body)[max(0, after + 1 - batch.first) :]):
             if record[1 if record[0] < 0xA0 else 3] == TAG:  # the header of an array has one byte or three

@@ -1,4 +1,4 @@
-"""Applies the log of turns to agents, from their epoch to the last logged turn. No handler runs.
+"""Replays the turn log onto agents, from their base epoch to the last logged turn, without running handlers.
 
 How a driver uses it, after the epoch was loaded into the hosts::
 
@@ -6,10 +6,11 @@ How a driver uses it, after the epoch was loaded into the hosts::
     for batch in log.recover(after=position): replay.batch(batch.body, batch.first, after=position)
     replayed = replay.finish(now, read_clocks())
 
-It also finds what else a restart needs: the position of each incoming channel, and the items that may have to be sent
-again on each outgoing one, with their numbers. A record that does not fit is an error, and nothing is guessed: what is
-in the log was acknowledged to somebody. `BrokenLog` says that the log is at fault, and any other `RecoveryError` that the
-code is. `participant.logs.turns.states` deals with the agents' fields.
+Replay also recovers the position of each incoming channel, and the numbered items that may need resending on each
+outgoing one. An inconsistent record is always an error, because everything in the log may have been acknowledged.
+`BrokenLog` means that the log is at fault; any other `RecoveryError` means that the code is incompatible.
+
+A *host* here is the runtime object of one agent. `participant.logs.turns.states` applies changes to its fields.
 """
 
 from __future__ import annotations
@@ -76,17 +77,22 @@ if TYPE_CHECKING:
 
 
 Unacknowledged: TypeAlias = tuple[int, bytes, bool]
-"""Something that is sent again unless its receiver has it: its number, its bytes, and whether a turn sent it. The bytes
-are an encoded envelope if a turn sent it, otherwise an encoded item. A plain tuple, since there may be many."""
+"""An item that may need resending: sequence number, data, and whether a turn sent it.
+
+The data is an encoded envelope if a turn sent it, and otherwise an encoded item. A plain tuple, as there may be many.
+"""
 
 
 LoadResumed: TypeAlias = "Callable[[ArrivedRecord, Clocks], tuple[list[AgentHost], list[bytes], list[TokenPair]]]"
-"""Loads the agents of an order that came at that time. Returns them, the messages that their former host held for others,
-and all outside input with tokens that the log's base and these agents have received."""
+"""Loads the agents of a logged handover.
+
+Returns their hosts, the previous participant's unrouted messages, and the input deduplication entries of both the base
+epoch and these agents.
+"""
 
 
 class Replayed(NamedTuple):
-    """What a replay found beside the state of the agents."""
+    """What a replay recovered in addition to the agents' state."""
 
     turns: int
     """Number of turns that were applied."""
@@ -103,15 +109,15 @@ class Replayed(NamedTuple):
     input_position: int
     """Position in the input log up to which everything has entered."""
     lines: dict[str, int]
-    """Peer -> its line. The channel positions belong to streams of this line."""
+    """The session lineage of each peer, to which the channel positions belong."""
     last: LifeRecord | None
     """The record of the process that wrote last; None: there is none."""
     inputs: list[TokenPair]
-    """Outside input with tokens that the agents have received."""
+    """Deduplication entries for external input that the agents have received."""
     has_history: bool
-    """Whether there were records of the history among them."""
+    """Whether the log contained history records."""
     stepped: frozenset[tuple[int, bytes]]
-    """Turns that are over and may have made steps: session, and id of the message."""
+    """(Session, turn id) of the finished turns that may have run steps."""
     hosts: dict[str, AgentHost]
     """The agents that are here at the end."""
 
@@ -131,7 +137,7 @@ def _versioned_as(host: AgentHost) -> str:
 
 def _turn_id(host: AgentHost, message: bytes) -> bytes:
     """See `Envelope.turn_id`. A message that has commits is in the mailbox."""
-    return next((each.turn_id for each, _ in host.mailbox if each.id == message), message)
+    return next((envelope.turn_id for envelope, _ in host.mailbox if envelope.id == message), message)
 
 
 class _Host:
@@ -145,7 +151,7 @@ class _Host:
         self.timers: list[bytes] = []
         """Ids of the timers that its logged turns set."""
         self.keyed: dict[str, list[bytes]] = {}
-        """Of these, those with a key."""
+        """The ids in `timers` that have a timer key, grouped by key."""
         self.state = ReplayedState(host, allowed)
 
 
@@ -156,7 +162,7 @@ class Replay:
         hosts: Hosts by agent, with the epoch's state, before their first turn.
         received: Incoming channel -> position at the epoch's cut.
         sent: Outgoing channel -> position at the epoch's cut.
-        lines: Peer -> its line at the epoch's cut.
+        lines: The session lineage of each peer at the epoch's cut.
         unrouted: Encoded envelopes to agents that nobody hosted at the epoch's cut.
         allowed: The right to unpickle, where an agent keeps its state with cloudpickle.
         boot: Identifies the boot of the computer on which the first records were written (`protocol.system.uptime`).
@@ -182,7 +188,7 @@ class Replay:
         self._load_resumed = load_resumed
         self._shards = shards
         self._versions = dict(versions or {})
-        """For turns that name none."""
+        """Fallback state versions for turn records that have none."""
         self._lines = dict(lines or {})
         self._hosts = {agent: _Host(host, allowed) for agent, host in hosts.items()}
         self._allowed = allowed
@@ -199,7 +205,7 @@ class Replay:
         """By id: how many of them still wait."""
         self._outputs: dict[bytes, tuple[str, EmittedOutput]] = {}
         self._early: dict[str, list[tuple[Envelope, bytes]]] = {}
-        """Signals for agents that had not begun. A message without a record of its own may have begun one just before."""
+        """Signals for agents that do not exist yet. The message that created one may have no record of its own."""
         self._delivered: dict[bytes, None] = {}
         """Ids of outputs in the epoch that sinks have taken since."""
         self._boot = boot
@@ -211,7 +217,7 @@ class Replay:
         self._has_history = False
         self._stepped: set[tuple[int, bytes]] = set()
         self._last: LifeRecord | None = None
-        # A restore may have placed an agent where messages waited for it. The router hands them over without a record.
+        # A restore may have placed an agent where messages waited for it. The router delivers those without logging.
         self._resumed([], [], [] if shards is None else shards.tokens)
 
     def batch(self, body: memoryview | bytes, first: int, *, after: int = 0) -> None:
@@ -223,13 +229,13 @@ class Replay:
             after: Records up to this number are skipped, since the epoch has them.
 
         Raises:
-            BrokenLog: A record cannot be decoded, or does not fit what came before it.
-            RecoveryError: It does not fit the code.
+            BrokenLog: A record cannot be decoded, or contradicts earlier ones.
+            RecoveryError: A record is incompatible with the code.
         """
         try:
             records: Iterable[Any] = decode_records(body)
         except (msgspec.MsgspecError, UnicodeDecodeError, ValueError) as error:
-            raise BrokenLog(f"the log's records from {first} on are none of ours: {error}") from None
+            raise BrokenLog(f"the log's records from {first} on cannot be decoded: {error}") from None
         if first <= after:
             records = list(records)[after + 1 - first :]
         for record in records:
@@ -248,27 +254,27 @@ class Replay:
             clocks: The clocks now. They tell how much time has passed since a timer was set.
 
         Raises:
-            RecoveryError: The code does not fit.
+            RecoveryError: The code is incompatible with the logged state.
         """
         finish_all(agent.state for agent in self._hosts.values())
         for agent in self._hosts.values():
             if self._delivered and agent.host.outputs:
                 held = agent.host.outputs.items()
-                agent.host.outputs = {number: each for number, each in held if each.id not in self._delivered}
+                agent.host.outputs = {number: output for number, output in held if output.id not in self._delivered}
         for target, set_at, delay, data in self._timers.values():
             # Overdue timers fire at once, in the order in which they were due.
             due = now + delay - clocks.since(set_at)
             self._hosts[target].host.set_timer(due, decode_envelope(data), data)
         sent = dict(self._sent)
         unacknowledged: dict[str, list[Unacknowledged]] = {}
-        for target, flying in self._flying.items():
-            known = self._acknowledged.get(target, 0)
-            found = [
-                (each[1], bytes(each[2]), True) if len(each) == 3 else (each[0], each[1], False) for each in flying
+        for target, in_flight in self._flying.items():
+            acknowledged = self._acknowledged.get(target, 0)
+            items = [
+                (item[1], bytes(item[2]), True) if len(item) == 3 else (item[0], item[1], False) for item in in_flight
             ]
-            sent[target] = found[-1][0]
-            if left_over := [each for each in found if each[0] > known]:
-                unacknowledged[target] = left_over
+            sent[target] = items[-1][0]
+            if pending := [item for item in items if item[0] > acknowledged]:
+                unacknowledged[target] = pending
         return Replayed(
             turns=self._turns,
             received=self._received,
@@ -311,10 +317,10 @@ class Replay:
         for send in record.sends:
             target = send[0]
             if target:
-                flying = self._flying.get(target)
-                if flying is None:
-                    flying = self._flying[target] = []
-                flying.append(send)
+                in_flight = self._flying.get(target)
+                if in_flight is None:
+                    in_flight = self._flying[target] = []
+                in_flight.append(send)
             else:
                 self._deliver(bytes(send[2]))
         if record.timers:
@@ -331,7 +337,7 @@ class Replay:
 
     def _change_timers(self, agent: _Host, record: TurnRecord) -> None:
         encoded = [(delay, bytes(envelope)) for delay, envelope in record.timers]
-        keys, left = timing.replaced((delay, decode_envelope(data), data) for delay, data in encoded)
+        keys, new_timers = timing.replaced((delay, decode_envelope(data), data) for delay, data in encoded)
         timing.cancel(agent.host, keys, record.message)
         for key, all_ in keys.items():
             for identity in filter(self._timers.__contains__, agent.keyed.pop(key, ())):
@@ -340,7 +346,7 @@ class Replay:
                 else:
                     agent.keyed.setdefault(key, []).append(identity)
         set_at = Clocks(record.at, record.uptime, self._boot)
-        for delay, envelope, data in left:
+        for delay, envelope, data in new_timers:
             agent.timers.append(envelope.id)
             if key := timing.key_of(envelope):
                 agent.keyed.setdefault(key, []).append(envelope.id)
@@ -349,7 +355,7 @@ class Replay:
     def _committed_so_far(self, agent: _Host, record: CommitRecord) -> None:
         self._put_first(agent, _turn_id(agent.host, record.message))
         if agent.mailbox and agent.mailbox[0][0].id == record.message:
-            # The mark says whether the handler has tidied up.
+            # The cancellation mark records whether the handler has already run its cleanup.
             logged = (step for step in record.steps if step.position == MARK)
             mark = next(logged, mark_of(agent.host, agent.mailbox[0][0]))
             count_commit(agent.host)
@@ -369,11 +375,11 @@ class Replay:
                 return
         if self._fired(agent, identity) is not None:
             return
-        # Only the turn was logged, if its message came and was handled between two batches, or if the host itself had
-        # made it.
+        # A message has no record of its own if it arrived and was handled within one batch, or if it is internal.
         if not record.source and not record.message_type.startswith(RESERVED_PREFIX):
             raise BrokenLog(
-                f"agent {record.agent}: the log holds a turn over message {identity.hex()}, and neither epoch nor log has it"
+                f"agent {record.agent}: the log has a turn for message {identity.hex()}, "
+                "but neither epoch nor log has it"
             )
 
     def _fired(self, agent: _Host, identity: bytes) -> bytes | None:
@@ -391,7 +397,7 @@ class Replay:
             self._unrouted.append((envelope.id, data))
             self._waiting[envelope.id] += 1
         elif envelope.type == READ_TYPE:
-            return  # its caller asks again
+            return  # the caller retries read-only queries
         elif (agent := self._find(envelope.target, begin=envelope.begins_agent)) is not None:
             agent.mailbox.append((envelope, data))
             if came_with_token(envelope.source, envelope.id):
@@ -401,14 +407,16 @@ class Replay:
 
     def _is_here(self, name: str) -> bool:
         """As `Router.is_here`."""
-        agent, shards = self._hosts.get(name), self._shards
+        agent = self._hosts.get(name)
+        shards = self._shards
         if agent is not None and not agent.host.on_demand:
             return True
         return shards is not None and name in shards.held and name not in shards.closed
 
     def _find(self, name: str, *, begin: bool = False) -> _Host | None:
-        """An agent that is here. With `begin`, one of the shards here is begun if it does not exist."""
-        agent, shards = self._hosts.get(name), self._shards
+        """Look up a local agent, waking it if necessary. With `begin`, create a missing agent of a local shard."""
+        agent = self._hosts.get(name)
+        shards = self._shards
         if shards is None or (agent is not None and not agent.host.forgotten):
             return agent
         if (stored := shards.lift(name)) is not None:
@@ -439,19 +447,21 @@ class Replay:
             pass_journals(old.host, new.host)
 
     def _agent_begun(self, record: BegunRecord) -> None:
-        """The record of the first message comes before this one, unless that message was handled at once."""
+        """Create an on-demand agent. It already exists if its first message has a record of its own."""
         agent = self._find(record.agent, begin=True) or self._agent(record.agent)
         self._versions[_versioned_as(agent.host)] = record.version
         agent.mailbox[0] = decode_envelope(record.start), record.start
 
     def _shards_changed(self, record: ShardsRecord, shards: ReplayedShards) -> None:
         gone = shards.held - record.held
-        shards.held, shards.closed = record.held, record.closed
-        waited, self._unrouted = self._still_waiting(), []
+        shards.held = record.held
+        shards.closed = record.closed
+        waited = self._still_waiting()
+        self._unrouted = []
         if gone:
             shards.notes.drop(gone)
             shards.filed.drop(gone)
-            shards.asleep = {name: each for name, each in shards.asleep.items() if name not in gone}
+            shards.asleep = {name: snapshot for name, snapshot in shards.asleep.items() if name not in gone}
             self._hosts = {name: agent for name, agent in self._hosts.items() if name not in gone}
             self._timers = {key: timer for key, timer in self._timers.items() if timer[0] not in gone}
             self._outputs = {key: output for key, output in self._outputs.items() if output[0] not in gone}
@@ -509,20 +519,21 @@ class Replay:
             case LifeRecord():
                 self._begun(record)
             case _:
-                raise BrokenLog(f"the log holds a {type(record).__name__}, and it is not known what that is")
+                raise BrokenLog(f"the log contains an unexpected {type(record).__name__}")
 
     def _resumed(self, hosts: list[AgentHost], unrouted: list[bytes], tokens: list[TokenPair]) -> None:
         """Add agents, and give them the messages that waited here, as the router did."""
         self._hosts.update((host.id, _Host(host, self._allowed)) for host in hosts)
-        had = dict(tokens)
-        waited, self._unrouted = [*unrouted, *self._still_waiting()], []
+        received_inputs = dict(tokens)
+        waited = [*unrouted, *self._still_waiting()]
+        self._unrouted = []
         for data in waited:
             message = decode_envelope(data)
-            if not (self._is_here(message.target) and (message.id in had or message.id in self._inputs)):
+            if not (self._is_here(message.target) and (message.id in received_inputs or message.id in self._inputs)):
                 self._deliver(data)
 
     def _called(self, record: CallRecord) -> None:
-        # An agent that is read may sleep, or may not have begun.
+        # Look up the agent only for a journal entry: the target of a read may be asleep or may not exist.
         if record.entry is not None:
             agent = self._agent(record.agent)
             call_journal.keep(agent.host, record.entry)
@@ -535,7 +546,7 @@ class Replay:
                 self._deliver(bytes(send[2]))
 
     def _put_first(self, agent: _Host, message: bytes) -> None:
-        """Let a turn that was running be the next one. After other turns it would see another state, and call otherwise."""
+        """Move an interrupted turn to the front of the mailbox, so it sees the same state and repeats its calls."""
         mailbox = agent.mailbox
         if mailbox and mailbox[0][0].turn_id == message:
             return
@@ -562,23 +573,23 @@ class Replay:
         if missing := record.count - len(signals):
             signals[:0] = self._early.pop(record.agent, [])[-missing:]
         if len(signals) < record.count:
-            raise BrokenLog(f"agent {record.agent} has taken an answer, and neither epoch nor log has it")
+            raise BrokenLog(f"agent {record.agent} consumed an answer to a call, but neither epoch nor log has it")
         for message, _ in signals:
             call_journal.take_signal(host, message)
 
     def _leaves(self, identity: bytes) -> None:
-        """Remove a message that waited for a route and has left."""
+        """Record that a previously unrouted message is no longer waiting."""
         if self._waiting[identity]:
             self._waiting[identity] -= 1
 
     def _still_waiting(self) -> list[bytes]:
-        """Messages without a route, in order. Of several with one id, the older ones have left."""
-        found = []
+        """Drain the unrouted messages, in order. Among duplicates of one id, the oldest count as already sent."""
+        messages = []
         for identity, data in reversed(self._unrouted):
             if self._waiting[identity]:
                 self._waiting[identity] -= 1
-                found.append(data)
-        return found[::-1]
+                messages.append(data)
+        return messages[::-1]
 
     @property
     def _session(self) -> int:
@@ -586,7 +597,7 @@ class Replay:
         return 0 if self._last is None else self._last.session
 
     def _count(self, name: str, message: bytes, attempts: int) -> None:
-        """Write into a message that is still here how often it has failed."""
+        """Set the number of failed attempts on a pending message."""
         agent = self._agent(name)
         self._fire(agent, message)
         # The message may be missing here: if it came and was finished between two batches, only its turn was logged.
@@ -625,8 +636,8 @@ class Replay:
             self._deliver(dead_letters.retry_rejected(self._agent(record.agent).host, record.rejected)[1])
         elif not record.retried:
             dead_letters.drop(host, record.message)
-        elif (again := dead_letters.retry(host, record.message)) is not None:
-            self._deliver(again[1])
+        elif (retried := dead_letters.retry(host, record.message)) is not None:
+            self._deliver(retried[1])
 
     def _begun(self, record: LifeRecord) -> None:
         self._last = record
@@ -637,9 +648,9 @@ class Replay:
     def _agent(self, name: str, *, loaded: bool = True) -> _Host:
         agent = self._find(name)
         if agent is None:
-            raise BrokenLog(f"the log holds turns of agent {name}, which is not here")
+            raise BrokenLog(f"the log holds turns of agent {name}, which is not hosted by this participant")
         if loaded and agent.host.stored is not None and self._shards is not None:
             self._shards.load(agent.host)
             agent.mailbox = agent.host.mailbox
-            agent.host.away = None  # the log does not say whether its turn has gone on
+            agent.host.away = None  # the log does not record whether its suspended turn has resumed
         return agent

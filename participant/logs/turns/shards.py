@@ -1,4 +1,4 @@
-"""The shards of a participant while its log of turns is replayed."""
+"""Tracks a participant's shards (groups of on-demand agents) while its turn log is replayed."""
 
 from __future__ import annotations
 
@@ -16,30 +16,30 @@ from protocol.shards import NO_SHARDS, Shards
 
 
 class ReplayedShards(msgspec.Struct, kw_only=True):
-    """Begins as the log's base says. The replay changes it."""
+    """Shard state, initialized from the log's base epoch and updated by the replay."""
 
     make: Callable[[str], AgentHost]
-    """Makes the host of an agent that begins."""
+    """Creates an empty host, the runtime object of one agent."""
     load: Callable[[AgentHost], None]
-    """Gives a waking agent its state. Blocks."""
+    """Loads a sleeping agent's state from the store into its host. Blocks."""
     cluster: ClusterIdentity
     asleep: dict[str, AgentSnapshot] = msgspec.field(default_factory=dict)
-    """Agents that no record has needed so far."""
+    """Snapshot records of sleeping (unloaded) agents that the replay has not needed yet."""
     filed: Filed = msgspec.field(default_factory=Filed)
-    """More of them."""
+    """Sleeping agents whose records are on disk instead of in `asleep`."""
     held: Shards = NO_SHARDS
     closed: Shards = NO_SHARDS
-    """Those that are about to leave. Messages to them wait for a route."""
+    """Shards that are being handed over. Messages to them wait for a route."""
     notes: ShardNotes = msgspec.field(default_factory=ShardNotes)
     tokens: list[TokenPair] = msgspec.field(default_factory=list)
-    """Outside input with tokens that the base, and agents that came later, had received."""
+    """Input deduplication entries of the base epoch, and of agents that moved here later."""
 
     def lift(self, agent: str) -> AgentSnapshot | None:
-        """The record of a sleeping agent, which sleeps no more. None: it does not sleep."""
+        """Remove and return a sleeping agent's record, or None if the agent is not asleep."""
         return self.asleep.pop(agent, None) or self.filed.lift(agent)
 
     def begin(self, agent: str) -> AgentHost:
-        """The host of an agent that a logged message begins."""
+        """Create a new on-demand agent for a logged message."""
         host = self.make(agent)
         host.start_fresh(self.cluster)
         host.has_done(self.notes.ledgers(agent))

@@ -1,19 +1,16 @@
-"""Applies the changes of logged turns to the state that they were made on, and migrates afterwards. Pure.
+"""Applies logged state changes to the state version that they were made on, then migrates the result. No I/O.
 
-Each turn names its state version. These are the cases, in this order:
+State that is newer than the agent's class is *carried*: kept as undecoded bytes, if the host allows it
+(`participant.agents.persistence.carried`).
 
-=============================================================  ================================================
-the turn                                                       its changes go to
-=============================================================  ================================================
-brings its state along                                         that state, which replaces what the agent has
-has changed no field, as a cancelled one                       no state, so each fits
-has the version of carried state                               the carried bytes
-has the version of the class                                   the agent's fields, after their migration if due
-has the version of the saved state                             the saved bytes; `finish` migrates them
-has another one, or is of a release that logged no version     nothing: the code does not fit
-=============================================================  ================================================
+Each turn record has a state version. The first matching case applies:
 
-State that ends up newer than the class is carried as bytes, if the host allows it (`participant.agents.persistence.carried`).
+1. The record includes a full state: that replaces the agent's state, and the changes apply to it.
+2. The turn changed no field, for example because it was cancelled: any version is compatible.
+3. It has the version of the carried state: the changes apply to the carried bytes.
+4. It has the version of the class: they apply to the agent's fields, after any pending migration.
+5. It has the version of the saved state: they apply to the saved bytes, which `finish` migrates.
+6. It has another version, or comes from a release that logged none: the code is incompatible.
 """
 
 from __future__ import annotations
@@ -51,8 +48,8 @@ class ReplayedState:
     """The state of one agent during a replay.
 
     Args:
-        host: It may have `AgentHost.unmigrated` state.
-        allowed: The right to unpickle.
+        host: The agent's runtime object, which may have `AgentHost.unmigrated` state.
+        allowed: Permission to unpickle.
     """
 
     __slots__ = ("_allowed", "_apply", "_host", "_latest", "_loaded", "_old", "_unknown", "_version")
@@ -66,9 +63,9 @@ class ReplayedState:
         self._unknown: OldFields | None = None
         """The fields that the class lacks, once a turn has changed one of them."""
         self._loaded = False
-        """A turn has brought a state along."""
+        """Whether a turn record included a full state that was loaded into the agent."""
         self._latest: dict[str, msgspec.Raw] = {}
-        """The last change of fields for which only that counts. It is decoded once, at the end."""
+        """The latest value of each field that is logged in full. It is decoded only once, at the end."""
         self._apply: dict[str, Callable[[msgspec.Raw, msgspec.Raw, PickleAllowed | None], None] | None] = {}
         for name, cell in host.state.cells.items():
             whole = not isinstance(cell, KeyedState) and getattr(cell, "form", None) is None
@@ -76,10 +73,10 @@ class ReplayedState:
         self._apply.setdefault(UNDO_FIELD, lambda *_: None)
 
     def turn(self, record: TurnRecord, noted: int) -> None:
-        """Apply a turn's changes. `noted` is the version that other records name for a turn without one; 0: none does.
+        """Apply a turn's changes. `noted` is the fallback for a record without a state version, or 0.
 
         Raises:
-            RecoveryError: The code does not fit.
+            RecoveryError: The code is incompatible with the logged state.
         """
         host = self._host
         if host.carried is not None and host.unmigrated is None:
@@ -110,6 +107,7 @@ class ReplayedState:
             raise self._misfit(field, error) from error
 
     def _choose(self, record: TurnRecord, noted: int) -> None:
+        """Prepare the state that this turn's changes apply to, following the cases in the module docstring."""
         host = self._host
         if isinstance(host.agent, Unmade):
             raise RecoveryError(host.agent.why)
@@ -118,25 +116,28 @@ class ReplayedState:
             self._begin_with(record.state)
         if record.state or (record.version and not record.changes and not in_migration):
             return
-        held = self._version if host.unmigrated is None else host.unmigrated.version
-        logged = record.version or noted or held
+        current_version = self._version if host.unmigrated is None else host.unmigrated.version
+        logged_version = record.version or noted or current_version
         migration_continues = in_migration and type(record) is CommitRecord
-        if host.carried is not None and record.version == held and not in_migration:
+        if host.carried is not None and record.version == current_version and not in_migration:
             return
-        if logged == self._version or (migration_continues and logged < self._version):
+        if logged_version == self._version or (migration_continues and logged_version < self._version):
             self._migrate()
             if host.migrating and not in_migration:
                 raise RecoveryError(f"agent {host.id}: its migration has changed since its turns were logged")
-        elif not record.version or logged != held:
+        elif not record.version or logged_version != current_version:
             raise RecoveryError(
-                f"agent {host.id}: its turns need code with state_version {logged}, and its class has {self._version}"
+                f"agent {host.id}: its turns need code with state_version {logged_version}, "
+                f"and its class has {self._version}"
             )
 
     def _begin_with(self, encoded: bytes) -> None:
-        host, state = self._host, decode_old_state(encoded)
+        host = self._host
+        state = decode_old_state(encoded)
         self._latest.clear()
         self._unknown = None
-        self._old, host.state_is_logged = None, False
+        self._old = None
+        host.state_is_logged = False
         self._loaded = state.version == self._version
         if state.version <= self._version:
             host.stop_carrying()
@@ -153,11 +154,12 @@ class ReplayedState:
             host.state_is_logged = state.fields.keys() == host.state.field_names()
 
     def _migrate(self) -> Tried | None:
-        """None: there was nothing to migrate."""
+        """Migrate the old state and return the outcome, or None if there is none to migrate."""
         host = self._host
         if host.unmigrated is None:
             return None
-        old, self._old = host.unmigrated if self._old is None else self._old.state(), None
+        old = host.unmigrated if self._old is None else self._old.state()
+        self._old = None
         if old.version > self._version:
             raise RecoveryError(version_needed(host.id, old.version, self._version))
         host.stop_carrying()
@@ -171,7 +173,7 @@ class ReplayedState:
         return Tried(host.id, old.version, "untried")
 
     def finish(self) -> Tried | None:
-        """Give the agent what the turns have come to. Returns what came of its migration; None: it needs none."""
+        """Load the final state into the agent. Return the outcome of its migration, or None if it needs none."""
         host = self._host
         if host.unmigrated is not None and (host.carried is not None or host.must_carry(host.unmigrated.version)):
             state = host.unmigrated if self._old is None else self._old.state()
@@ -203,7 +205,8 @@ class ReplayedState:
                     break
                 # Nobody else can run this agent, and its code may have dropped a nested field on purpose.
                 log.warning(
-                    "agent %s: not all that is logged of field %s fits its class: %s. Raise its state_version, with a migration",
+                    "agent %s: some logged data of field %s does not fit its class: %s. "
+                    "Raise its state_version and add a migration",
                     host.id,
                     field,
                     describe(error),
@@ -214,20 +217,21 @@ class ReplayedState:
         host = self._host
         if host.unmigrated is not None:
             return RecoveryError(
-                f"agent {host.id}: what is logged of field {field} needs code with state_version {host.unmigrated.version}"
+                f"agent {host.id}: the logged value of field {field} "
+                f"needs code with state_version {host.unmigrated.version}"
             )
         if field not in self._apply:
-            return RecoveryError(f"agent {host.id}: its class has no field {field} that the log holds")
+            return RecoveryError(f"agent {host.id}: its class has no field {field}, but the log contains it")
         return RecoveryError(
-            f"agent {host.id}: what is logged of field {field} does not fit its declared type: {describe(error)}"
+            f"agent {host.id}: the logged value of field {field} does not fit its declared type: {describe(error)}"
         )
 
 
 def finish_all(states: Iterable[ReplayedState]) -> None:
-    """`ReplayedState.finish` for each. One agent whose migration raises waits by itself, as after any other load.
+    """Finish every state. A migration that fails for one agent blocks only that agent, as after any other load.
 
     Raises:
-        RecoveryError: The code does not fit, or its migration raises for a whole kind.
+        RecoveryError: The code is incompatible, or a migration fails for a whole kind.
     """
     for example in unfit_kinds([tried for state in states if (tried := state.finish()) is not None]).values():
         raise RecoveryError(example.why)

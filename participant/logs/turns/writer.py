@@ -1,14 +1,13 @@
-"""Makes the records of the log of turns, in order. Pure.
+"""Builds the records of the turn log, a participant's write-ahead log. No I/O.
 
 How a driver uses it::
 
     writer.received(source, number, envelope, data)     # for each message that goes into a mailbox here
-    writer.turn(...)                                    # in the moment of turn commit
-    for record in writer.take(): log.append(record)     # before anything of it is told to anybody
+    writer.turn(...)                                    # when a turn commits
+    for record in writer.take(): log.append(record)     # before anything is sent or acknowledged
 
-If a message comes and is handled between two calls of `take`, there is only the record of its turn, which says where
-the message came from. Messages that are in a mailbox at `take` are logged with their content, since their senders will
-forget them.
+A message that arrives and is handled between two calls of `take` needs only its turn's record, which names its origin.
+Messages still in a mailbox at `take` are logged in full, because their senders discard them once acknowledged.
 """
 
 from __future__ import annotations
@@ -61,12 +60,12 @@ class Committed(NamedTuple):
 
 
 class _Origin(NamedTuple):
-    """Where a message came from that has not been handled yet."""
+    """The channel and sequence number of an unhandled message."""
 
     source: str
     number: int
     place: int
-    """Place of its record among those that wait; `_LOGGED`: the record is in the log."""
+    """Index of its record in the pending list, or `_LOGGED` once it has been written."""
 
 
 _HERE = _Origin("", 0, _LOGGED)
@@ -82,11 +81,11 @@ class TurnLogWriter:
         """Incoming channel -> highest number that a record names."""
 
     def life(self, incarnation: int, session: int, versions: Mapping[str, int], build: str, boot: str = "") -> None:
-        """Begin the records of this process. `boot` identifies the boot of the computer (`protocol.system.uptime`)."""
+        """Write this process's first record. `boot` is the operating system's boot id (`protocol.system.uptime`)."""
         self._waiting.append(encode_record(LifeRecord(incarnation, session, dict(versions), build, boot)))
 
     def arrived(self, record: ArrivedRecord) -> None:
-        """Suspended agents have come here."""
+        """Record that suspended agents were handed over to this participant."""
         self._waiting.append(encode_record(record))
 
     def received(self, source: str, number: int, envelope: Envelope, data: bytes) -> None:
@@ -129,10 +128,10 @@ class TurnLogWriter:
             attempt: From 1.
             at: Wall clock, nanoseconds.
             uptime: Uptime of the computer, nanoseconds.
-            past: The agent's past after the turn.
-            so_far: See `CommitRecord`.
-            version: See `TurnRecord`.
-            state: See `TurnRecord`.
+            past: The agent's history digest after the turn.
+            so_far: The turn ended with ``ctx.commit()``, so its message is not finished.
+            version: The version of the state that the turn ran on.
+            state: That state, encoded, if neither an epoch nor an earlier record has it.
         """
         source, number = ("", 0) if so_far else self._done(envelope.id)
         raw = msgspec.Raw
@@ -144,7 +143,7 @@ class TurnLogWriter:
                     source,
                     number,
                     changes,
-                    [(target, on, raw(data)) for target, on, data in sends],
+                    [(target, sequence, raw(data)) for target, sequence, data in sends],
                     [(delay, raw(data)) for delay, _, data in timers],
                     list(outputs),
                     list(steps),
@@ -172,10 +171,11 @@ class TurnLogWriter:
         stop_cause: StopCause | None = None,
         steps: tuple[FinishedStep, ...] = (),
     ) -> None:
-        """A message was put aside, or its agent was stopped. See `EndedRecord`."""
+        """Record that a message became a dead letter, or that its agent was stopped."""
         if stopped:
             origin = self._origins.get(envelope.id, _HERE)
-            source, number = origin.source, origin.number
+            source = origin.source
+            number = origin.number
         else:
             source, number = self._done(envelope.id)
         self._waiting.append(
@@ -206,12 +206,12 @@ class TurnLogWriter:
         self._waiting.append(record)
 
     def called(self, agent: str, entry: FinishedStep | None, sends: Iterable[tuple[str, int, bytes]]) -> None:
-        """See `CallRecord`; `sends` is as for `turn`."""
-        ways = [(target, on, msgspec.Raw(data)) for target, on, data in sends]
-        self._waiting.append(encode_record(CallRecord(agent, entry, ways)))
+        """Record a call or signal that is sent before any turn commits. `sends` is as for `turn`."""
+        routed = [(target, sequence, msgspec.Raw(data)) for target, sequence, data in sends]
+        self._waiting.append(encode_record(CallRecord(agent, entry, routed)))
 
     def signals(self, agent: str, identities: Sequence[bytes]) -> None:
-        """See `SignalsRecord`. The records of their arrival stay, since they have the content."""
+        """Record that an agent consumed call answers or probes. Their arrival records keep the content."""
         for identity in identities:
             self._origins.pop(identity, None)
         self._waiting.append(encode_record(SignalsRecord(agent, len(identities))))
@@ -229,18 +229,18 @@ class TurnLogWriter:
             self._waiting.append(encode_record(PositionRecord(source, number)))
 
     def sent(self, target: str, number: int, item: bytes) -> None:
-        """Something that no turn sent took a number of an outgoing channel."""
+        """Record an item that was sent outside a turn, such as a marker."""
         self._waiting.append(encode_record(SentRecord(target, number, item)))
 
     def passed_on(self, identity: bytes) -> None:
-        """A received message was not for an agent here and has left again. `sent` says where it went."""
+        """Forget the origin of a forwarded message. `sent` records its destination."""
         self._origins.pop(identity, None)
 
     def stream(self, peer: str, line: int) -> None:
-        """From here on, the channels to and from this peer belong to this line."""
+        """Record the peer's session lineage, to which all later channel numbers belong."""
         self._waiting.append(encode_record(StreamRecord(peer, line)))
         self._positions.pop(peer, None)
-        # Messages of the line before may still wait. A replay would take their numbers for those of the new channel.
+        # Messages from the old lineage may be pending. A replay would mistake their numbers for the new channel's.
         self._origins = {message: origin for message, origin in self._origins.items() if origin.source != peer}
 
     def acknowledged(self, target: str, number: int) -> None:

@@ -1,1 +1,1 @@
-"""Turns values into bytes and back, and checks that nothing is lost on the way. Pure."""
+"""Serializes values and verifies that they round-trip without loss. No I/O."""

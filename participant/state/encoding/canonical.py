@@ -1,7 +1,7 @@
-"""One spelling of each value, to tell whether an input came before: not what is sent, only what is compared.
+"""Computes a canonical form of a value, used only to recognize duplicate input.
 
-Left out is what does not matter for that: the order of sets, of maps and of a record's fields, and fields that have their default,
-written out or not, so that a field which has come with newer code makes no other input of an old one.
+The form ignores the order of sets, maps and record fields. It also omits fields that have their default value, so that
+adding a field to a class does not make an old input look different.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _LEAVES: Final = (str, int, float, bool, bytes, type(None))
 
 
 def canonical(value: Any) -> Any:  # noqa: ANN401 - any value that can be saved; plain data
-    """The value's parts in one order, as plain data; times and other leaves as they are."""
+    """Return the value as plain data in canonical order. Times and other leaf values are unchanged."""
     cls: Any = type(value)
     if cls in _LEAVES:
         return value
@@ -35,12 +35,12 @@ def canonical(value: Any) -> Any:  # noqa: ANN401 - any value that can be saved;
     tag, names, defaults, is_model = record
     if is_model and (extra := value.__pydantic_extra__):
         names = sorted({*names, *extra})
-    found = ["record", tag]
+    parts = ["record", tag]
     for name in names:
         item = getattr(value, name)
         if name not in defaults or not _is_default(item, *defaults[name]):
-            found.append((name, canonical(item)))
-    return found
+            parts.append((name, canonical(item)))
+    return parts
 
 
 def _sorted(parts: Any) -> list[Any]:  # noqa: ANN401 - an iterable of plain data
@@ -60,7 +60,7 @@ def _is_default(value: Any, default: Any, factory: Any) -> bool:  # noqa: ANN401
 
 @lru_cache(1024)
 def _record(cls: Any) -> tuple[Any, list[str], dict[str, tuple[Any, Any]], bool] | None:  # noqa: ANN401 - any class
-    """A record's tag, its sorted fields, their defaults, and whether it is a pydantic model. None: it is no record."""
+    """Return (tag, sorted field names, defaults, is a pydantic model), or None if this is not a record class."""
     if issubclass(cls, msgspec.Struct) or dataclasses.is_dataclass(cls):
         defaults = _defaults(cls)
         return getattr(getattr(cls, "__struct_config__", None), "tag", None), sorted(defaults), defaults, False
@@ -68,19 +68,19 @@ def _record(cls: Any) -> tuple[Any, list[str], dict[str, tuple[Any, Any]], bool]
 
 
 def _defaults(cls: Any) -> dict[str, tuple[Any, Any]]:  # noqa: ANN401 - a record's class
-    """Default and factory of each field. Those of a model that have neither are left out."""
+    """Return (default, factory) for each field. Required fields of a pydantic model are omitted."""
     if is_pydantic(cls):
         fields = {name: field for name, field in cls.model_fields.items() if not field.is_required()}
         return {
             name: (_ABSENT, lambda field=field: field.get_default(call_default_factory=True))
             for name, field in fields.items()
         }
-    none: tuple[Any, ...] = (dataclasses.MISSING, msgspec.NODEFAULT)
-    found = msgspec.structs.fields(cls) if issubclass(cls, msgspec.Struct) else dataclasses.fields(cls)
+    no_default: tuple[Any, ...] = (dataclasses.MISSING, msgspec.NODEFAULT)
+    declared_fields = msgspec.structs.fields(cls) if issubclass(cls, msgspec.Struct) else dataclasses.fields(cls)
     return {
         field.name: (
-            _ABSENT if any(field.default is each for each in none) else field.default,
-            None if any(field.default_factory is each for each in none) else field.default_factory,
+            _ABSENT if any(field.default is sentinel for sentinel in no_default) else field.default,
+            None if any(field.default_factory is sentinel for sentinel in no_default) else field.default_factory,
         )
-        for field in found
+        for field in declared_fields
     }

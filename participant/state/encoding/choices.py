@@ -1,9 +1,9 @@
-"""Unions whose members msgpack does not tell apart, and subclasses of pydantic models: how their values are written and read.
+"""Encodes unions whose members msgpack cannot distinguish (a `Choice`), and subclasses of pydantic models.
 
 Rules:
-    * An instance of a record's class is written with the name of that class, so a member that is added later never claims it.
-    * Any other value is written as it is if it is read back so: a dict of a TypedDict stays a plain dict.
-    * What has no name is read as the first member that it fits. So data from before the type became a union still loads.
+    * A record instance is tagged with its class name, so a member added later cannot be mistaken for it.
+    * Any other value is untagged if it round-trips that way. A TypedDict value stays a plain dict.
+    * An untagged value is read as the first matching member, so data from before the type became a union still loads.
 """
 
 # ruff: noqa: ANN401 - any values, and plain data
@@ -34,7 +34,7 @@ _MISFIT: Final = (ValueError, TypeError, AttributeError, msgspec.ValidationError
 
 
 class _Member:
-    """One member of a union, and what the top of a value says about it. Most members are ruled out by that."""
+    """One member of a union, with cheap top-level checks that rule out most mismatches."""
 
     def __init__(self, info: shape.Type) -> None:
         self.info = info
@@ -53,16 +53,18 @@ class _Member:
 
 
 def meant_by(value: Any, info: Choice) -> list[shape.Type]:
-    """The members that a value seems to be of, for the reason why it is refused."""
+    """Return the members that a rejected value was probably meant to be, for the error message."""
     members = list(map(_Member, info.types))
-    own = [each.info for each in members if each.cls is type(value)]
+    own = [member.info for member in members if member.cls is type(value)]
     if type(value) is dict:
-        return [each.info for each in members if isinstance(each.info, shape.TypedDictType) and each.agrees(value)]
-    return own or [each.info for each in members if type(value) is list and isinstance(each.info, shape.ListType)]
+        return [
+            member.info for member in members if isinstance(member.info, shape.TypedDictType) and member.agrees(value)
+        ]
+    return own or [member.info for member in members if type(value) is list and isinstance(member.info, shape.ListType)]
 
 
 def reader_of(info: Choice, maker: Callable[[shape.Type], Make]) -> Make:
-    """What makes a value of a union out of plain data; `maker` gives the same for a member."""
+    """Build the decoder of a union from plain data. `maker` returns the decoder of a member."""
     members = [(_Member(option), maker(option)) for option in info.types]
     by_name = {member.name: make for member, make in reversed(members)}
     names = listed([member.name for member, _ in members])
@@ -70,10 +72,10 @@ def reader_of(info: Choice, maker: Callable[[shape.Type], Make]) -> Make:
     def read(plain: Any) -> Any:
         if type(plain) is dict and type(name := plain.get(TYPE)) is str:
             if name not in by_name:
-                raise msgspec.ValidationError(f"it is a {name[:60]}, which is none of {names}")
+                raise msgspec.ValidationError(f"its type {name[:60]} is not one of {names}")
             rest = {key: item for key, item in plain.items() if key != TYPE}
             return by_name[name](rest.get(VALUE, rest))
-        fitting: list[tuple[int, _Member, Any]] = []
+        candidates: list[tuple[int, _Member, Any]] = []
         why = ""
         for member, make in members:
             if not member.may_read(plain):
@@ -83,17 +85,20 @@ def reader_of(info: Choice, maker: Callable[[shape.Type], Make]) -> Make:
             except _MISFIT as error:
                 why = f" (as {member.name}: {error})" if member.cls or hasattr(member.info, "fields") else why
                 continue
-            if member.cls is None and not fitting and type(value) is type(plain) and value == plain:
+            if member.cls is None and not candidates and type(value) is type(plain) and value == plain:
                 return value
-            fitting.append((len(unknown_fields(plain, member.info)), member, value))
-        if not fitting:
+            candidates.append((len(unknown_fields(plain, member.info)), member, value))
+        if not candidates:
             raise msgspec.ValidationError(f"it is none of {names}{why}")
-        fewest, first, value = min(fitting, key=lambda each: each[0])
-        others = [member.name for lost, member, _ in fitting if lost == fewest and member.cls and member is not first]
+        fewest, first, value = min(candidates, key=lambda candidate: candidate[0])
+        others = [
+            member.name for lost, member, _ in candidates if lost == fewest and member.cls and member is not first
+        ]
         if others and first.cls:
             warn_once(
-                f"a value that does not name its class is read as {first.name}, the first member of its union that it "
-                f'fits. It also fits {listed(others)}. Add new members at the end; JSON can say "{TYPE}": "{others[0]}"'
+                f"a value that does not name its class is read as {first.name}, the first matching member of its "
+                f"union. It also fits {listed(others)}. Add new members at the end, or set "
+                f'"{TYPE}": "{others[0]}" in JSON'
             )
         return value
 
@@ -102,7 +107,7 @@ def reader_of(info: Choice, maker: Callable[[shape.Type], Make]) -> Make:
 
 def needs_names(info: shape.Type) -> bool:
     """Whether a value of the type may hold something that is written with the name of its class."""
-    return any(isinstance(each, Choice) or _is_model(each) for each in all_inside(info))
+    return any(isinstance(inner, Choice) or _is_model(inner) for inner in all_inside(info))
 
 
 def _is_model(info: shape.Type) -> bool:
@@ -110,14 +115,14 @@ def _is_model(info: shape.Type) -> bool:
 
 
 class Namers:
-    """Makes the functions that put the names of classes into a value, for the encoder. The value itself is not changed.
+    """Builds functions that return a value with class name tags added for the encoder, without modifying the original.
 
-    A part that has another type than is declared is left as it is, for the check that follows.
+    A part that does not match its declared type is left untagged, for the round-trip check to reject.
 
     Args:
-        maker: Gives what reads a type's values.
-        copied: What decoding gives for something that the encoder takes.
-        trusting: Plain data is not checked against its union. That is enough to see whether it has changed.
+        maker: Returns the decoder of a type.
+        copied: Encodes a value and decodes it as plain data.
+        trusting: Skip checking plain data against its union. This suffices for change detection.
     """
 
     def __init__(self, maker: Callable[[shape.Type], Make], copied: Make, *, trusting: bool = False) -> None:
@@ -127,11 +132,11 @@ class Namers:
         self._made: dict[int, Make] = {}
 
     def of(self, info: shape.Type) -> Make:
-        """The function for a type."""
+        """Return the tagging function for a type."""
         key = id(info)
         if key not in self._made:
             # A type may contain itself.
-            self._made[key] = lambda value: self._made[key](value)  # noqa: PLW0108 - it is another one by then
+            self._made[key] = lambda value: self._made[key](value)  # noqa: PLW0108 - late binding is intended
             self._made[key] = self._new(info) if needs_names(info) else unchanged
         return self._made[key]
 
@@ -144,7 +149,7 @@ class Namers:
             case shape.UnionType():
                 # msgspec tells these apart, so at most one of them changes a value.
                 options = [self.of(option) for option in info.types]
-                return lambda value: next((new for each in options if (new := each(value)) is not value), value)
+                return lambda value: next((new for tag in options if (new := tag(value)) is not value), value)
             case shape.CustomType():
                 cls = info.cls
                 return lambda value: subclass_out(value) if type(value) is not cls and isinstance(value, cls) else value
@@ -179,7 +184,7 @@ class Namers:
         def named(value: Any) -> Any:
             if type(value) is not cls:
                 return value
-            new = {name: part for name, each in fields if (part := each(old := getattr(value, name))) is not old}
+            new = {name: part for name, tag in fields if (part := tag(old := getattr(value, name))) is not old}
             if not new:
                 return value
             if isinstance(value, tuple):
@@ -220,7 +225,7 @@ class Namers:
 
 
 def unchanged(value: Any) -> Any:
-    """For the types that need no names."""
+    """The identity function, for types that need no tags."""
     return value
 
 

@@ -1,6 +1,7 @@
-"""Describes declared types, also those that msgspec refuses: unions of several records, and what client libraries declare.
+"""Builds `msgspec.inspect` descriptions of declared types, including types that msgspec rejects.
 
-The description is msgspec's own wherever it has one, so those types keep its encoding and its speed.
+Examples are unions of several record classes, and the types that client libraries declare. msgspec's own description is
+used wherever possible, so those types keep its encoding and speed.
 """
 
 # ruff: noqa: ANN401 - type forms
@@ -30,7 +31,7 @@ def described(declared: Any) -> shape.Type:
 
     Raises:
         TypeError: It, or a type inside it, has no schema.
-        NameError: An annotation inside it names what is not there at run time.
+        NameError: An annotation refers to a name that is undefined at run time.
     """
     try:
         return native(declared)
@@ -44,11 +45,11 @@ def described(declared: Any) -> shape.Type:
 def native(declared: Any) -> shape.Type:
     """As `described`, for the types that msgspec reads by itself."""
     info = shape.type_info(declared)
-    for each in all_inside(info):
-        if isinstance(each, shape.CustomType) and not (
-            is_pydantic(each.cls) or is_protobuf(each.cls) or arrays.library_of(each.cls)
+    for inner in all_inside(info):
+        if isinstance(inner, shape.CustomType) and not (
+            is_pydantic(inner.cls) or is_protobuf(inner.cls) or arrays.library_of(inner.cls)
         ):
-            name = getattr(each.cls, "__qualname__", each.cls)
+            name = getattr(inner.cls, "__qualname__", inner.cls)
             raise TypeError(f"{name} has no schema: make it a dataclass, a msgspec Struct or a pydantic model")
     return info
 
@@ -56,7 +57,7 @@ def native(declared: Any) -> shape.Type:
 class _Describer:
     def __init__(self) -> None:
         self._begun: dict[Any, shape.Type] = {}
-        """Records and aliases, since they may contain themselves."""
+        """Descriptions of the records and aliases seen so far, to support recursive types."""
 
     def of(self, declared: Any, *, in_record: bool) -> shape.Type:
         if isinstance(declared, type) and declared in self._begun:
@@ -67,7 +68,8 @@ class _Describer:
             return self.by_hand(declared, in_record=in_record)
 
     def by_hand(self, declared: Any, *, in_record: bool) -> shape.Type:
-        origin, arguments = get_origin(declared), get_args(declared)
+        origin = get_origin(declared)
+        arguments = get_args(declared)
         cls = origin or declared
 
         def of(inner: Any) -> shape.Type:
@@ -84,7 +86,7 @@ class _Describer:
         if arguments and origin in _LISTS:
             return shape.ListType(of(arguments[0]))
         if arguments and origin is collections.abc.Iterable and in_record:
-            # Client libraries declare their lists so. As a step's whole result it is more likely a generator.
+            # Client libraries declare list fields as `Iterable`. Outside a record it is more likely a generator.
             item = of(arguments[0])
             return Choice((shape.ListType(item), shape.VarTupleType(item)))
         if arguments and origin in {set, frozenset}:
@@ -116,11 +118,11 @@ class _Describer:
                 refusals.append(error)
                 continue
             options += info.types if isinstance(info, shape.UnionType) and info.types else (info,)
-        real = [each for each in options if not isinstance(each, shape.NoneType)]
-        # A library's field may also take an open file, say. Only a value that has one there is refused.
-        if refusals and not (in_record and real):
+        non_null = [option for option in options if not isinstance(option, shape.NoneType)]
+        # A library's field may allow an unsavable member, such as a file. Reject only the values that use it.
+        if refusals and not (in_record and non_null):
             raise refusals[0]
-        if len(real) == 1 and not refusals and NoneType in members and not isinstance(real[0], shape.AnyType):
+        if len(non_null) == 1 and not refusals and NoneType in members and not isinstance(non_null[0], shape.AnyType):
             return shape.UnionType(tuple(options))
         return Choice(tuple(options))
 
@@ -149,13 +151,13 @@ class _Describer:
 
 
 def _fields(cls: Any, hints: dict[str, Any]) -> list[tuple[str, str, bool, Any, Any]]:
-    """Of each field: its name, the name that is written, whether it is required, its default, and its factory."""
+    """Return (name, encoded name, required, default, default factory) for each field."""
     none = msgspec.NODEFAULT
     if hasattr(cls, "__required_keys__"):
-        # The class itself does not see `Required` in annotations that are text.
-        said = {Required: True, NotRequired: False}
+        # `__required_keys__` ignores `Required` in string annotations.
+        is_required = {Required: True, NotRequired: False}
         return [
-            (name, name, said.get(get_origin(hint), name in cls.__required_keys__), none, none)
+            (name, name, is_required.get(get_origin(hint), name in cls.__required_keys__), none, none)
             for name, hint in hints.items()
         ]
     if issubclass(cls, msgspec.Struct):
@@ -165,14 +167,14 @@ def _fields(cls: Any, hints: dict[str, Any]) -> list[tuple[str, str, bool, Any, 
         defaults = [(name, tuples._field_defaults.get(name, none), none) for name in tuples._fields]
     else:
         defaults = [
-            (f.name, *(none if each is dataclasses.MISSING else each for each in (f.default, f.default_factory)))  # type: ignore[misc]
+            (f.name, *(none if value is dataclasses.MISSING else value for value in (f.default, f.default_factory)))  # type: ignore[misc]
             for f in dataclasses.fields(cls)
         ]
     return [(name, name, default is none and factory is none, default, factory) for name, default, factory in defaults]
 
 
-def _with_arguments(hint: Any, given: dict[Any, Any]) -> Any:
+def _with_arguments(hint: Any, type_arguments: dict[Any, Any]) -> Any:
     if isinstance(hint, TypeVar):
-        return given.get(hint, hint)
-    variables = getattr(hint, "__parameters__", ()) if given and get_origin(hint) else ()
-    return hint[tuple(given.get(each, each) for each in variables)] if variables else hint
+        return type_arguments.get(hint, hint)
+    variables = getattr(hint, "__parameters__", ()) if type_arguments and get_origin(hint) else ()
+    return hint[tuple(type_arguments.get(variable, variable) for variable in variables)] if variables else hint

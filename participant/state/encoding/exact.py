@@ -1,9 +1,8 @@
-"""Whether a value comes back as it was: a quick yes from its types alone, or the first part that would differ. Pure.
+"""Checks that a value survives encoding and decoding unchanged (a round trip). No I/O.
 
-`sure_of` is asked for each value that is set or sent. It says yes only where msgspec's encoding, decoded by the declared type,
-is that very value by construction: each part is of exactly the type that decoding makes there. Whatever it is not sure of is
-encoded, decoded and compared by `difference`, part by part and type by type: ``==`` alone takes True for 1, a Counter for a
-dict, and nine o'clock in Berlin for eight in London.
+The fast path, `sure_of`, checks every value that is set or sent. It accepts a value only if each part has exactly the
+type that decoding would produce. Other values are encoded, decoded and compared with `difference`, by both type and
+content. ``==`` is too lax: it equates True with 1, a Counter with a dict, and 9:00 in Berlin with 8:00 in London.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ NONE: Final = type(None)
 SCALARS: Final = frozenset({NONE, bool, int, float, str, bytes})
 _CONTAINERS: Final = frozenset({list, dict})
 FLOAT_EXACT: Final = 1 << 53
-"""Up to here each int is a float, too."""
+"""Integers up to this magnitude are exactly representable as floats."""
 
 LEAVES: Final[dict[type, type]] = {
     shape.NoneType: NONE,
@@ -52,9 +51,9 @@ LEAVES: Final[dict[type, type]] = {
     shape.UUIDType: uuid.UUID,
     shape.DecimalType: decimal.Decimal,
 }
-"""Types without parts, by msgspec's description of them."""
+"""The Python class for each of msgspec's leaf type descriptions."""
 _LOOKED_AT: Final = (shape.FloatType, shape.DateTimeType, shape.TimeType)
-"""Among them those of which not all values come back, or which others may stand for."""
+"""Leaf types that need more than a type check: some values do not round-trip, or other types may substitute."""
 
 
 class Choice(shape.UnionType):
@@ -68,26 +67,26 @@ def class_of_option(info: shape.Type) -> type | None:
     return info.cls if isinstance(info, shape.CustomType) and hasattr(info.cls, "model_fields") else None
 
 
-# --- a quick yes ------------------------------------------------------------------------------------------------------
+# --- fast path --------------------------------------------------------------------------------------------------------
 
 
 def sure_of(info: shape.Type) -> Sure:
-    """What tells whether a value of a type is certain to come back.
+    """Return a predicate that is true only for values of this type that are certain to round-trip.
 
-    It may raise, for values of other types; that is a no. It is asked for each message: so it is one function, written out for
-    the type, as `dataclasses` does it.
+    The predicate may raise for a value of another type, which counts as False. It runs for every message, so its source
+    is generated for the type, as `dataclasses` does.
     """
     return _Source().function(info)
 
 
 class _Source:
-    """Functions of one argument, each a single expression, for a type and the types inside it."""
+    """Generates single-expression predicates for a type and its nested types."""
 
     def __init__(self) -> None:
         self._names: dict[str, Any] = {}
-        """What the expressions name."""
+        """The global namespace of the generated code."""
         self._functions: dict[int, str] = {}
-        """By the description of their type: one may contain itself."""
+        """Function names by the ``id`` of their type description, to support recursive types."""
 
     def function(self, info: shape.Type) -> Sure:
         """The function for a type."""
@@ -97,7 +96,8 @@ class _Source:
         known = self._functions.get(id(info))
         if known is None:
             known = self._functions[id(info)] = f"sure{len(self._functions)}"
-            exec(f"def {known}(v): return {self._of(info, 'v')}", self._names)  # noqa: S102 - made of our own words and fields' names
+            source = f"def {known}(v): return {self._of(info, 'v')}"
+            exec(source, self._names)  # noqa: S102 - built only from fixed text and field names
         return known
 
     def _name(self, value: Any) -> str:  # noqa: ANN401 - any value
@@ -125,14 +125,14 @@ class _Source:
                 return f"((type({part}), {part}) in {self._name(options)})"
             case Choice():
                 # Plain data is checked against the members when it is written.
-                records = "".join(f" or {self._of(each, part)}" for each in info.types if class_of_option(each))
+                records = "".join(f" or {self._of(option, part)}" for option in info.types if class_of_option(option))
                 return f"({self._name(is_plain)}({part}){records})"
             case shape.UnionType():
                 return self._union(info, part)
             case shape.ListType(item_type=shape.AnyType()) if not _constrained(info):
                 return f"(type({part}) is list and {self._name(is_plain)}({part}))"
             case shape.DictType(value_type=shape.AnyType()) if not _constrained(info):
-                # `is_plain` looks at all values at once; most keys are text, as it wants them.
+                # `is_plain` checks all values in bulk. It also requires scalar keys, which most are.
                 return (
                     f"(type({part}) is dict and {self._each(info.key_type, part)} and {self._name(is_plain)}({part}))"
                 )
@@ -178,7 +178,7 @@ class _Source:
         return f"all(map({self._function(item)}, {parts}))"
 
     def _union(self, info: shape.UnionType, part: str) -> str:
-        """Sure where the options are told apart by what msgpack itself has; a Decimal beside a float, say, is not."""
+        """Accept a union only if msgpack's own types distinguish its members, unlike ``Decimal | float``."""
         others = [option for option in info.types if not isinstance(option, shape.NoneType)]
         if len(others) > 1 and not all(isinstance(option, _TOLD_APART) for option in others):
             return "False"
@@ -189,12 +189,12 @@ class _Source:
         if isinstance(info, shape.StructType) and (runs_code(cls) or cls.__struct_config__.omit_defaults):
             return "False"
         if runs_code(cls) and not hasattr(cls, "__post_init__"):
-            return "False"  # of attrs: such code may refuse what is decoded
+            return "False"  # attrs hooks may reject the decoded values
         if part != "v":
             return f"{self._function(info)}({part})"
         fields = "".join(f" and {self._of(field.type, f'v.{field.name}')}" for field in info.fields)
         if isinstance(info, shape.DataclassType) and cls.__dictoffset__ and not runs_code(cls):
-            # More attributes than fields: `difference` looks which.
+            # Extra attributes take the slow path, where `difference` inspects them.
             fields += f" and len(v.__dict__) <= {len(info.fields)}"
         return f"type(v) is {self._name(cls)}{fields}"
 
@@ -213,7 +213,7 @@ _TOLD_APART: Final = (
 
 
 def exact_types(info: shape.Type) -> frozenset[type] | None:
-    """The Python types by which alone a value is known to come back; None: more must be looked at."""
+    """Return the Python types whose values always round-trip, or None if a type check is not enough."""
     if isinstance(info, shape.EnumType):
         return frozenset({info.cls})
     if type(info) is shape.UnionType and len(info.types) == 2:
@@ -241,12 +241,12 @@ def record_class(info: Any) -> Any:  # noqa: ANN401 - a record's description; it
 
 
 def runs_code(cls: type) -> bool:
-    """Whether a record's class does something of its own whenever an instance is made."""
+    """Whether a record class runs an initialization hook for each new instance."""
     return hasattr(cls, "__post_init__") or hasattr(cls, "__attrs_post_init__") or hasattr(cls, "__attrs_pre_init__")
 
 
 def _is_float(value: Any) -> bool:  # noqa: ANN401 - any value
-    """An int may stand for a float, as type checkers have it; it becomes that float."""
+    """Accept a float, or an int that converts to one exactly, as type checkers allow."""
     return type(value) is float or (type(value) is int and -FLOAT_EXACT <= value <= FLOAT_EXACT)
 
 
@@ -258,9 +258,9 @@ _NATIVE_ZONES: Final = (None, datetime.UTC)
 
 
 def is_plain(value: Any) -> bool:  # noqa: ANN401 - any value
-    """Whether this is None, bool, int, float, str, bytes, or lists and dicts of them, nested `NESTING_MAX` levels at most.
+    """Whether a value consists only of scalars, lists and dicts, nested at most `NESTING_MAX` levels.
 
-    A level at a time, so that most of it runs in C.
+    Works breadth-first, so that most of the iteration runs in C.
     """
     level = [value]
     for _ in range(NESTING_MAX):
@@ -277,11 +277,11 @@ def is_plain(value: Any) -> bool:  # noqa: ANN401 - any value
     return False
 
 
-# --- what differs -----------------------------------------------------------------------------------------------------
+# --- comparison -------------------------------------------------------------------------------------------------------
 
 
 class Difference(NamedTuple):
-    """Where a copy is not what it was made from."""
+    """A location at which a decoded copy differs from the original."""
 
     path: str
     value: Any
@@ -289,10 +289,10 @@ class Difference(NamedTuple):
 
 
 def difference(value: Any, copy: Any, path: str, converted: list[Difference] | None = None) -> Difference | None:  # noqa: ANN401 - any two values
-    """The first part in which a copy differs from a value, by type or content; None: in nothing.
+    """Return the first part in which a copy differs from a value by type or content, or None.
 
-    An int where the copy has the same float is no difference. Neither are two objects of one class that can only be compared by
-    identity. If `converted` is given, parts that `may_become` their copy go there, and are no difference either.
+    An int matches an equal float, and objects of one class without ``__eq__`` always match. If `converted` is given,
+    allowed conversions (`may_become`) are appended to it instead of being reported.
     """
     cls = type(value)
     if cls is not type(copy):
@@ -318,15 +318,18 @@ def difference(value: Any, copy: Any, path: str, converted: list[Difference] | N
             return Difference(path, value, copy)
         copies = {item: item for item in copy}
         parts = ((item, copies[item], path) for item in value)
-    return next((found for one, other, where in parts if (found := difference(one, other, where, converted))), None)
+    return next(
+        (found for original, decoded, where in parts if (found := difference(original, decoded, where, converted))),
+        None,
+    )
 
 
 def may_become(value: object, declared: type | None) -> bool:
-    """Whether a value is taken for an equal one of this type: a ``StrEnum`` for text, an ``IntEnum`` or int for a number."""
+    """Whether a value may be converted to this type: a ``StrEnum`` to str, or an ``IntEnum`` or int to a number."""
     if isinstance(value, enum.Enum):
         return declared is str if isinstance(value, str) else isinstance(value, int) and declared in _NUMBERS
     if type(value).__name__ == "TextAccessor" and type(value).__module__.startswith("langchain_core."):
-        return declared is str  # what ``message.text`` gives: text that can also be called
+        return declared is str  # ``message.text`` returns a callable str subclass
     return type(value) is int and declared is decimal.Decimal
 
 
@@ -334,11 +337,14 @@ _NUMBERS: Final = (int, float, decimal.Decimal)
 
 
 def _parts(value: Any, copy: Any, path: str) -> Iterator[tuple[Any, Any, str]] | None:  # noqa: ANN401 - of one type
-    """What is to be compared instead of these two; None: they themselves."""
+    """Return the (original, copy, path) of each child, or None if the two must be compared directly."""
     if isinstance(value, list | tuple):
         if len(value) != len(copy):
             return None
-        return ((one, other, f"{path}[{index}]") for index, (one, other) in enumerate(zip(value, copy, strict=True)))
+        return (
+            (original, decoded, f"{path}[{index}]")
+            for index, (original, decoded) in enumerate(zip(value, copy, strict=True))
+        )
     if isinstance(value, dict):
         if len(value) != len(copy):
             return None
@@ -360,14 +366,15 @@ def _pairs(value: dict[Any, Any], copy: dict[Any, Any], path: str) -> Iterator[t
 
 
 NOT_SET: Final = object()
-"""In place of an attribute that is not there."""
+"""Sentinel for a missing attribute."""
 
 
 def _others(value: Any) -> list[str]:  # noqa: ANN401 - a dataclass's instance
-    """Attributes that are no fields, and were set from outside; what begins with ``_`` is the object's own business."""
-    fields, cls = value.__dataclass_fields__, type(value)
+    """Return the public attributes that were assigned to a dataclass instance but are not fields."""
+    fields = value.__dataclass_fields__
+    cls = type(value)
     if runs_code(cls):
-        return []  # it sets them by itself, whenever one is made
+        return []  # its initialization hook recreates them
     return [
         name
         for name in getattr(value, "__dict__", ())

@@ -1,4 +1,4 @@
-"""Short digests by which versions of an application compare values without publishing them. Pure."""
+"""Short digests by which versions of an application compare values without publishing them. No I/O."""
 
 from blake3 import blake3
 
@@ -14,5 +14,5 @@ def fingerprint(value: object) -> bytes:
 
 
 def default_key(record: str, field: str, default: bytes) -> bytes:
-    """Stands for the fact that a field of a record class has the default with this `fingerprint`."""
+    """Return a key that identifies a record field together with the `fingerprint` of its default."""
     return fingerprint([record, field, default])

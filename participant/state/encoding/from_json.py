@@ -1,4 +1,4 @@
-"""Values that people post as JSON: each digit counts."""
+"""Decodes external JSON into declared types without losing numeric precision."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ if TYPE_CHECKING:
 
 
 def json_decoder(declared: Any, *, has_models: bool) -> Callable[[bytes], Any]:  # noqa: ANN401 - a type form
-    """What makes a value of a type out of JSON; raises what decoding and validation raise."""
+    """Return a JSON decoder for a type. The decoder propagates decoding and validation errors."""
     if not has_models:
         return msgspec.json.Decoder(declared, dec_hook=validated).decode
-    # Of a float, pydantic makes a Decimal by its text.
+    # pydantic converts a float to Decimal through its text. `Digits` is a float that keeps the original text.
     decode = msgspec.json.Decoder(declared, dec_hook=validated, float_hook=Digits).decode
     return lambda text: _without_digits(decode(text))
 
 
 def parsed(text: bytes) -> Any:  # noqa: ANN401 - plain data
-    """JSON as plain data that has all digits of its numbers."""
+    """Parse JSON into plain data, using Decimal for floats."""
     return msgspec.json.Decoder(float_hook=decimal.Decimal).decode(text)
 
 
 def converted(plain: Any, declared: Any) -> Any:  # noqa: ANN401 - plain data, a type form
-    """A value of a type out of a part of some JSON that `parsed` has read."""
+    """Convert part of the result of `parsed` to a declared type."""
     return json_decoder(declared, has_models=True)(_ENCODER.encode(plain))
 
 
@@ -52,7 +52,7 @@ def validated(cls: Any, plain: Any) -> Any:  # noqa: ANN401 - a model's class, p
 
 
 def _without_digits(value: Any) -> Any:  # noqa: ANN401 - any value
-    """The same with ordinary floats where no type said what a number is."""
+    """Replace the remaining `Digits` in a value with ordinary floats."""
     cls = type(value)
     if cls is Digits:
         return float(value)

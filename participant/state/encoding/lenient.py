@@ -1,7 +1,7 @@
-"""Values whose reader takes plain data anyway: steps' results, outputs, questions, what an agent's own `capture` gives.
+"""Lenient encoding for step results, outputs, questions and the result of an agent's `capture`.
 
-Elsewhere a value that would come back as another type is refused. Here that is too late, since the step has been done, or no loss,
-since people, sinks and the agent's own `restore` expect plain data. So a ``Counter`` becomes a dict, with a warning.
+Normally a value that would decode as a different type is rejected. Here that would be too late (the step has already
+run) or pointless (users, sinks and `restore` expect plain data). So a ``Counter`` is saved as a dict, with a warning.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 
 
 def encode_equal(schema: Schema, value: Any, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type
-    """As `Schema.encode`; but a value that only changes its type, or one part of a record, is warned of.
+    """Like `Schema.encode`, but only warns if decoding changes the value's type or a part of a record.
 
     Raises:
-        Unsavable: What would come back is not equal to the value.
+        Unsavable: The decoded value would not equal the original.
     """
     try:
         return schema.encode(value, agent, path)
@@ -46,7 +46,7 @@ def _equal_encoding(schema: Schema, value: Any) -> bytes | None:  # noqa: ANN401
 
 
 def encode_plain(schema: Schema, value: Any, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type
-    """The same check, and the encoding of the plain data that a value becomes for who does not know its class.
+    """Check a value like `encode_equal`, and encode it as plain data for readers that lack its class.
 
     Raises:
         Unsavable: As `encode_equal`.
@@ -59,7 +59,7 @@ def _is_record(value: Any) -> bool:  # noqa: ANN401 - any value
 
 
 class CapturedForm(WholeForm):
-    """Of what an agent's own `capture` gives: its `restore` makes of plain data what it needs."""
+    """Stores the result of an agent's `capture` leniently, since its `restore` can convert plain data."""
 
     def save(self, value: Any, agent: str, path: str) -> bytes:  # noqa: ANN401 - any value
         return encode_equal(self._schema, value, agent, path)

@@ -1,7 +1,7 @@
-"""How the values of a pydantic model's fields are written and read, by what the fields are declared as.
+"""Selects a codec for each field of a pydantic model, based on its annotation.
 
-Most types are msgspec's, too. The others are choices of models, which msgpack does not tell apart, types that only pydantic knows,
-and classes that only the model's own validators can make.
+Most types use msgspec. The exceptions are unions of models, which msgpack cannot distinguish, types that only pydantic
+supports, and classes that only the model's own validators can construct.
 """
 
 from __future__ import annotations
@@ -22,35 +22,35 @@ class FieldCodec(Protocol):
     """How the values of one field are written and read."""
 
     def to_plain(self, value: Any) -> Any:  # noqa: ANN401 - any value
-        """What the encoder takes."""
+        """Convert a value to data that the encoder accepts."""
         ...
 
     def from_plain(self, plain: Any) -> Any:  # noqa: ANN401 - any value
-        """The value again; raises what validation raises."""
+        """Rebuild the value from decoded data. Propagates validation errors."""
         ...
 
 
 @lru_cache(1024)
 def codecs_of(cls: Any) -> dict[str, FieldCodec | None]:  # noqa: ANN401 - a model's class
-    """By field name. None: only the model's own code can write and read it."""
+    """Return codecs by field name. None means that only the model's own code can handle the field."""
     return {name: _codec_of(field.annotation) for name, field in cls.model_fields.items()}
 
 
 @lru_cache(1024)
 def sure_of_model(cls: Any) -> Sure:  # noqa: ANN401 - a model's class
-    """As `exact.sure_of`, for a model's class. Models with code of their own, and those with more than fields, are compared."""
-    sures: list[tuple[str, Sure]] | None = None  # made when first asked: a model may contain itself
+    """Return the fast round-trip check for a model class. It fails for models with hooks or extra attributes."""
+    checks: list[tuple[str, Sure]] | None = None  # built lazily, since a model may be recursive
 
     def sure(model: Any) -> bool:  # noqa: ANN401 - any value
-        nonlocal sures
-        if sures is None:
-            sures = _sures(cls)
+        nonlocal checks
+        if checks is None:
+            checks = _sures(cls)
         values = model.__dict__
         return (
             type(model) is cls
-            and len(values) == len(sures)
+            and len(values) == len(checks)
             and not model.__pydantic_extra__
-            and all(check(values[name]) for name, check in sures)
+            and all(check(values[name]) for name, check in checks)
         )
 
     return sure
@@ -75,13 +75,13 @@ def _never(_: object) -> bool:
 
 @lru_cache(1024)
 def has_post_init(cls: type) -> bool:
-    """Whether the class or a base of the user's has a ``model_post_init``."""
+    """Whether the class or a user-defined base has a ``model_post_init``."""
     return any("model_post_init" in vars(base) for base in cls.__mro__ if not base.__module__.startswith("pydantic"))
 
 
 @lru_cache(1024)
 def fields_of_values(cls: Any) -> frozenset[str]:  # noqa: ANN401 - a model's class
-    """Fields that have an enum's value where they were validated, and the enum where they were not: ``use_enum_values``."""
+    """Return the enum fields under ``use_enum_values``. They hold a raw value if validated, and a member otherwise."""
     if not cls.model_config.get("use_enum_values"):
         return frozenset()
     return frozenset(name for name, field in cls.model_fields.items() if _holds_enum(field.annotation))
@@ -105,10 +105,11 @@ def _codec_of(annotation: Any) -> FieldCodec | None:  # noqa: ANN401 - a type fo
     except TypeError:
         pass
     annotation = getattr(annotation, "__value__", annotation)  # ``type Pet = Cat | Dog``
-    origin, arguments = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    arguments = get_args(annotation)
     if origin is Annotated:
         return _codec_of(arguments[0])
-    inside = [_codec_of(each) for each in arguments if each is not Ellipsis]
+    inside = [_codec_of(argument) for argument in arguments if argument is not Ellipsis]
     if None not in inside:
         codecs: list[Any] = inside
         if origin in {Union, UnionType} and (choice := _choice(arguments, codecs)):
@@ -133,11 +134,11 @@ def _adapted(annotation: Any) -> FieldCodec | None:  # noqa: ANN401 - a type for
 
 
 def _choice(options: tuple[Any, ...], codecs: list[FieldCodec]) -> _Choice | None:
-    bare = [get_args(each)[0] if get_origin(each) is Annotated else each for each in options]
-    names = [str(each) if get_args(each) else getattr(each, "__name__", str(each)) for each in bare]
+    bare = [get_args(option)[0] if get_origin(option) is Annotated else option for option in options]
+    names = [str(option) if get_args(option) else getattr(option, "__name__", str(option)) for option in bare]
     if len(set(names)) < len(names):
         return None
-    models = frozenset(name for name, each in zip(names, bare, strict=True) if hasattr(each, "model_fields"))
+    models = frozenset(name for name, option in zip(names, bare, strict=True) if hasattr(option, "model_fields"))
     return _Choice(dict(zip(names, codecs, strict=True)), models)
 
 
@@ -153,12 +154,12 @@ def _checked(plain: Any, cls: type) -> Any:  # noqa: ANN401 - plain data
 
 
 TYPE: Final = "__type__"
-"""Which of several types it is: its name."""
+"""The key that holds the name of a union value's type."""
 VALUE: Final = "__value__"
 
 
 class _Choice(NamedTuple):
-    """One of several types that msgpack does not all tell apart. Where it matters, the type's name is written with the value."""
+    """Codec for a union. Ambiguous values are tagged with the name of their type."""
 
     options: dict[str, FieldCodec]
     models: frozenset[str]
@@ -173,10 +174,10 @@ class _Choice(NamedTuple):
             if comes_back(codec, value):
                 plain = codec.to_plain(value)
                 return plain if type(value) is type(self._again(plain)) else {TYPE: name, VALUE: plain}
-        raise TypeError(f"{name} is none of the declared types")
+        raise TypeError(f"{name} is not one of the declared types")
 
     def _others(self, value: Any) -> list[tuple[str, FieldCodec]]:  # noqa: ANN401 - any value
-        """All but models, the value's own type first: an int stands for a float only where no int is declared."""
+        """Return the non-model options, the value's own type first, so that an int stays an int if it can."""
         others = [(name, codec) for name, codec in self.options.items() if name not in self.models]
         return sorted(others, key=lambda option: option[0] != type(value).__name__)
 
@@ -194,11 +195,11 @@ class _Choice(NamedTuple):
         return codec.from_plain({name: item for name, item in plain.items() if name != TYPE})
 
     def unnamed(self, plain: Any) -> Any:  # noqa: ANN401 - any value
-        """What is read where no name was written."""
+        """Decode an untagged value with the first option that accepts it."""
         for _, codec in self._others(plain):
             with contextlib.suppress(ValueError, TypeError):
                 return codec.from_plain(plain)
-        raise ValueError(f"it does not say which of {', '.join(self.options)} it is")
+        raise ValueError(f"the value has no type tag to choose between {', '.join(self.options)}")
 
 
 class _Items(NamedTuple):

@@ -1,10 +1,10 @@
-"""pydantic models in states and messages, without importing pydantic.
+"""Encodes and decodes pydantic models in state and messages, without importing pydantic.
 
-A model is saved as its fields are, by their names, each by its declared type, and comes back as it was: no alias, validator or
-default has a say, as in ``copy`` and ``pickle``. Its private attributes are its own business: plain ones are kept, others the
-class makes again. Released versions saved ``model_dump(mode="json")``; that is still read, by the model's own validation.
+A model is saved field by field, using declared types. As with ``copy`` and ``pickle``, loading bypasses aliases,
+validators and defaults. Private attributes are saved if they are plain data, and otherwise recreated by the class.
+Older releases saved ``model_dump(mode="json")``, which is still loaded through the model's validation.
 
-JSON from outside is another matter: that the model validates, aliases and all.
+External JSON is different: it always goes through full validation (`participant.state.encoding.from_json`).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ PRIVATE: Final = "__private__"
 VALUES: Final = "__values__"
 """Names of the fields with ``use_enum_values`` that had plain values."""
 SUBCLASS: Final = "__subclass__"
-"""Module and name of the model's class, where a base of it is declared."""
+"""Module and name of the model's class, when the declared type is one of its bases."""
 MARKS: Final = frozenset({UNSET, PRIVATE, VALUES, TYPE, SUBCLASS})
 
 
@@ -32,20 +32,20 @@ def is_pydantic(candidate: object) -> bool:
 
 
 def model_out(model: Any) -> dict[str, Any]:  # noqa: ANN401 - a pydantic model
-    """What is encoded for a model."""
+    """Convert a model to a dict for the encoder."""
     cls: Any = type(model)
     codecs = codecs_of(cls)
     plain: dict[str, Any] = {}
-    own: set[str] = set()
+    custom_fields: set[str] = set()
     for name, value in model.__dict__.items():
         codec = codecs.get(name)
         if codec is not None:
             if not cls.model_fields[name].exclude or comes_back(codec, value):
                 plain[name] = codec.to_plain(value)
         elif name in codecs:
-            own.add(name)
-    if own:
-        plain.update(model.model_dump(mode="json", include=own))
+            custom_fields.add(name)
+    if custom_fields:
+        plain.update(model.model_dump(mode="json", include=custom_fields))
     plain.update(model.__pydantic_extra__ or {})
     unset = [name for name in codecs if name not in model.__pydantic_fields_set__]
     if unset:
@@ -60,27 +60,27 @@ def model_out(model: Any) -> dict[str, Any]:  # noqa: ANN401 - a pydantic model
 
 
 def subclass_out(model: Any) -> dict[str, Any]:  # noqa: ANN401 - a pydantic model
-    """What is encoded for a model where a base of its class is declared."""
+    """Like `model_out`, with a class tag, for an instance of a subclass of the declared type."""
     return {SUBCLASS: f"{type(model).__module__}:{type(model).__name__}", **model_out(model)}
 
 
 def class_in(cls: Any, plain: dict[str, Any]) -> Any:  # noqa: ANN401 - a model's class
-    """The declared class, or the subclass that the data names. It may have moved to another module. Nothing is imported."""
+    """Return the declared class or the tagged subclass, even if that changed modules. Never imports anything."""
     if SUBCLASS not in plain:
         return cls
     module, _, name = str(plain[SUBCLASS]).rpartition(":")
     family = [cls]
-    for each in family:
-        family += type.__subclasses__(each)
-    named = [each for each in dict.fromkeys(family) if each.__name__ == name]
-    found = [each for each in named if each.__module__ == module][-1:] or named
-    if len(found) != 1:
-        raise ValueError(f"it is a {name}, which is not known here as a subclass of {cls.__name__}: import {module}")
-    return found[0]
+    for base in family:
+        family += type.__subclasses__(base)
+    named = [subclass for subclass in dict.fromkeys(family) if subclass.__name__ == name]
+    matches = [subclass for subclass in named if subclass.__module__ == module][-1:] or named
+    if len(matches) != 1:
+        raise ValueError(f"cannot find {name} among the loaded subclasses of {cls.__name__}: import {module}")
+    return matches[0]
 
 
 def model_in(cls: Any, plain: Any) -> Any:  # noqa: ANN401 - a model's class, what was decoded
-    """The model of what was decoded; raises what validation raises."""
+    """Rebuild a model from decoded data. Propagates validation errors."""
     if not isinstance(plain, dict):
         return _released(cls, plain)
     cls = class_in(cls, plain)
@@ -95,7 +95,7 @@ def model_in(cls: Any, plain: Any) -> Any:  # noqa: ANN401 - a model's class, wh
 
 
 def _is_for_validation(cls: Any, plain: dict[str, Any]) -> bool:  # noqa: ANN401 - a model's class
-    """Whether something was saved under a name that no field has now, and the class says itself how to read that."""
+    """Whether the data has an unknown field name that the model's aliases or validators may handle."""
     unread = plain.keys() - _read_names(cls)
     if not unread:
         return False
@@ -110,21 +110,21 @@ def _read_names(cls: Any) -> frozenset[str]:  # noqa: ANN401 - a model's class
 
 
 def rewrites_input(cls: Any) -> bool:  # noqa: ANN401 - a model's class
-    """Whether a validator of the class sees what is given before its fields are read: it may know other names."""
+    """Whether the model has a ``before`` or ``wrap`` validator, which may accept other field names."""
     validators = cls.__pydantic_decorators__.model_validators.values()
     return any(validator.info.mode in {"before", "wrap"} for validator in validators)
 
 
 def computed_names(cls: Any) -> set[str]:  # noqa: ANN401 - a model's class
-    """What is in a dump of the model and no field: ``computed_field``."""
+    """Return the names and aliases of computed fields, which appear in dumps but are not real fields."""
     computed = cls.__pydantic_decorators__.computed_fields
     return {*computed, *(field.info.alias for field in computed.values() if field.info.alias)}
 
 
 def aliases_of(field: Any) -> set[str]:  # noqa: ANN401 - a field of pydantic
-    """Other names under which a field is read; of a path its first part."""
+    """Return a field's validation aliases. For an alias path, return its first component."""
     alias = field.validation_alias or field.alias
-    firsts = [getattr(each, "path", [each])[0] for each in getattr(alias, "choices", [alias])]
+    firsts = [getattr(choice, "path", [choice])[0] for choice in getattr(alias, "choices", [alias])]
     return {first for first in firsts if isinstance(first, str)}
 
 
@@ -132,7 +132,7 @@ def _validated_by_name(cls: Any, plain: dict[str, Any]) -> Any:  # noqa: ANN401 
     given = {name: item for name, item in plain.items() if name not in MARKS}
     for name, codec in codecs_of(cls).items():
         if codec is not None and name in given:
-            with contextlib.suppress(ValueError, TypeError, AttributeError):  # else as released versions wrote it
+            with contextlib.suppress(ValueError, TypeError, AttributeError):  # old format: leave it to validation
                 given[name] = codec.from_plain(given[name])
     model = _released(cls, given)
     model.__pydantic_fields_set__.difference_update(plain.get(UNSET, ()))
@@ -142,33 +142,33 @@ def _validated_by_name(cls: Any, plain: dict[str, Any]) -> Any:  # noqa: ANN401 
 
 
 def _as_it_was(cls: Any, plain: dict[str, Any]) -> Any:  # noqa: ANN401 - a model's class, and a model
+    """Rebuild a model exactly as saved, validating only the fields that no codec can decode."""
     codecs = codecs_of(cls)
     unset = set(plain.get(UNSET, ()))
     values: dict[str, Any] = {}
-    own: list[str] = []
-    """What only the model's validation makes of what was saved."""
+    to_validate: list[str] = []
     may_be_values = fields_of_values(cls)
     as_values = plain.get(VALUES, ())
     for name, codec in codecs.items():
         if name in as_values:
             values[name] = plain[name]
         elif name in plain and (codec is None or (name in may_be_values and VALUES not in plain)):
-            own.append(name)
+            to_validate.append(name)
         elif name in plain and codec is not None:
             try:
                 values[name] = codec.from_plain(plain[name])
             except (ValueError, TypeError, AttributeError):
-                own.append(name)  # a released version wrote it, or a migration
+                to_validate.append(name)  # written by an older release or a migration
         elif not (field := cls.model_fields[name]).is_required():
             values[name] = field.get_default(call_default_factory=True)
             if not field.exclude:
-                unset.add(name)  # it has come with newer code
+                unset.add(name)  # the field was added after the model was saved
         else:
             raise ValueError(f"{cls.__name__} needs {name}, which was not saved")
-    if own:
-        made = _released(cls, {**values, **{name: plain[name] for name in own}})
-        values = {name: getattr(made, name) if name in own else values[name] for name in codecs}
-    kept = {*own, *as_values}
+    if to_validate:
+        validated = _released(cls, {**values, **{name: plain[name] for name in to_validate}})
+        values = {name: getattr(validated, name) if name in to_validate else values[name] for name in codecs}
+    kept = {*to_validate, *as_values}
     extra = None
     if cls.model_config.get("extra") == "allow":
         extra = {name: value for name, value in plain.items() if name not in codecs and name not in MARKS}
@@ -187,24 +187,29 @@ def _as_it_was(cls: Any, plain: dict[str, Any]) -> Any:  # noqa: ANN401 - a mode
     }
     model.__setstate__(state)
     if has_post_init(cls):
-        # For private attributes that it makes; what it does to fields is undone. The model was accepted when it was made.
+        # Run the hook only to recreate private attributes. The model was valid when saved, so ignore errors and
+        # revert any changes to fields.
         with contextlib.suppress(Exception):
             model.model_post_init(None)
-        again = {
+        saved_fields = {
             name: values[name] if codec is None or name not in plain or name in kept else codec.from_plain(plain[name])
             for name, codec in codecs.items()
         }
         model.__setstate__(
-            {**state, "__dict__": {**model.__dict__, **again}, "__pydantic_fields_set__": set(given),
-             "__pydantic_private__": model.__pydantic_private__}
-        )  # fmt: skip
+            {
+                **state,
+                "__dict__": {**model.__dict__, **saved_fields},
+                "__pydantic_fields_set__": set(given),
+                "__pydantic_private__": model.__pydantic_private__,
+            }
+        )
     if model.__pydantic_private__ is not None:
         model.__pydantic_private__.update(plain.get(PRIVATE, {}))
     return model
 
 
 def _released(cls: Any, plain: Any) -> Any:  # noqa: ANN401 - as `model_in`
-    """By field names, as released versions saved them, or as a migration wrote it."""
+    """Validate data keyed by field name, as written by older releases and migrations."""
     try:
         return cls.model_validate(plain, by_alias=True, by_name=True)
     except TypeError:  # pydantic before 2.11 does not know these arguments

@@ -1,7 +1,7 @@
-"""Protobuf messages in states and messages. Any class with ``SerializeToString`` and ``FromString`` is one.
+"""Encodes protobuf messages, meaning instances of any class with ``SerializeToString`` and ``FromString``.
 
-It is stored as ``{"protobuf": name, "data": bytes}``. The declared type says which class reads it. The name is for people, so a class
-may be renamed or get new fields, as protobuf allows.
+A message is stored as ``{"protobuf": name, "data": bytes}`` and decoded by its declared type. The name is only for
+display, so a class may be renamed or gain fields, as protobuf allows.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ _FIXED_SIZES: Final = {_FIXED64: 8, _FIXED32: 4}
 
 
 def is_protobuf(candidate: object) -> bool:
-    """Whether a class is one of protobuf messages."""
+    """Whether this is a protobuf message class."""
     return hasattr(candidate, "SerializeToString") and hasattr(candidate, "FromString")
 
 
 def protobuf_out(message: Any) -> dict[str, Any]:  # noqa: ANN401 - a protobuf message
-    """What the encoder takes."""
+    """Convert a message to its stored representation."""
     if hasattr(message, "DESCRIPTOR"):
-        # Otherwise the order of a map differs between processes, and a step that runs again would seem to have other arguments.
+        # Map order otherwise varies between processes, so a replayed step would seem to have different arguments.
         return {"protobuf": message.DESCRIPTOR.full_name, "data": message.SerializeToString(deterministic=True)}
     return {"protobuf": type(message).__name__, "data": message.SerializeToString()}
 
 
 def protobuf_in(cls: Any, plain: Any) -> Any:  # noqa: ANN401 - a message's class, plain data
-    """The message again.
+    """Decode the result of `protobuf_out`.
 
     Raises:
-        ValueError: The data is none.
+        ValueError: The data is not a valid message of this class.
     """
     try:
         return cls.FromString(plain["data"])
@@ -43,17 +43,17 @@ def protobuf_in(cls: Any, plain: Any) -> Any:  # noqa: ANN401 - a message's clas
 
 
 def protobuf_to_json(message: Any) -> Any:  # noqa: ANN401 - a protobuf message, plain data
-    """Its fields, for sinks and people. Only Google's classes tell them."""
+    """Convert a message to a dict for sinks and display. Classes without a descriptor stay serialized."""
     if not hasattr(message, "DESCRIPTOR"):
         return protobuf_out(message)
     return import_module("google.protobuf.json_format").MessageToDict(message, preserving_proto_field_name=True)
 
 
 def protobuf_from_json(cls: Any, plain: Any) -> Any:  # noqa: ANN401 - a message's class, plain data
-    """A message that somebody has posted in protobuf's JSON form.
+    """Parse a message from protobuf's JSON form.
 
     Raises:
-        ValueError: It does not fit.
+        ValueError: The data does not match the class, or the class has no descriptor.
     """
     if not hasattr(cls, "DESCRIPTOR"):
         raise ValueError(f"{cls.__name__} has no JSON form")

@@ -1,7 +1,8 @@
-"""Values of types that hold a class with a ``__post_init__``: made again with the fields that they had.
+"""Builds decoders ("makers") for types that contain a ``__post_init__`` hook or a union that msgspec cannot decode.
 
-msgspec calls ``__post_init__`` whenever it decodes such an object: a price that was made net once would be made net again. Here
-it runs, too, since it may set attributes that are no fields; then each field gets what was saved.
+msgspec runs ``__post_init__`` on every decode, so a hook that deducts tax from a price would deduct it again. These
+decoders still run the hook, since it may set non-field attributes, but then reset each field to its saved value.
+A *record* is a dataclass, msgspec Struct or named tuple.
 """
 
 from __future__ import annotations
@@ -48,29 +49,29 @@ def all_inside(info: shape.Type) -> Iterator[shape.Type]:
     seen: set[int] = set()
     waiting = [info]
     while waiting:
-        each = waiting.pop()
-        if id(each) not in seen:
-            seen.add(id(each))
-            yield each
-            waiting.extend(parts_of(each))
+        current = waiting.pop()
+        if id(current) not in seen:
+            seen.add(id(current))
+            yield current
+            waiting.extend(parts_of(current))
 
 
 def holds_choice(info: shape.Type) -> bool:
     """Whether a value of the type can hold one of a union that msgspec cannot read."""
-    return any(isinstance(each, Choice) for each in all_inside(info))
+    return any(isinstance(inner, Choice) for inner in all_inside(info))
 
 
 def needs_maker(info: shape.Type) -> bool:
     """Whether a value of the type can hold a `Choice`, or something whose class runs code when an instance is made."""
     return any(
-        isinstance(each, Choice)
-        or (isinstance(each, shape.StructType | shape.DataclassType) and runs_code(record_class(each)))
-        for each in all_inside(info)
+        isinstance(inner, Choice)
+        or (isinstance(inner, shape.StructType | shape.DataclassType) and runs_code(record_class(inner)))
+        for inner in all_inside(info)
     )
 
 
-def declared_type(info: shape.Type) -> Any:  # noqa: ANN401 - a type form; one way out for each kind of type
-    """The type that a description is of, but for limits such as ``Meta(gt=0)``."""
+def declared_type(info: shape.Type) -> Any:  # noqa: ANN401 - a type form
+    """Convert a type description back to an annotation, dropping constraints such as ``Meta(gt=0)``."""
     match info:
         case shape.Metadata():
             return declared_type(info.type)
@@ -95,12 +96,12 @@ def declared_type(info: shape.Type) -> Any:  # noqa: ANN401 - a type form; one w
 
 
 class Makers:
-    """Makes the functions that make values of a type out of plain data.
+    """Builds and caches functions that convert plain data to a declared type.
 
     Args:
-        convert: Plain data and a type form to a value, as `msgspec.convert` does it; raises `msgspec.ValidationError`.
-        encode: Any such value to bytes.
-        new: The data comes from outside, so the classes' own code has its say.
+        convert: Converts plain data to a type, like `msgspec.convert`. Raises `msgspec.ValidationError`.
+        encode: Encodes a value, to detect in-place changes by a hook.
+        new: The data is external input, so the effects of ``__post_init__`` are kept.
     """
 
     def __init__(
@@ -113,11 +114,11 @@ class Makers:
         self._made: dict[int, Make] = {}
 
     def of(self, info: shape.Type) -> Make:
-        """The function for a type."""
+        """Return the conversion function for a type."""
         key = id(info)
         if key not in self._made:
             # A type may contain itself.
-            self._made[key] = lambda plain: self._made[key](plain)  # noqa: PLW0108 - it is another one by then
+            self._made[key] = lambda plain: self._made[key](plain)  # noqa: PLW0108 - late binding is intended
             self._made[key] = self._new(info)
         return self._made[key]
 
@@ -149,7 +150,8 @@ class Makers:
                     make(part) for make, part in zip(items, _checked(plain, (list, tuple)), strict=True)
                 )
             case shape.DictType():
-                keys, values = self.of(info.key_type), self.of(info.value_type)
+                keys = self.of(info.key_type)
+                values = self.of(info.value_type)
                 return lambda plain: {keys(key): values(item) for key, item in _checked(plain, (dict,)).items()}
             case shape.TypedDictType():
                 made = {field.name: self.of(field.type) for field in info.fields}
@@ -177,10 +179,10 @@ class Makers:
         cls = record_class(info)
         makers = {field.name: self.of(field.type) for field in info.fields}
         tag = getattr(info, "tag", None)
-        listed = isinstance(info, shape.NamedTupleType) or getattr(info, "array_like", False)
+        array_like = isinstance(info, shape.NamedTupleType) or getattr(info, "array_like", False)
 
         def make(plain: Any) -> Any:  # noqa: ANN401 - plain data
-            if listed:
+            if array_like:
                 items = _checked(plain, (list, tuple))
                 given = dict(zip(makers, items if tag is None else items[1:], strict=False))
             else:
@@ -211,12 +213,12 @@ class Makers:
         return make
 
     def _put_back(self, record: Any, values: dict[str, Any], again: Callable[[str], Any]) -> None:  # noqa: ANN401
-        """Run the class's code where it may set attributes that are no fields, and undo what it does to fields.
+        """Run ``__post_init__`` for its non-field attributes, and revert its changes to fields.
 
         Args:
-            record: Where a Struct's code has run already.
-            values: Its fields as they were saved.
-            again: Makes one of them anew.
+            record: The instance. For a Struct, the constructor has already run the hook.
+            values: The saved field values.
+            again: Decodes a fresh copy of the named field.
         """
         put: Any = object.__setattr__
         changed: set[str] = set()
@@ -225,7 +227,7 @@ class Makers:
         elif hasattr(record, "__dict__") and hasattr(record, "__post_init__"):
             before = {name: self._encode(value) for name, value in values.items() if type(value) not in SCALARS}
             with contextlib.suppress(Exception):
-                # The fields were accepted when they were set, maybe long ago: what the class says of them now does not count.
+                # The fields were valid when saved, so a validation error now must not prevent loading.
                 record.__post_init__()
             changed = {name for name, encoded in before.items() if self._encode(values[name]) != encoded}
         for name, value in values.items():

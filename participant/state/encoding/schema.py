@@ -1,17 +1,17 @@
-"""What can be saved: one declared type, its encoding, and the check that nothing is lost by it.
+"""`Schema` encodes and decodes the values of one declared type, and checks that they round-trip without loss.
 
-Whatever is kept or sent goes through here: states, messages, steps' results, answers, questions, outputs, JSON from outside.
+It handles everything that is stored or sent: state, messages, step results, answers, questions, outputs and JSON input.
 
 Rules:
-    * A value is savable when its encoding, decoded by the *declared* type, is that value, in type and content. So a lock, a
-      lambda, a dataclass's subclass, a Counter or a tuple where a dict or a list is declared is refused at the moment it is set or sent,
-      with agent, key path and type; nothing is found out at a restore. Some values become the declared type: an int where a
-      float or a Decimal is declared, a StrEnum where text is, and an IntEnum where a number is.
-    * For most values their types alone prove it (`exact.sure_of`). The others are decoded and compared (`exact.difference`).
-      Only where that fails does a walk in Python look for the part to blame.
-    * Three kinds of type. *Plain*: int, str, bool, float, bytes: kept as they are. *Frozen*: cannot change once made.
-      *Mutable*: everything else; kept encoded, so that a cut never meets a live object.
-    * Nothing here ever imports a class by its path, and nothing pickles.
+    * A value is savable if decoding it by the *declared* type gives the same type and content. A lock, a lambda, a
+      dataclass subclass, a Counter declared as dict or a tuple declared as list is rejected when it is set or sent,
+      never at a restore. The error names the agent, key path and type.
+    * Some conversions are allowed: int to float or Decimal, StrEnum to str, and IntEnum to a number.
+    * A type check suffices for most values (`exact.sure_of`). The rest are decoded and compared (`exact.difference`).
+      Only on failure does a slow walk locate the offending part.
+    * Types are *plain* (int, str, bool, float, bytes; stored as is), *frozen* (immutable) or *mutable* (stored encoded,
+      so that a snapshot never reads a live object).
+    * This module never pickles, and never imports a class by its path.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class UnknownFieldsError(ValueError):
 
 
 class _ExtensionKey:
-    """An extension that can be the key of a dict on its way to the encoder."""
+    """Wraps a msgpack extension so that it can be a dict key until it is encoded."""
 
     __slots__ = ("extension",)
 
@@ -115,17 +115,17 @@ def _hook_in(declared: type, value: Any) -> Any:  # noqa: ANN401 - msgspec's hoo
 
 
 ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=_hook_out)
-"""Stateless; the one encoder of states and messages."""
+"""The shared, stateless encoder of state and messages."""
 _decode_plain: Final = msgspec.msgpack.Decoder(ext_hook=arrays.read).decode
 
 
 def copy_of_plain(plain: Any) -> Any:  # noqa: ANN401 - what the encoder takes
-    """What decoding gives to who makes a value of it; raises what encoding raises."""
+    """Encode data and decode it without a type. Propagates encoding errors."""
     return _decode_plain(encode(plain))
 
 
 def _convert(plain: Any, declared: Any) -> Any:  # noqa: ANN401 - plain data, a type form
-    # Text is none of ours where bytes are declared: released versions dumped pydantic's bytes as text.
+    # Do not decode text as base64 bytes: older releases dumped pydantic's bytes fields as ordinary text.
     return msgspec.convert(plain, declared, builtin_types=(bytes,), dec_hook=_hook_in)
 
 
@@ -134,7 +134,7 @@ def _validated(plain: Any, declared: Any) -> Any:  # noqa: ANN401 - plain data, 
 
 
 def encode(value: Any, hook: Callable[[Any], Any] = _hook_out) -> bytes:  # noqa: ANN401 - any value
-    """The encoding of a value that may hold times in other zones than UTC; raises what encoding raises."""
+    """Encode a value, preserving the time zones of any times in it. Propagates encoding errors."""
     plain = msgspec.to_builtins(value, builtin_types=_KEPT, enc_hook=hook)
     return ENCODER.encode(_with_moments(plain))
 
@@ -143,7 +143,7 @@ _KEPT: Final = (bytes, bytearray, datetime.datetime, datetime.time, msgspec.msgp
 
 
 def released_encoding(value: Any) -> bytes:  # noqa: ANN401 - any value that can be saved
-    """What released versions made of it: pydantic models as they dump themselves, instants without their zone."""
+    """Encode as older releases did: pydantic models with ``model_dump``, and times without their zone."""
     return _RELEASED.encode(value)
 
 
@@ -159,11 +159,11 @@ _RELEASED: Final = msgspec.msgpack.Encoder(enc_hook=_released_hook)
 
 
 def _with_moments(plain: Any) -> Any:  # noqa: ANN401 - plain data
-    """The same with times as `moments.written` has them."""
+    """Replace the times in plain data with their zone-preserving encoding."""
     if type(plain) in PLAIN_TYPES:
         return plain
     if isinstance(plain, (list, tuple)):
-        return type(plain)([each if type(each) in PLAIN_TYPES else _with_moments(each) for each in plain])
+        return type(plain)([item if type(item) in PLAIN_TYPES else _with_moments(item) for item in plain])
     if isinstance(plain, dict):
         return {_as_key(_with_moments(key)): _with_moments(value) for key, value in plain.items()}
     if isinstance(plain, datetime.datetime | datetime.time):
@@ -220,9 +220,9 @@ class Schema:
                 self._native = msgspec.msgpack.Decoder(self.declared, dec_hook=_hook_in, ext_hook=arrays.read).decode
             maker = Makers(_convert, encode if self._has_choices else ENCODER.encode).of
             self.to_plain = to_plain = Namers(maker, copy_of_plain).of(self.info)
-            """What the encoder takes for a value: the same with the names of classes, where the type does not tell them."""
+            """Prepares a value for the encoder, adding class name tags where the declared type is ambiguous."""
             self.to_compare = Namers(maker, copy_of_plain, trusting=True).of(self.info)
-            """The same with fewer checks, to see whether a value has changed."""
+            """Like `to_plain` with fewer checks, for change detection."""
         except (TypeError, NameError) as error:
             is_value = type(declared) in {int, float, bool, list, dict}
             why = (
@@ -246,7 +246,7 @@ class Schema:
         self._sure = sure_of(self.info)
         self._make = maker(self.info) if needs_maker(self.info) else None
         self.write: Callable[[Any], bytes] = encode if survey.moments or survey.loose else ENCODER.encode
-        """The encoding of a value that was checked."""
+        """Encodes a value that has already been checked."""
         if to_plain is not unchanged:
             write = self.write
             self._encode = lambda value: ENCODER.encode(to_plain(value))
@@ -262,17 +262,17 @@ class Schema:
         self._full_header = _full_header(self.info) if survey.records == 1 and self._make is None else -1
 
     def _decode_moments(self, data: Any) -> Any:  # noqa: ANN401 - bytes-like; any value
-        """The native decoder knows no times in other zones than UTC where one is declared."""
+        """Decode with a fallback for times outside UTC, which the typed msgspec decoder rejects."""
         try:
             return self._native(data)
         except msgspec.ValidationError:
             return self.from_plain(_decode_plain(data))
 
     def load(self, data: bytes) -> Any:  # noqa: ANN401 - a value of the declared type
-        """A value out of a store, if all of it fits: a field that a class inside has no longer would be dropped in silence.
+        """Decode a stored value strictly, so that no field is silently dropped.
 
         Raises:
-            ValueError: It has such a field, or does not fit otherwise.
+            ValueError: The data has a field that its class lacks, or does not match the type.
         """
         value = self.decode(data)
         if lost := self.unknown_fields(data, value):
@@ -280,20 +280,20 @@ class Schema:
         return value
 
     def read(self, data: bytes, expected: Container[str] = ()) -> Any:  # noqa: ANN401 - a value of the declared type
-        """As `decode`, for a message, an answer or a step's result. Other code may have written it, with other fields.
+        """Decode a message, answer or step result that a different code version may have written.
 
-        These are only warned of, since a program may take a field out on purpose. Fields named in `expected` are not.
+        Unknown fields only cause a warning, since their removal may be intended. Those in `expected` cause none.
         """
-        decode = self.decode  # called as an attribute, it would be looked for as a method first
+        decode = self.decode  # avoids a slower method lookup
         value = decode(data)
         if data[0] == self._full_header or not (lost := self.unknown_fields(data, value)):
             return value
         names = list(dict.fromkeys(field.name[:60] for field in lost if field.name not in expected))
         if names:
             warn_once(
-                f"a {self.shown} that was sent or recorded earlier has fields that its class does not have now, and their "
-                f"values are dropped: {listed(names)}. If you have renamed a field, keep the old one beside the new one until "
-                "no such message, timer or open turn is left",
+                f"a {self.shown} that was sent or recorded earlier has fields that its class no longer has, and their "
+                f"values are dropped: {listed(names)}. If you have renamed a field, keep the old one beside the new "
+                "one until no such message, timer or open turn is left",
                 self,
             )
         return value
@@ -301,50 +301,48 @@ class Schema:
     def unknown_fields(self, data: bytes, value: Any) -> Sequence[UnknownField]:  # noqa: ANN401 - of the declared type
         """The fields of `data` that were ignored when it was decoded as `value`."""
         try:
-            # Mostly the same code wrote it, and would write it so again.
+            # Fast path: data written by the same code re-encodes to the same bytes.
             if not self.has_records or ENCODER.encode(self.to_compare(value)) == data:
                 return ()
-        except Exception:  # noqa: BLE001, S110 - only `encode` takes all times; the walk needs no encoding
+        except Exception:  # noqa: BLE001, S110 - `ENCODER` rejects some times; the walk below needs no encoding
             pass
         return unknown_fields(decode_value(data, self.shown), self.info)
 
     def from_plain(self, plain: Any) -> Any:  # noqa: ANN401 - plain data, a value of the declared type
-        """A value out of what its encoding holds as plain data; raises as `decode` does."""
+        """Convert decoded plain data to the declared type. Raises the same errors as `decode`."""
         if type(plain) is self.plain:
             return plain
         return _convert(plain, self.declared) if self._make is None else self._make(plain)
 
     def plain_encoding(self, value: Any, data: bytes) -> bytes:  # noqa: ANN401 - of the declared type
-        """The encoding of the plain data that a value becomes for who does not know its class; `data` is its own."""
+        """Encode a value for readers that lack its class. `data` is its regular encoding, reused if possible."""
         return encode(value, _released_hook) if self._has_models or self._has_choices else data
 
     def construct(self, data: bytes) -> Any:  # noqa: ANN401 - a value of the declared type
-        """A new value out of plain data that somebody outside gives: its class's own code has a say, as it has when one is made.
+        """Create a value from external msgpack data, running the validators and hooks of its class.
 
         Raises:
             ValueError: It does not fit the type, or has a misspelt field.
         """
         plain = _decode_plain(data)
         self._pass_over(plain, None)
-        return (
-            Makers(_validated, encode, new=True).of(self.info)(plain)
-            if self._has_choices
-            else _validated(plain, self.declared)
-        )
+        if self._has_choices:
+            return Makers(_validated, encode, new=True).of(self.info)(plain)
+        return _validated(plain, self.declared)
 
     def is_encoding_of(self, data: bytes, value: Any) -> bool:  # noqa: ANN401 - of the declared type
-        """Whether bytes are read as this value, though `encode` may give others."""
+        """Whether `data` decodes to this value, even if `encode` would produce different bytes."""
         try:
             return difference(value, self.decode(data), "") is None
         except Exception:  # noqa: BLE001 - a value's own code may raise anything
             return False
 
     def decode_json(self, text: bytes, ignored: list[str] | None = None) -> Any:  # noqa: ANN401 - a value of the declared type
-        """A value that somebody outside gives as JSON: bytes are base64 text, times ISO 8601.
+        """Decode external JSON, in which bytes are base64 and times are ISO 8601.
 
         Args:
             text: The JSON. It may have more fields than the type, as a webhook has.
-            ignored: Gets the names of such fields. Without it, the log names them.
+            ignored: Receives the names of those extra fields. If None, they are logged.
 
         Raises:
             ValueError: It is not JSON, does not fit the type, or has a misspelt field.
@@ -356,12 +354,12 @@ class Schema:
         return self._from_json(text)
 
     def _pass_over(self, plain: Any, ignored: list[str] | None) -> None:  # noqa: ANN401 - plain data
-        """Name the fields that the type does not have. A misspelt one is refused, since a default would replace its value."""
+        """Report unknown fields. Reject a likely misspelling, since a default would silently replace its value."""
         if not (unknown := unknown_fields(plain, self.info)):
             return
-        if misspelt := next((each for each in unknown if each.meant), None):
+        if misspelt := next((field for field in unknown if field.meant), None):
             raise ValueError(misspelt.sentence)
-        names = [each.shown for each in unknown[:IGNORED_NAMED_MAX]]
+        names = [field.shown for field in unknown[:IGNORED_NAMED_MAX]]
         if ignored is not None:
             ignored += names
         elif names:
@@ -370,7 +368,7 @@ class Schema:
             )
 
     def check_plain(self, value: Any, agent: str, path: str) -> Any:  # noqa: ANN401 - int, str, bool, float or bytes
-        """Return a plain value, converted from an int or an enum's member where it may stand for one.
+        """Validate a scalar and return it, converting an int or enum member where that is allowed.
 
         Raises:
             Unsavable: Not of the declared type, out of range, too long, or text that is not Unicode.
@@ -417,18 +415,18 @@ class Schema:
             sure = self._sure(value) and (
                 self._depth_known or self.declared is Any or len(data) <= NESTING_MAX or depth_is_legal(value)
             )
-        except Exception:  # noqa: BLE001 - a value's own code may raise anything; the second look explains
+        except Exception:  # noqa: BLE001 - a value's own code may raise anything; the slow path reports it
             sure = False
         if not sure:
             return self._encode_and_compare(value, agent, path)
         return data if len(data) <= VALUE_BYTES_MAX else check_size(data, len(data), agent, path)
 
     def shortcut(self) -> tuple[Callable[[Any], bool], Callable[[Any], bytes]] | None:
-        """A test and an encoder. If neither raises and a value passes the test, `encode` would only check its length, too."""
+        """Return a (check, encoder) fast path, if any. When both succeed, only the size limit remains to check."""
         return (self._sure, self._encode) if self.plain is None and self._depth_known else None
 
     def is_sure(self, value: Any) -> bool:  # noqa: ANN401 - of the declared type
-        """Whether its types alone say that a value comes back; else its encoding may also be that of another one."""
+        """Whether a type check alone proves that the value round-trips. If not, its encoding may be ambiguous."""
         try:
             return self._sure(value)
         except Exception:  # noqa: BLE001 - a value's own code may raise anything; `encode` explains
@@ -438,14 +436,14 @@ class Schema:
         converted: list[Difference] = []
         try:
             data = encode(self.to_plain(value))
-            found = difference(value, self.decode(data), path, converted)
+            mismatch = difference(value, self.decode(data), path, converted)
         except Exception as error:  # noqa: BLE001 - as above
             problem = _Walk(agent).look(value, self.info, path, 0)
             raise problem or Unsavable(agent, path, type_name(value), describe(error)) from None
-        if found is not None:
-            raise Unsavable(agent, found.path, type_name(found.value), _lost(found.value, found.copy))
+        if mismatch is not None:
+            raise Unsavable(agent, mismatch.path, type_name(mismatch.value), _lost(mismatch.value, mismatch.copy))
         if converted and self._loose:
-            # The part may stand where Any is declared. Then its author has not asked for the other type.
+            # If the part is declared as Any, the user did not ask for this conversion.
             _, part, copy = converted[0]
             warn_once(f"a {type_name(part)} in a {self.shown} is saved, but comes back as {type_name(copy)}", self)
         if not self._depth_known and len(data) > NESTING_MAX and not depth_is_legal(value):
@@ -468,14 +466,14 @@ class Schema:
 
 
 class _Survey:
-    """What a type's structure says before any value is seen."""
+    """Collects static properties of a declared type."""
 
     def __init__(self) -> None:
         self.loose = False
         """Something inside is Any or recursive: the depth of values is not bounded by the type."""
         self.depth = 0
         self.records = 0
-        """How many types with fields it has, with itself."""
+        """Number of types with fields, including the root."""
         self.models = False
         """Something inside is a pydantic model or a protobuf message."""
         self.moments = False
@@ -507,7 +505,7 @@ class _Survey:
             return True
         self._above.append(id(info))
         self.depth = max(self.depth, len(self._above))
-        # No short cut: every branch must be surveyed for `loose`.
+        # Do not short-circuit: every branch must be visited to compute `loose`.
         inside = [self.frozen(part) for part in parts_of(info)]
         self._above.pop()
         return _is_frozen_itself(info) and all(inside)
@@ -516,7 +514,7 @@ class _Survey:
 def _full_header(info: msgspec.inspect.Type) -> int:
     """The first byte of a small record without defaults; -1 for other types.
 
-    Such a record is decoded only if it has all its fields. So with no more entries than these, it has no unknown field.
+    Such a record decodes only with all its fields present, so a matching entry count rules out unknown fields.
     """
     if not isinstance(info, msgspec.inspect.StructType | msgspec.inspect.DataclassType):
         return -1
@@ -563,7 +561,7 @@ def _origin_of(info: msgspec.inspect.Type) -> type | None:
 
 
 def depth_is_legal(value: Any) -> bool:  # noqa: ANN401 - what a decoder made
-    """Whether a decoded value nests at most `NESTING_MAX` levels; level by level, so that it cannot recurse itself."""
+    """Whether a value nests at most `NESTING_MAX` levels. Iterative, so that it cannot overflow the stack."""
     level = [value]
     for _ in range(NESTING_MAX):
         below: list[Any] = []
@@ -591,7 +589,7 @@ def _children(part: Any) -> Any:  # noqa: ANN401 - any iterable
 
 
 class _Walk:
-    """Finds the part of a value to blame, or nothing."""
+    """Walks a value to find the part that cannot be saved, for the error message."""
 
     def __init__(self, agent: str) -> None:
         self._agent = agent
@@ -633,10 +631,10 @@ class _Walk:
             if not options:
                 return self._bad(value, path, f"it is none of {listed(list(map(name_of, info.types)))}{_advice(value)}")
         problems = [self.look(value, option, path, depth) for option in options]
-        found = [problem for problem in problems if problem is not None]
-        if len(found) < len(problems):
+        failures = [problem for problem in problems if problem is not None]
+        if len(failures) < len(problems):
             return None
-        return max(found, key=lambda problem: len(problem.path))
+        return max(failures, key=lambda problem: len(problem.path))
 
     def _look_inside(
         self,
@@ -718,13 +716,15 @@ class _Walk:
             return self._bad(value, path, "it does not fit into 64 bits")
         try:
             schema = Schema(declared)
-            found = difference(value, schema.decode(encode(schema.to_plain(value))), path, [])
+            mismatch = difference(value, schema.decode(encode(schema.to_plain(value))), path, [])
         except Exception as error:  # noqa: BLE001 - see Schema.encode
             reason = describe(error)
             if declared is not Any and type(value) is not declared:
                 reason = f"the declared type is {getattr(declared, '__name__', declared)}"
             return self._bad(value, path, f"{reason}{_advice(value)}")
-        return None if found is None else self._bad(found.value, found.path, _lost(found.value, found.copy))
+        return (
+            None if mismatch is None else self._bad(mismatch.value, mismatch.path, _lost(mismatch.value, mismatch.copy))
+        )
 
 
 def _leaf_type(info: msgspec.inspect.Type) -> Any:  # noqa: ANN401 - a type form
@@ -734,7 +734,7 @@ def _leaf_type(info: msgspec.inspect.Type) -> Any:  # noqa: ANN401 - a type form
 
 
 def check_size(value: _T, size: int, agent: str, path: str) -> _T:
-    """A value, or its encoding, if a restore would read it.
+    """Return `value` if its encoded `size` is within the limit that a restore accepts.
 
     Raises:
         Unsavable: It is too long.
@@ -750,28 +750,28 @@ def check_size(value: _T, size: int, agent: str, path: str) -> _T:
 
 
 def _lost(value: object, copy: object) -> str:
-    """Why a value is refused that would come back as its copy."""
+    """Explain why a value that decodes as `copy` is rejected."""
     if type(value) is type(copy):
         return f"its copy would differ{_advice(value)}"
     if copy is NOT_SET:
         return "its object's class has no such field, so it would be lost"
-    made = type_name(copy)
-    if made == type_name(value):
+    decoded_type = type_name(copy)
+    if decoded_type == type_name(value):
         return "its class was defined again, as in a notebook: define the agent's class again, too"
     if isinstance(value, dict | list):
-        return f"it would come back as {made}: write {made}(...)"
-    return f"it would come back as {made}: declare its type{_advice(value)}"
+        return f"it would come back as {decoded_type}: write {decoded_type}(...)"
+    return f"it would come back as {decoded_type}: declare its type{_advice(value)}"
 
 
 def _advice(value: object) -> str:
-    """What to do instead, where the type tells."""
+    """Return a remedy for common unsavable types, or ""."""
     if isinstance(value, types.FunctionType | types.MethodType | types.BuiltinFunctionType):
         return "; a function is code: save what it was made from"
     if isinstance(value, types.CoroutineType | types.GeneratorType | types.AsyncGeneratorType):
         return "; a coroutine or generator is a running call: save its input"
     if isinstance(value, io.IOBase):
-        return "; open files belong into a plain attribute: save the path"
+        return "; open files belong in a plain attribute: save the path"
     with contextlib.suppress(Exception):
         if callable(getattr(value, "fileno", None)) or callable(getattr(value, "acquire", None)):
-            return "; connections and locks belong into a plain attribute, made again after a restore"
+            return "; connections and locks belong in a plain attribute, recreated after a restore"
     return ""

@@ -1,10 +1,10 @@
 """The formats of saved values: msgpack by default, json or cloudpickle where an agent's class asks for it.
 
-Loading a pickle runs code. So bytes from a store are unpickled only against a `PickleAllowed`, and only `allow_pickle`
-makes one: from a manifest whose signature verifies under the cluster's secret, in a participant that was configured with
-``allow_cloudpickle=True``. A digest is no substitute: whoever can write an object can also write its digest.
+Loading a pickle runs code, so unpickling stored bytes requires a `PickleAllowed`. `allow_pickle` issues one only for a
+manifest signed with the cluster's secret, in a participant configured with ``allow_cloudpickle=True``. A digest is not
+enough, since anyone who can write an object can also write its digest.
 
-Opened read-only files pickle without complaint: cloudpickle saves their *content*. Rather not.
+Avoid open read-only files in pickled state: cloudpickle silently saves their *content*.
 
 Two processes may pickle equal values to different bytes, so pickled chunks are rarely shared between epochs.
 """
@@ -27,15 +27,15 @@ if TYPE_CHECKING:
 Serializer = Literal["msgpack", "json", "cloudpickle"]
 SERIALIZERS: Final = ("msgpack", "json", "cloudpickle")
 _TRAILER: Final = b"\0written by "
-"""Follows each pickle, with `pickler`. Unpickling stops before it."""
+"""Separates a pickle from the appended version string (`pickler`). Unpickling ignores the trailer."""
 _SEAL: Final = object()
 
 
 class PickleAllowed:
-    """The right to unpickle what one verified manifest names; made by `allow_pickle`, and by `allow_own_pickle`.
+    """Permission to unpickle the objects of a verified manifest. Created by `allow_pickle` or `allow_own_pickle`.
 
     Attributes:
-        epoch: Whose objects may be unpickled.
+        epoch: The epoch whose objects may be unpickled.
     """
 
     __slots__ = ("epoch",)
@@ -47,11 +47,11 @@ class PickleAllowed:
 
 
 def allow_pickle(manifest: bytes, keys: ClusterKeys, *, allow_cloudpickle: bool) -> PickleAllowed:
-    """The right to unpickle this epoch's objects.
+    """Verify a manifest and return permission to unpickle its epoch's objects.
 
     Args:
-        manifest: Its stored bytes.
-        keys: Of the cluster.
+        manifest: The manifest's stored bytes.
+        keys: The cluster's keys.
         allow_cloudpickle: The participant's setting.
 
     Raises:
@@ -61,16 +61,18 @@ def allow_pickle(manifest: bytes, keys: ClusterKeys, *, allow_cloudpickle: bool)
     if not allow_cloudpickle:
         raise ConfigError(
             "allow_cloudpickle",
-            "state saved with cloudpickle is there, and loading it runs code; set it to True to allow",
+            "some state was saved with cloudpickle, and loading it runs code; set this to True to allow that",
         )
     decoded = decode_manifest(manifest)
     if not verify_signature(manifest, decoded, keys):
-        raise ObjectCorrupt("get", "manifest", "its signature does not verify; nothing of it is unpickled")
+        raise ObjectCorrupt("get", "manifest", "its signature does not verify, so nothing was unpickled")
     return PickleAllowed(cast("Epoch", decoded.epoch), _SEAL)
 
 
 def refuse_foreign_pickles(keys: ClusterKeys, writer: str, agents: Iterable[AgentSnapshot]) -> None:
-    """A signed manifest says who has written a pickle, not that it is harmless. To load another's would lend him this key.
+    """Reject pickles written under a different key, whose code would gain access to this participant's key.
+
+    A signed manifest proves who wrote a pickle, not that it is harmless.
 
     Raises:
         RecoveryError: One of these agents has pickled state, and `writer` has another key than this participant.
@@ -78,51 +80,50 @@ def refuse_foreign_pickles(keys: ClusterKeys, writer: str, agents: Iterable[Agen
     for agent in () if keys.covers(writer) else agents:
         if any(field.serializer == "cloudpickle" for field in agent.fields):
             raise RecoveryError(
-                f"agent {agent.id}: {writer} has saved its state with cloudpickle, and loading it here would run the code of "
-                f"another key; start {writer} again, or give both one key with a pattern"
+                f"agent {agent.id}: {writer} has saved its state with cloudpickle, and loading it here would run code "
+                f"written under another key; restart {writer}, or give both participants one key with a pattern"
             )
 
 
 def allow_own_pickle() -> PickleAllowed:
-    """The right to unpickle what this process wrote into its own memory; no store has seen it."""
+    """Return permission to unpickle data that has never left this process's memory."""
     return PickleAllowed(cast("Epoch", 0), _SEAL)
 
 
 def pickler() -> str:
-    """The versions that pickle here."""
+    """Return this process's Python and cloudpickle versions."""
     import cloudpickle
 
     return f"{THIS_PYTHON}, cloudpickle {cloudpickle.__version__}"
 
 
 def check_pickler(data: bytes, what: str) -> None:
-    """Refuse a pickle of another Python. Those of older builds end with pickle's own full stop, and do not tell.
+    """Reject a pickle from an incompatible Python. Older pickles end with the STOP opcode (".") and are not checked.
 
     Raises:
-        RecoveryError: Names both versions.
+        RecoveryError: The versions are incompatible. The message names both.
     """
     _, found, written_by = data[-128:].rpartition(_TRAILER)
-    if (
-        found
-        and not data.endswith(b".")
-        and (problem := pickle_problem(written_by.decode(errors="replace"), THIS_PYTHON))
-    ):
-        raise RecoveryError(f"{what} is not loaded: {problem}")
+    if not found or data.endswith(b"."):
+        return
+    problem = pickle_problem(written_by.decode(errors="replace"), THIS_PYTHON)
+    if problem:
+        raise RecoveryError(f"{what} cannot be loaded: {problem}")
 
 
 def pickle_bytes(value: object) -> bytes:
-    """Cloudpickle bytes; raises whatever the value's own reduction raises."""
+    """Pickle a value and append the version trailer. Propagates pickling errors."""
     import cloudpickle
 
     return cast("bytes", cloudpickle.dumps(value)) + _TRAILER + pickler().encode()
 
 
 def unpickle(data: bytes, allowed: PickleAllowed, what: str = "state") -> Any:  # noqa: ANN401 - any value
-    """A value from a store.
+    """Unpickle stored bytes.
 
     Raises:
-        ObjectCorrupt: It cannot be loaded: its module is gone, or it is no pickle.
-        RecoveryError: Another Python has written it.
+        ObjectCorrupt: The data is not a pickle, or a module that it needs is missing.
+        RecoveryError: An incompatible Python version wrote it.
     """
     if type(allowed) is not PickleAllowed:
         raise TypeError("unpickling needs a PickleAllowed")

@@ -1,4 +1,4 @@
-"""Finds the fields of plain data that a declared type would not read, so that none is dropped in silence. Pure."""
+"""Finds fields in decoded data that the declared type lacks, so that none is silently dropped. No I/O."""
 
 from __future__ import annotations
 
@@ -25,35 +25,35 @@ class UnknownField(NamedTuple):
     """A field that its record's class does not have."""
 
     path: str
-    """Where the record stands."""
+    """Key path of the record."""
     name: str
     known: Collection[str]
     """The fields that the class has."""
     left_out: Collection[str]
-    """Those of them that the record does not give."""
+    """The known fields that are absent from the data."""
 
     @property
     def shown(self) -> str:
-        """``items[0].cent``."""
+        """The field's full path for display, such as ``items[0].cent``."""
         return step_into(self.path, self.name[:_NAME_CHARS_MAX]).removeprefix(".")
 
     @property
     def meant(self) -> str:
-        """The field that was left out, and of which this one looks like a misspelling; "": there is none."""
+        """The absent field that this one probably misspells, or ""."""
         return next((other for other in self.left_out if _is_misspelling(self.name, other)), "")
 
     @property
     def sentence(self) -> str:
-        """For an error."""
+        """The description for an error message."""
         where = f" in {self.path.removeprefix('.')}" if self.path else ""
-        said = f"there is no field {self.name[:_NAME_CHARS_MAX]!a}{where}"
+        problem = f"there is no field {self.name[:_NAME_CHARS_MAX]!a}{where}"
         if meant := self.meant:
-            return f"{said}; do you mean {meant!a}?"
-        return f"{said}; known are {listed(sorted(self.known)) or 'none'}"
+            return f"{problem}; do you mean {meant!a}?"
+        return f"{problem}; known fields: {listed(sorted(self.known)) or 'none'}"
 
 
 def listed(names: list[str]) -> str:
-    """The first of them, with commas."""
+    """Join names with commas, truncating a long list."""
     return ", ".join(names[:_LISTED_MAX]) + (", ..." if len(names) > _LISTED_MAX else "")
 
 
@@ -63,28 +63,29 @@ def _is_misspelling(given: str, name: str) -> bool:
     A webhook has many fields with similar names, such as ``min_price`` and ``max_price``, ``line1`` and ``line2``, or
     ``id`` and ``ip``. None of these is a misspelling.
     """
-    one, other = (each.casefold().replace("_", "").replace("-", "") for each in (given, name))
-    longer = max(len(one), len(other))
+    left, right = (text.casefold().replace("_", "").replace("-", "") for text in (given, name))
+    longer = max(len(left), len(right))
     for _ in ("beginning", "end"):
-        same = len(commonprefix([one, other]))  # noqa: RUF071 - of names, not of paths
-        one, other = one[same:][::-1], other[same:][::-1]
-    if len(one) == len(other) == 2:
-        return one == other[::-1]
-    return one == other or (len(one) <= 1 and len(other) <= 1 and (one + other).isalpha() and longer >= 4)
+        same = len(commonprefix([left, right]))  # noqa: RUF071 - of names, not of paths
+        left = left[same:][::-1]
+        right = right[same:][::-1]
+    if len(left) == len(right) == 2:
+        return left == right[::-1]
+    return left == right or (len(left) <= 1 and len(right) <= 1 and (left + right).isalpha() and longer >= 4)
 
 
 def unknown_fields(plain: Any, info: shape.Type, path: str = "") -> list[UnknownField]:  # noqa: ANN401 - plain data
-    """The fields that nothing here would read.
+    """Return the fields that decoding would ignore, at any depth.
 
     Args:
-        plain: What the JSON or msgpack holds.
-        info: The type that it is to become.
-        path: Where it stands.
+        plain: Decoded JSON or msgpack data.
+        info: The declared type.
+        path: The key path of `plain`.
     """
     if type(plain) in _WITHOUT_FIELDS:
         return []
     inside: Iterable[tuple[Any, shape.Type, str]]
-    here: list[UnknownField] = []
+    unknown: list[UnknownField] = []
     match info:
         case shape.DataclassType() | shape.StructType() | shape.TypedDictType() if isinstance(plain, dict):
             fields = {field.encode_name: field.type for field in info.fields}
@@ -93,7 +94,7 @@ def unknown_fields(plain: Any, info: shape.Type, path: str = "") -> list[Unknown
                 # A union may have shrunk to this one of its members.
                 marks = (getattr(info, "tag_field", None), TYPE if plain.get(TYPE) == name_of(info) else None)
                 unread = (key for key in plain if key not in fields and key not in marks)
-                here = [UnknownField(path, str(key), fields, left_out) for key in unread]
+                unknown = [UnknownField(path, str(key), fields, left_out) for key in unread]
             elif _WITHOUT_FIELDS.issuperset(map(type, plain.values())):
                 return []
             inside = ((item, fields[key], step_into(path, key)) for key, item in plain.items() if key in fields)
@@ -119,7 +120,7 @@ def unknown_fields(plain: Any, info: shape.Type, path: str = "") -> list[Unknown
             return _unknown_to_model(plain, class_in(info.cls, plain), path)
         case _:
             return []
-    return here + [found for item, kind, where in inside for found in unknown_fields(item, kind, where)]
+    return unknown + [found for item, kind, where in inside for found in unknown_fields(item, kind, where)]
 
 
 def name_of(info: shape.Type) -> str:
@@ -127,15 +128,17 @@ def name_of(info: shape.Type) -> str:
     if hasattr(info, "cls"):
         return str(record_class(info).__name__)
     name = type(info).__name__.removesuffix("Type").removeprefix("Var").lower()
-    inside = [getattr(info, each) for each in ("key_type", "item_type", "value_type") if hasattr(info, each)]
+    inside = [
+        getattr(info, attribute) for attribute in ("key_type", "item_type", "value_type") if hasattr(info, attribute)
+    ]
     inside += getattr(info, "item_types", ())
     # A union inside is not spelt out, since it may get more members.
-    names = ["..." if isinstance(each, shape.UnionType) else name_of(each) for each in inside]
+    names = ["..." if isinstance(inner, shape.UnionType) else name_of(inner) for inner in inside]
     return f"{name}[{', '.join(names)}]" if names else name
 
 
 def _may_be(plain: Any, option: shape.Type) -> bool:  # noqa: ANN401 - plain data
-    """Whether a choice may be meant: a tag decides, if it has one."""
+    """Whether the data could be this union member, judging by its shape, required fields, literals and tag."""
     if isinstance(option, _LEAVES):
         return not isinstance(plain, dict | list)
     if isinstance(plain, dict):
@@ -160,16 +163,17 @@ def _unknown_to_model(plain: dict[Any, Any], cls: Any, path: str) -> list[Unknow
     known: dict[str, Any] = dict.fromkeys(computed_names(cls), Any)
     left_out: list[str] = []
     for name, field in cls.model_fields.items():
-        alias, aliases = field.validation_alias or field.alias, sorted(aliases_of(field))
+        alias = field.validation_alias or field.alias
+        aliases = sorted(aliases_of(field))
         known.update(dict.fromkeys(aliases, field.annotation if isinstance(alias, str) else Any))
         known[name] = field.annotation
         if plain.keys().isdisjoint((*aliases, name)):
             left_out += (*aliases, name)
-    found = [UnknownField(path, str(key), known, left_out) for key in plain if key not in known and key not in MARKS]
+    unknown = [UnknownField(path, str(key), known, left_out) for key in plain if key not in known and key not in MARKS]
     for key, item in plain.items():
         if key in known:
-            found += _unknown_to_field(item, known[key], step_into(path, key))
-    return found
+            unknown += _unknown_to_field(item, known[key], step_into(path, key))
+    return unknown
 
 
 def _unknown_to_field(plain: Any, annotation: Any, path: str) -> list[UnknownField]:  # noqa: ANN401 - plain data, a type form
@@ -183,14 +187,15 @@ def _unknown_to_field(plain: Any, annotation: Any, path: str) -> list[UnknownFie
 
 
 def _unknown_to_choice(plain: Any, annotation: Any, path: str) -> list[UnknownField]:  # noqa: ANN401 - plain data, a type form
-    """Of a choice of models, and of lists and dicts of such choices."""
-    origin, inside = get_origin(annotation), get_args(annotation)
+    """Find unknown fields in a union of models, or in a list or dict of such unions."""
+    origin = get_origin(annotation)
+    inside = get_args(annotation)
     if origin is Annotated:
         return _unknown_to_field(plain, inside[0], path)
     if origin in {Union, UnionType} and isinstance(plain, dict):
-        names = [getattr(each, "__name__", "") for each in inside]
-        options = [each for each, name in zip(inside, names, strict=True) if plain.get(TYPE, name) == name]
-        return min((_unknown_to_field(plain, each, path) for each in options), key=len, default=[])
+        names = [getattr(member, "__name__", "") for member in inside]
+        options = [member for member, name in zip(inside, names, strict=True) if plain.get(TYPE, name) == name]
+        return min((_unknown_to_field(plain, member, path) for member in options), key=len, default=[])
     parts: Iterable[tuple[object, Any]] = ()
     if origin is dict and isinstance(plain, dict):
         parts = plain.items()

@@ -1,1 +1,1 @@
-"""Long lists and dicts in a `value`: a turn encodes and logs only what is around its changes. Pure."""
+"""Incremental encoding of long lists and dicts in `value` fields, so that a turn pays only for what it changes."""

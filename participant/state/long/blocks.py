@@ -1,4 +1,7 @@
-"""A list or dict as blocks: small msgpack arrays or maps, which joined are the value. An item of a dict is a key with its value."""
+"""Represents a list or dict as *blocks*: small msgpack arrays or maps whose items, concatenated, form the value.
+
+An item of a dict is a key with its value. Unchanged blocks need not be encoded, logged or stored again.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ class Blocks(tuple[bytes, ...]):  # noqa: SLOT001 - a tuple can have no slot for
 
     @cached_property
     def counts(self) -> bytes:
-        """The number of items of each block. Code that knows them sets them."""
+        """The item count of each block. Callers that already know the counts may assign them."""
         return bytes(size_of(block)[0] for block in self)
 
 
@@ -43,7 +46,7 @@ def container_header(count: int, *, is_map: bool) -> bytes:
 
 
 def size_of(data: bytes) -> tuple[int, int]:
-    """The items of a msgpack array or map, and the length of its header."""
+    """Return the item count and header length of a msgpack array or map."""
     first = data[0]
     if first & 0xF0 in {0x80, 0x90}:
         return first & 0x0F, 1
@@ -52,7 +55,7 @@ def size_of(data: bytes) -> tuple[int, int]:
 
 
 def is_full(block: bytes) -> bool:
-    """Whether new items beside this block go into another one."""
+    """Whether a block has reached its size or item limit."""
     return len(block) >= BLOCK_BYTES or size_of(block)[0] >= BLOCK_ITEMS
 
 

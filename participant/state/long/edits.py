@@ -1,6 +1,7 @@
-"""What a turn made of a list or dict, for the log: which old items stay, and the new ones.
+"""Computes and applies diffs of a list or dict for the turn log: ranges of old items to keep, and new items.
 
-Edits count items, not blocks, because the process that replays them has cut the value into other blocks.
+Values are given as blocks (small msgpack arrays or maps). Ranges count items, not blocks, because the replaying process
+may have different block boundaries.
 """
 
 from __future__ import annotations
@@ -18,57 +19,59 @@ Edit: TypeAlias = tuple[int, int] | bytes
 """Start and end of old items that come next in the new value, or a block of new ones."""
 
 _SMALL_BYTES: Final = 512
-"""A value of this size is logged whole."""
+"""A value up to this size is logged in full."""
 _FEW_BLOCKS: Final = 8
 _COMPARED_BLOCKS: Final = 256
 
 
 def edits_between(before: Blocks, after: Blocks, *, is_map: bool) -> list[Edit]:
-    """The edits that make one value of the other."""
+    """Return the edits that turn `before` into `after`."""
     if not before or not after or (len(after) == 1 and len(after[0]) <= _SMALL_BYTES):
         return list(after)
     starts = list(accumulate(before.counts, initial=0))
-    places = dict(zip(before, count(), strict=False))
-    gone = bytearray(b"\1" * len(before))
+    positions = dict(zip(before, count(), strict=False))
+    replaced = bytearray(b"\1" * len(before))
     edits: list[Edit] = []
     at = old = 0
     while at < len(after):
         block = after[at]
-        place = old if old < len(before) and before[old] is block else places.get(block)
-        if place is None:
+        position = old if old < len(before) and before[old] is block else positions.get(block)
+        if position is None:
             edits.append(block)
             at += 1
             continue
-        ours, theirs = after[at : at + _COMPARED_BLOCKS], before[place : place + _COMPARED_BLOCKS]
+        ours = after[at : at + _COMPARED_BLOCKS]
+        theirs = before[position : position + _COMPARED_BLOCKS]
         same = max(1, next(compress(count(), map(is_not, ours, theirs)), min(len(ours), len(theirs))))
-        at, old = at + same, place + same
-        gone[place:old] = bytes(same)
-        _keep(edits, starts[place], starts[old])
-    if max(len(edits), gone.count(1)) > max(_FEW_BLOCKS, len(after) // 2):
+        at = at + same
+        old = position + same
+        replaced[position:old] = bytes(same)
+        _keep(edits, starts[position], starts[old])
+    if max(len(edits), replaced.count(1)) > max(_FEW_BLOCKS, len(after) // 2):
         return edits  # most of it is new, so the search for single items would not pay
     items: dict[int, bytes] = {}
-    for start, block in compress(zip(starts, before, strict=False), gone):
+    for start, block in compress(zip(starts, before, strict=False), replaced):
         items.update(enumerate(split_items(block, is_map=is_map), start))
     return _by_item(edits, items, is_map=is_map)
 
 
 def _by_item(edits: list[Edit], old: dict[int, bytes], *, is_map: bool) -> list[Edit]:
-    """Leave out of the new blocks those items that the replaced blocks had."""
-    places = {item: place for place, item in reversed(old.items())}
-    fine: list[Edit] = []
+    """Refine a block-level diff, replacing items that the old blocks already had with references."""
+    positions = {item: position for position, item in reversed(old.items())}
+    refined: list[Edit] = []
     end = 0
     for edit in edits:
         if not isinstance(edit, bytes):
-            end = _keep(fine, *edit)
+            end = _keep(refined, *edit)
             continue
-        for known, items in groupby(split_items(edit, is_map=is_map), places.__contains__):
+        for known, items in groupby(split_items(edit, is_map=is_map), positions.__contains__):
             if not known:
-                fine += into_blocks(list(items), is_map=is_map)
+                refined += into_blocks(list(items), is_map=is_map)
                 continue
             for item in items:
-                place = end if old.get(end) == item else places[item]
-                end = _keep(fine, place, place + 1)
-    return fine
+                position = end if old.get(end) == item else positions[item]
+                end = _keep(refined, position, position + 1)
+    return refined
 
 
 def _keep(edits: list[Edit], start: int, end: int) -> int:
@@ -92,7 +95,8 @@ def edited(before: Blocks, edits: list[Edit], *, is_map: bool) -> Blocks:
     def add(block: bytes) -> None:
         size = size_of(block)[0]
         if blocks and counts[-1] + size <= BLOCK_ITEMS and not is_full(blocks[-1]) and not is_full(block):
-            block, size = b"".join(joined_blocks((blocks.pop(), block), is_map=is_map)), size + counts.pop()
+            block = b"".join(joined_blocks((blocks.pop(), block), is_map=is_map))
+            size = size + counts.pop()
         blocks.append(block)
         counts.append(size)
 
@@ -102,9 +106,10 @@ def edited(before: Blocks, edits: list[Edit], *, is_map: bool) -> Blocks:
             continue
         start, end = edit
         if not 0 <= start < end <= starts[-1]:
-            raise msgspec.DecodeError(f"the log keeps items {start} to {end} of {starts[-1]}")
+            raise msgspec.DecodeError(f"the log refers to items {start} to {end} of {starts[-1]}")
         while start < end:
-            first, last = bisect_right(starts, start) - 1, bisect_right(starts, end) - 1
+            first = bisect_right(starts, start) - 1
+            last = bisect_right(starts, end) - 1
             if starts[first] == start and first < last:
                 add(before[first])
                 blocks += before[first + 1 : last]

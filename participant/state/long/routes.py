@@ -1,7 +1,7 @@
-"""Finds the long lists and dicts inside a value, by its bytes and its declared type.
+"""Finds the long lists and dicts (*parts*) inside a value, so that they can be encoded incrementally.
 
-A route leads only through records and dicts that are saved and loaded field by field. Code of the user's, such as a
-``__post_init__``, must never see a value whose lists are taken out.
+The rest of the value, with these emptied, is its *shell*. A route passes only through records and dicts that are saved
+field by field, because user code such as ``__post_init__`` must never see a shell.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ _schema_of: Final = lru_cache(1024)(Schema)
 
 
 class Route(NamedTuple):
-    """The way to a list or dict inside a value."""
+    """The access path to a list or dict inside a value."""
 
     steps: tuple[tuple[type, Any], ...]
-    """The class of each object on the way, and the key or attribute that leads on."""
+    """The class of each object on the path, and the key or attribute to follow."""
     schema: Schema
 
     def follow(self, value: Any) -> Any:  # noqa: ANN401 - any value
-        """The list or dict; None: the value has none there."""
+        """Return the list or dict at this path, or None if the value has none there."""
         for cls, name in self.steps:
             if type(value) is not cls:
                 return None
@@ -58,12 +58,13 @@ class Route(NamedTuple):
         inner = self.emptied(getattr(value, name), depth + 1)
         if isinstance(value, msgspec.Struct):
             return msgspec.structs.replace(value, **{name: inner})
-        object.__setattr__(value := copy(value), name, inner)
+        value = copy(value)
+        object.__setattr__(value, name, inner)
         return value
 
 
 def routes_in(data: bytes, info: shape.Type, steps: tuple[tuple[type, Any], ...] = ()) -> dict[Path, Route]:
-    """Where an encoded value is best split. The empty path: it is one long list or dict."""
+    """Choose where to split an encoded value. An empty path means that the value itself is the long list or dict."""
     container = container_of(data)
     if container is None or len(data) < PART_BYTES_MIN:
         return {}
@@ -72,29 +73,35 @@ def routes_in(data: bytes, info: shape.Type, steps: tuple[tuple[type, Any], ...]
     whole: dict[Path, Route] = {} if schema is None else {(): Route(steps, schema)}
     if container is list or len(steps) == _DEPTH_MAX or (whole and size_of(data)[0] > PARTS_MAX):
         return whole
-    found: dict[Path, Route] = {}
-    rest, largest = len(data), 0
-    for key, each in entries(data).items():
-        if len(each) >= PART_BYTES_MIN and not container_of(key) and (step := _step(info, msgspec.msgpack.decode(key))):
-            cls, name, inner = step
-            if below := routes_in(each, inner, (*steps, (cls, name))):
-                found |= {(key, *path): route for path, route in below.items()}
-                rest, largest = rest - len(each), max(largest, len(each))
+    routes: dict[Path, Route] = {}
+    rest = len(data)
+    largest = 0
+    for key, encoded in entries(data).items():
+        if len(encoded) < PART_BYTES_MIN or container_of(key):
+            continue
+        step = _step(info, msgspec.msgpack.decode(key))
+        if not step:
+            continue
+        cls, name, inner = step
+        if below := routes_in(encoded, inner, (*steps, (cls, name))):
+            routes |= {(key, *path): route for path, route in below.items()}
+            rest = rest - len(encoded)
+            largest = max(largest, len(encoded))
     # Each turn encodes the shell. In a dict that is not split, it encodes the entry that has changed.
-    return whole if whole and (rest > largest or len(found) > PARTS_MAX) else found
+    return whole if whole and (rest > largest or len(routes) > PARTS_MAX) else routes
 
 
 def _bare(info: shape.Type, container: type) -> shape.Type:
     if isinstance(info, shape.Metadata):
         return _bare(info.type, container)
     if isinstance(info, shape.UnionType):
-        options = [each for each in info.types if not isinstance(each, shape.NoneType)]
+        options = [option for option in info.types if not isinstance(option, shape.NoneType)]
         return _bare(options[0], container) if len(options) == 1 else info
     return _schema_of(container).info if isinstance(info, shape.AnyType) else info
 
 
 def _part_schema(info: shape.Type, container: type) -> Schema | None:
-    """None also if it would lack a limit of the declared type, such as ``Meta(min_length=1)``."""
+    """Return the schema of a list or dict type, or None if splitting would lose a constraint like ``min_length``."""
     if not isinstance(info, shape.ListType if container is list else shape.DictType):
         return None
     try:
@@ -106,7 +113,7 @@ def _part_schema(info: shape.Type, container: type) -> Schema | None:
 
 
 def _step(info: shape.Type, key: object) -> tuple[type, Any, shape.Type] | None:
-    """For a key of an encoded map: the class of the object, the key or attribute there, and the type behind it."""
+    """Return (class, key or attribute, value type) for an encoded map key, or None if a route cannot follow it."""
     if isinstance(info, shape.DictType):
         wanted = {shape.StrType: str, shape.AnyType: str, shape.IntType: int}.get(type(info.key_type))
         return (dict, key, info.value_type) if type(key) is wanted else None
@@ -123,5 +130,5 @@ def _step(info: shape.Type, key: object) -> tuple[type, Any, shape.Type] | None:
         else:
             plain = not hasattr(cls, "__copy__") and not hasattr(cls, "__attrs_attrs__")
         if plain and not runs_code(cls):
-            return next(((cls, each.name, each.type) for each in info.fields if each.encode_name == key), None)
+            return next(((cls, field.name, field.type) for field in info.fields if field.encode_name == key), None)
     return None

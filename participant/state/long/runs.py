@@ -1,9 +1,9 @@
-"""A long list or dict in a `value`: a turn encodes only the items around its changes.
+"""Detects changes to a long list or dict in a `value` field, so that a commit encodes only the items near them.
 
-The handler gets a plain list or dict, so nothing reports changes. Instead the cell keeps the decoded items, in *runs* of a
-few blocks. At turn commit it looks for each run in the value, by the identity of its objects, wherever it has moved. Only
-the items between these runs are encoded, and among them it looks for the old blocks, by their bytes. The next turn gets
-decoded copies of those items, so an object that is known elsewhere has no way into the state.
+The handler gets an ordinary list or dict, which does not report changes. The field therefore caches the decoded items
+in *runs* of a few blocks (small encoded arrays or maps). A commit finds each run in the new value by object identity,
+even if it has moved. Only the items between runs are encoded, and old blocks among them are recognized by their bytes.
+The next turn gets decoded copies of those items, so that outside references cannot affect the state.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
 
 RUN_ITEMS: Final = 128
 RUN_BYTES: Final = 128 * 1024
-"""A run is full with so many items or bytes. Longer runs are compared faster, and make a change cost more."""
+"""A run is full at this many items or bytes. Longer runs compare faster, but make each change more expensive."""
 _TRIED_MAX: Final = 3
-"""So many pieces that begin with the same item are tried at one place."""
+"""Maximum candidates with the same first item that are tried at one position."""
 
 
 class DecodedBlocks(NamedTuple):
-    """Some blocks, and their decoded items."""
+    """One run: consecutive blocks and their decoded items."""
 
     blocks: Blocks
     length: int
@@ -37,12 +37,12 @@ class DecodedBlocks(NamedTuple):
     part: Any = None
     """The decoded list or dict; None: it is not decoded yet."""
     items: Sequence[Any] = ()
-    """Of a dict: its keys."""
+    """The list's items, or the dict's keys."""
     values: Sequence[Any] = ()
     watch: Watch | None = None
     """None: the items cannot change."""
     borrowed: bool = False
-    """The items are those of a handler that goes on after a commit, so no later working copy gets them."""
+    """Whether a handler still holds the items after ``ctx.commit()``, so that later turns must not share them."""
 
     def intact(self) -> bool:
         """Whether `part` is what the blocks hold."""
@@ -60,7 +60,7 @@ class Runs:
         self._runs = list(_into_runs(blocks)) if runs is None else runs
         self.size = sum(run.size for run in self._runs)
         self._whole: list[tuple[dict[Any, Any], list[DecodedBlocks]]] = []
-        """The last dict that was filled, and its runs. To copy one is much faster than to fill one."""
+        """The last dict that was built, with its runs. Copying a dict is much faster than rebuilding it."""
 
     def fill(self, empty: Any) -> None:  # noqa: ANN401 - a list or dict
         """Put the items into a turn's working copy."""
@@ -70,10 +70,12 @@ class Runs:
                 empty.extend(run.part)
             return
         try:
-            whole, old = self._whole.pop()  # the program may read while a blocking handler does
+            whole, old = self._whole.pop()  # atomic, since a blocking handler's thread may be reading too
         except IndexError:
-            whole, old = {}, []
-        empty.update(whole := _updated(whole, old, runs))
+            whole = {}
+            old = []
+        whole = _updated(whole, old, runs)
+        empty.update(whole)
         self._whole[:] = [(whole, runs)]
 
     def _decoded(self, run: DecodedBlocks) -> DecodedBlocks:
@@ -83,12 +85,14 @@ class Runs:
         return run._replace(part=part, items=items, values=values, watch=watch_of([*items, *values]), borrowed=False)
 
     def borrow(self, value: Any) -> None:  # noqa: ANN401 - a list or dict
-        """Know the items of the working copy that these runs were made of, so that the next commit need not encode them."""
-        is_map, at = type(value) is dict, 0
+        """Adopt the items of the just-committed working copy, so that the next commit need not encode them."""
+        is_map = type(value) is dict
+        at = 0
         all_items, all_values = (list(value), list(value.values())) if is_map else (value, [])
         for index, run in enumerate(self._runs):
             if run.part is None:
-                items, values = all_items[at : at + run.length], all_values[at : at + run.length]
+                items = all_items[at : at + run.length]
+                values = all_values[at : at + run.length]
                 watch = watch_of([*items, *values])
                 self._runs[index] = run._replace(part=items, items=items, values=values, watch=watch, borrowed=True)
             at += run.length
@@ -96,11 +100,12 @@ class Runs:
     def changed_to(self, value: Any, encode: Callable[[Any], bytes]) -> Runs:  # noqa: ANN401 - a list or dict
         """The runs of a working copy. `encode` gets the new items, as a list or dict."""
         is_map = type(value) is dict
-        all_items, all_values = list(value), list(value.values()) if is_map else []
+        all_items = list(value)
+        all_values = list(value.values()) if is_map else []
 
         def fits(run: DecodedBlocks, at: int) -> int:
-            place = slice(at, at + run.length)
-            same = same_objects(run.items, all_items[place]) and same_objects(run.values, all_values[place])
+            span = slice(at, at + run.length)
+            same = same_objects(run.items, all_items[span]) and same_objects(run.values, all_values[span])
             return run.length if same and run.intact() else 0
 
         # Most turns append, so the search begins with the last run in front of the first change.
@@ -108,19 +113,24 @@ class Runs:
         for index, run in enumerate(self._runs):
             if not fits(run, end):
                 break
-            kept, start, end = index, end, end + run.length
-        runs, old, items, values = self._runs[:kept], self._runs[kept:], all_items[start:], all_values[start:]
-        for found in _align(
+            kept = index
+            start = end
+            end = end + run.length
+        runs = self._runs[:kept]
+        old = self._runs[kept:]
+        items = all_items[start:]
+        values = all_values[start:]
+        for piece in _align(
             len(items),
             [id(run.items[0]) if run.part else None for run in old],
             key=lambda at: id(items[at]),
             fits=lambda index, at: fits(old[index], start + at),
             full=lambda index: old[index].length >= RUN_ITEMS or old[index].size >= RUN_BYTES,
         ):
-            if isinstance(found, int):
-                runs.append(old[found])
+            if isinstance(piece, int):
+                runs.append(old[piece])
                 continue
-            new, replaced = found
+            new, replaced = piece
             data = encode(dict(zip(items[new], values[new], strict=True)) if is_map else items[new])
             before = [block for run in old[replaced] for block in run.blocks]
             runs += _into_runs(_blocks_of(data, before, is_map=is_map))
@@ -134,7 +144,7 @@ class Runs:
 
 
 def _updated(whole: dict[Any, Any], old: list[DecodedBlocks], runs: list[DecodedBlocks]) -> dict[Any, Any]:
-    """Change the dict of the old runs into that of the new ones. It keeps all in front of the first key that has changed."""
+    """Update the cached dict from the old runs to the new ones, keeping everything before the first changed key."""
     same = 0
     for before, run in zip(old, runs, strict=False):
         if run is not before:
@@ -145,7 +155,8 @@ def _updated(whole: dict[Any, Any], old: list[DecodedBlocks], runs: list[Decoded
             whole.update(run.part)
         same += 1
     if 4 * same < 3 * len(old):
-        whole, same = {}, 0
+        whole = {}
+        same = 0
     for _ in range(len(whole) - sum(run.length for run in old[:same])):
         whole.popitem()
     for run in runs[same:]:
@@ -157,17 +168,17 @@ def _blocks_of(data: bytes, before: list[bytes], *, is_map: bool) -> Iterator[by
     """Cut a msgpack array or map into blocks. Old blocks stay where they fit, so that no epoch writes them again."""
     items = split_items(data, is_map=is_map)
     old = [split_items(block, is_map=is_map) for block in before]
-    for found in _align(
+    for piece in _align(
         len(items),
-        [each[0] for each in old],
+        [block_items[0] for block_items in old],
         key=items.__getitem__,
         fits=lambda index, at: len(old[index]) if items[at : at + len(old[index])] == old[index] else 0,
         full=lambda index: 2 * len(before[index]) >= BLOCK_BYTES or is_full(before[index]),
     ):
-        if isinstance(found, int):
-            yield before[found]
+        if isinstance(piece, int):
+            yield before[piece]
         else:
-            yield from into_blocks(items[found[0]], is_map=is_map)
+            yield from into_blocks(items[piece[0]], is_map=is_map)
 
 
 def _into_runs(blocks: Iterable[bytes]) -> Iterator[DecodedBlocks]:
@@ -179,7 +190,9 @@ def _into_runs(blocks: Iterable[bytes]) -> Iterator[DecodedBlocks]:
         size += len(block)
         if length >= RUN_ITEMS or size >= RUN_BYTES:
             yield DecodedBlocks(Blocks(waiting), length, size)
-            waiting, length, size = [], 0, 0
+            waiting = []
+            length = 0
+            size = 0
     if waiting:
         yield DecodedBlocks(Blocks(waiting), length, size)
 
@@ -197,24 +210,25 @@ def _align(
     Args:
         length: Items of the sequence.
         firsts: The key of the first item of each piece.
-        key: The key of the item at a place.
-        fits: The length of a piece if it lies at a place, else 0.
-        full: Whether a piece stays if there are new items beside it. The others join those, so pieces do not get ever smaller.
+        key: Returns the key of the item at a position.
+        fits: Returns a piece's length if it matches at a position, otherwise 0.
+        full: Whether a piece is kept next to new items. Smaller ones are merged with them to avoid fragmentation.
 
     Yields:
-        The index of a piece; or new items, with the pieces that were there.
+        The index of a reused piece, or a slice of new items with the slice of pieces that they replace.
     """
-    found = list(_find(length, firsts, key, fits))
+    matches = list(_find(length, firsts, key, fits))
     done = expected = before = 0
-    for number, (index, start, end) in enumerate(found, 1):
-        beside_new = start != before or end != (found[number][1] if number < len(found) else length)
+    for number, (index, start, end) in enumerate(matches, 1):
+        beside_new = start != before or end != (matches[number][1] if number < len(matches) else length)
         before = end
         if beside_new and not full(index):
             continue
         if done < start:
             yield slice(done, start), slice(expected, index)
         yield index
-        done, expected = end, index + 1
+        done = end
+        expected = index + 1
     if done < length:
         yield slice(done, length), slice(expected, None)
 
@@ -228,17 +242,18 @@ def _find(
     while at < length and expected < len(firsts):
         if size := fits(expected, at):
             yield expected, at, at + size
-            at, expected = at + size, expected + 1
+            at = at + size
+            expected = expected + 1
             continue
         if not by_first:
             for index, first in enumerate(firsts):
                 by_first.setdefault(first, []).append(index)
         fitting = (
-            (place, index)
-            for place in range(at, length)
-            if (indexes := by_first.get(key(place)))
+            (position, index)
+            for position in range(at, length)
+            if (indexes := by_first.get(key(position)))
             for index in _from(indexes, expected)
-            if fits(index, place)
+            if fits(index, position)
         )
         at, expected = next(fitting, (length, 0))
 

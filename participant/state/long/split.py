@@ -1,6 +1,6 @@
-"""A value with long lists or dicts inside, as bytes: a *shell* in which they are empty, and the blocks of each.
+"""Stores a value with long nested lists or dicts as a *shell*, in which they are empty, plus the blocks of each.
 
-A *path* leads to one of them through msgpack maps, by their encoded keys.
+Blocks are small msgpack arrays or maps. A *path* is the sequence of encoded map keys that leads to one such *part*.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _raws: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 class Split(NamedTuple):
-    """A committed form."""
+    """An encoded value, split into its shell and its long parts."""
 
     shell: bytes
     parts: dict[Path, Blocks]
@@ -46,9 +46,9 @@ class Split(NamedTuple):
 
 class _Logged(msgspec.Struct, array_like=True):
     before: list[Path]
-    """The process that replays may have split the old value elsewhere."""
+    """Where the old value was split. The replaying process may have split it differently."""
     shell: dict[bytes, bytes]
-    """Its entries. No bytes: as before."""
+    """The shell's entries. An empty value means unchanged."""
     parts: list[tuple[Path, bool, list[Edit]]]
 
 
@@ -74,7 +74,7 @@ def as_blocks(data: bytes) -> Blocks:
 
 
 def joined(stored: bytes | Blocks | Split) -> bytes:
-    """A committed form as one msgpack value. No blocks count as a map."""
+    """Reassemble a stored value into one msgpack value. Empty `Blocks` give an empty map."""
     if isinstance(stored, Split):
         return b"".join(map(joined, stored.pieces()))
     if isinstance(stored, Blocks):
@@ -83,7 +83,7 @@ def joined(stored: bytes | Blocks | Split) -> bytes:
 
 
 def split_at(data: bytes, paths: Collection[Path], known: Mapping[Path, Blocks]) -> Split:
-    """Take parts out of a value. Those whose blocks are `known` keep them."""
+    """Split an encoded value at these paths, reusing the blocks in `known`."""
     parts: dict[Path, Blocks] = {}
 
     def shell(data: bytes, path: Path) -> bytes:
@@ -92,35 +92,42 @@ def split_at(data: bytes, paths: Collection[Path], known: Mapping[Path, Blocks])
             return container_header(0, is_map=container_of(data) is dict)
         if container_of(data) is not dict or not _leads_on(path, paths):
             return data
-        return _as_map({key: shell(each, (*path, key)) for key, each in entries(data).items()})
+        return _as_map({key: shell(value, (*path, key)) for key, value in entries(data).items()})
 
     return Split(shell(data, ()), parts)
 
 
 def logged(after: Split, before: object) -> msgspec.Raw:
-    """A change, for the log of turns."""
-    old, had = (before.parts, entries(before.shell)) if isinstance(before, Split) else ({}, {})
-    shell = {key: b"" if had.get(key) == each else each for key, each in entries(after.shell).items()}
+    """Encode the change from `before` to `after` for the turn log."""
+    old, old_entries = (before.parts, entries(before.shell)) if isinstance(before, Split) else ({}, {})
+    shell = {key: b"" if old_entries.get(key) == value else value for key, value in entries(after.shell).items()}
     parts: list[tuple[Path, bool, list[Edit]]] = []
     for path, blocks in after.parts.items():
-        was, is_map = old.get(path, NO_BLOCKS), container_of(blocks[0]) is dict
-        if was and container_of(was[0]) is not container_of(blocks[0]):
-            was = NO_BLOCKS
+        old_blocks = old.get(path, NO_BLOCKS)
+        is_map = container_of(blocks[0]) is dict
+        if old_blocks and container_of(old_blocks[0]) is not container_of(blocks[0]):
+            old_blocks = NO_BLOCKS
         parts.append(
-            (path, is_map, [(0, sum(was.counts))] if was is blocks else edits_between(was, blocks, is_map=is_map))
+            (
+                path,
+                is_map,
+                [(0, sum(old_blocks.counts))]
+                if old_blocks is blocks
+                else edits_between(old_blocks, blocks, is_map=is_map),
+            )
         )
     return msgspec.Raw(msgspec.msgpack.encode(_Logged(list(old), shell, parts)))
 
 
 def replayed(payload: msgspec.Raw, before: bytes | Blocks | Split) -> Split:
-    """Apply what `logged` gave. Raises `msgspec.DecodeError` if it does not fit the value before."""
+    """Apply a change from `logged`. Raises `msgspec.DecodeError` if it does not match `before`."""
     change = _decode_logged(payload)
     if not isinstance(before, Split) or before.parts.keys() != set(change.before):
         before = split_at(joined(before if change.before else NO_BLOCKS), change.before, {})
-    had = entries(before.shell) if container_of(before.shell) is dict else {}
-    shell = {key: each or had.get(key, b"") for key, each in change.shell.items()}
+    old_entries = entries(before.shell) if container_of(before.shell) is dict else {}
+    shell = {key: value or old_entries.get(key, b"") for key, value in change.shell.items()}
     if not all(shell.values()):
-        raise msgspec.DecodeError("the log keeps an entry that the value does not have")
+        raise msgspec.DecodeError("the log refers to an entry that the value does not have")
     old = before.parts
     return Split(
         _as_map(shell),
@@ -133,14 +140,14 @@ def _pieces(data: bytes, parts: dict[Path, Blocks], path: Path) -> Iterator[byte
         yield parts.get(path, data)
         return
     yield data[: size_of(data)[1]]
-    for key, each in entries(data).items():
+    for key, value in entries(data).items():
         yield key
-        yield from _pieces(each, parts, (*path, key))
+        yield from _pieces(value, parts, (*path, key))
 
 
 def _leads_on(path: Path, paths: Collection[Path]) -> bool:
-    return any(each[: len(path)] == path for each in paths)
+    return any(candidate[: len(path)] == path for candidate in paths)
 
 
 def _as_map(pairs: dict[bytes, bytes]) -> bytes:
-    return b"".join([container_header(len(pairs), is_map=True), *(key + each for key, each in pairs.items())])
+    return b"".join([container_header(len(pairs), is_map=True), *(key + value for key, value in pairs.items())])

@@ -1,7 +1,8 @@
-"""A `value` that is a long list or dict, or has some inside. Turns encode and log only what is around their changes.
+"""The cell of a `value` field that is, or contains, a long list or dict. Turns encode and log only the changed regions.
 
-`participant.state.long.runs` does that for one list or dict. `participant.state.long.routes` finds those inside a value, which is then
-kept as a `Split`. A short value is handled as by `ObjectCell`.
+`participant.state.long.runs` tracks changes to one list or dict. `participant.state.long.routes` finds nested ones, and
+the value is then stored as a `Split`: these *parts*, plus a *shell* in which they are empty. A short value is handled
+as in `ObjectCell`, which encodes the turn's working copy in full.
 """
 
 from __future__ import annotations
@@ -36,9 +37,9 @@ class _Long(NamedTuple):
     stored: Any = None
     """A committed form."""
     parts: dict[Path, tuple[Route, Runs]] = {}  # noqa: RUF012 - never changed
-    """Empty: it is short."""
+    """The long parts. Empty for a short value."""
     coarse_max: int = 2 * PART_BYTES_MIN
-    """A piece of so many bytes is searched for long lists. That costs the whole value, so this doubles."""
+    """The size at which an unsplit piece is searched for long parts. Doubles, since a search reads the whole value."""
 
 
 _SHORT: Final = _Long()
@@ -51,14 +52,15 @@ class LongCell(ObjectCell):
 
     def __init__(self, spec: Value[Any], state: AgentState, form: Form) -> None:
         self._long = self._next = _SHORT
-        """Of `stored`, and of `prepared`."""
+        """The layouts of `stored` and `prepared`, respectively."""
         self.whole = False
         """See `keep_whole`."""
         super().__init__(spec, state, form)
 
     @property
     def current(self) -> Any:  # noqa: ANN401 - of the declared type
-        stored, parts = self.stored, self._long.parts
+        stored = self.stored
+        parts = self._long.parts
         if not parts or not self.state.in_turn():
             if type(stored) is Split:
                 return self.state.copied(self, self.spec.schema.decode(joined(stored)))
@@ -68,19 +70,19 @@ class LongCell(ObjectCell):
             value = self.spec.schema.decode(stored.shell) if type(stored) is Split else empty
             for route, runs in parts.values():
                 runs.fill(route.follow(value))
-            if not self.touched:  # see `ObjectCell._renew`
+            if not self.touched:  # a blocking handler's thread may have created its own copy meanwhile
                 self.live = value
                 self.touch()
         return self._handed_out()
 
     def set(self, value: Any) -> None:  # noqa: ANN401 - of the declared type
-        """See `ObjectCell`. ``self.said = self.said[-1000:]`` finds its runs again, too."""
+        """Write inside a turn. An assignment such as ``self.log = self.log[-1000:]`` still reuses unchanged blocks."""
         if not self._long.parts or not self.state.in_turn():
             super().set(value)
             return
         self.state.check_write(self)
         if value is not self.live or not self.touched:
-            self._saved(value)  # refuses what cannot be saved
+            self._saved(value)  # raises if the value cannot be saved
             if not self.touched:
                 self.touch()
             self.live = value
@@ -98,23 +100,27 @@ class LongCell(ObjectCell):
         self.prepared = self._next.stored
 
     def change(self) -> Change | None:
-        prepared, stored = self.prepared, self.stored
+        prepared = self.prepared
+        stored = self.stored
         if prepared is stored or prepared == stored:
             return None
         if type(prepared) is Split:
             return self.name, split.logged(prepared, stored), SPLIT_EDITS
-        how = NOTHING if type(prepared) is not Blocks else DICT_EDITS if self.form.is_map else LIST_EDITS
-        return self.name, self.form.logged(prepared, stored if type(stored) is Blocks else ()), how
+        payload_kind = NOTHING
+        if type(prepared) is Blocks:
+            payload_kind = DICT_EDITS if self.form.is_map else LIST_EDITS
+        return self.name, self.form.logged(prepared, stored if type(stored) is Blocks else ()), payload_kind
 
     def apply(self) -> None:
         if self._long.parts or self._next.parts:
             self._let_go_if_kept(items=False)
             self.live = MISSING
         super().apply()
-        self._long, self._next = self._next, _SHORT
+        self._long = self._next
+        self._next = _SHORT
 
     def go_on_with(self, value: Any) -> None:  # noqa: ANN401 - of the declared type
-        """The working copy that was just committed stays the working copy."""
+        """Keep using the working copy that ``ctx.commit()`` has just committed."""
         for route, runs in self._long.parts.values():
             runs.borrow(route.follow(value))
 
@@ -123,7 +129,8 @@ class LongCell(ObjectCell):
         if removed == SPLIT_EDITS:
             self.note(None, RELEASED)
             self.stored = split.replayed(payload, NO_BLOCKS if self.stored is MISSING else self.stored)
-            self.live, self.replayed = MISSING, True
+            self.live = MISSING
+            self.replayed = True
         else:
             self.stored = self._unsplit(self.stored)
             super().replay(payload, removed, allowed)
@@ -152,8 +159,9 @@ class LongCell(ObjectCell):
     def _arrange(self) -> None:
         self._long = _SHORT
         if self.stored is not MISSING and not _is_small(self.stored):
-            found = self._arranged(_Long(self.stored))
-            self.stored, self._long = found.stored, found if found.parts else _SHORT
+            layout = self._arranged(_Long(self.stored))
+            self.stored = layout.stored
+            self._long = layout if layout.parts else _SHORT
 
     def _arranged(self, saved: _Long) -> _Long:
         """Find the long parts of a value, if it may have new ones."""
@@ -164,21 +172,22 @@ class LongCell(ObjectCell):
             data = joined(stored)
             routes = routes_in(data, self.spec.schema.info)
             known = {path: runs.blocks for path, (_, runs) in parts.items()}
-            if routes and () not in routes and self._loads(found := split_at(data, routes, known), routes):
-                stored = found
+            if routes and () not in routes and self._loads(candidate := split_at(data, routes, known), routes):
+                stored = candidate
                 parts = {
                     path: parts.get(path) or (route, Runs(route.schema, stored.parts[path]))
                     for path, route in routes.items()
                 }
             elif type(stored) is Split:
-                stored, parts = self._unsplit(stored), {}
+                stored = self._unsplit(stored)
+                parts = {}
             coarse_max = max(_SHORT.coarse_max, 2 * _coarse(stored))
         if not parts and type(stored) is Blocks and len(stored) >= LONG_BLOCKS:
             parts = {(): (Route((), self.spec.schema), Runs(self.spec.schema, stored))}
         return _Long(stored, parts, coarse_max)
 
     def _loads(self, stored: Split, routes: dict[Path, Route]) -> bool:
-        """Whether a shell comes back as it is. What older code has saved may need a model's validation, which wants all of it."""
+        """Whether the shell round-trips on its own. Older data may need model validation of the complete value."""
         try:
             shell = self.spec.schema.decode(stored.shell)
             same = len(self.spec.schema.encode(shell, "", "")) == len(stored.shell)
@@ -193,7 +202,8 @@ class LongCell(ObjectCell):
 
     def _saved(self, value: Any) -> _Long:  # noqa: ANN401 - of the declared type
         """The form of a value that was long before the turn. Raises `Unsavable`."""
-        schema, agent = self.spec.schema, self.state.agent_id
+        schema = self.spec.schema
+        agent = self.state.agent_id
         parts: dict[Path, tuple[Route, Runs]] = {}
         shell = value
         try:
@@ -203,7 +213,7 @@ class LongCell(ObjectCell):
                     shell = route.emptied(shell)
             data = schema.encode(shell, agent, self.name) if parts and () not in parts else b""
         except Unsavable:
-            schema.encode(value, agent, self.name)  # names the path from the whole value's beginning
+            schema.encode(value, agent, self.name)  # raises with a path relative to the whole value
             raise
         if not parts:
             return _Long(self.form.save(value, agent, self.name))

@@ -1,4 +1,4 @@
-"""Tells whether objects were changed in place, without encoding them: all their parts must be the same objects as before."""
+"""Detects in-place changes without encoding, by checking that containers still reference the same objects."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _IMMUTABLE: Final = frozenset(LEAVES.values()) - {bytearray}
 _SIZED: Final = frozenset({list, dict, set})
 NEAR_MAX: Final = 16
-"""So many objects of a value are looked at where the look must be quick."""
+"""Maximum objects that a quick check inspects."""
 _SHORT_MAX: Final = 256
 _FIRST_LOOKS: Final = 8
 _PIECE_BYTES: Final = 65_536
@@ -31,12 +31,15 @@ _PIECES_MAX: Final = 64
 
 
 def same_objects(one: Sequence[object], other: Sequence[object]) -> bool:
-    """Whether both hold the very same objects. ``==`` would take True for 1."""
+    """Whether two sequences hold identical objects. ``==`` would equate True with 1."""
     return len(one) == len(other) and all(map(is_, one, other))
 
 
 class Watch:
-    """Remembers the parts of objects; made by `watch_of` or `quick_watch`. Of those in `long` it remembers only the length."""
+    """A shallow snapshot of containers (`holders`). For those in `long`, only the length is recorded.
+
+    If `holders` is None, changes cannot be observed and `unchanged` is always False.
+    """
 
     __slots__ = ("_blind", "_dicts", "_holders", "_keys", "_parts", "_sized", "_sizes", "also")
 
@@ -44,14 +47,14 @@ class Watch:
         self._blind = holders is None
         self._holders = holders or []
         self._parts = gc.get_referents(*self._holders)
-        # The parts alone tell neither where one list ends and the next begins, nor keys that are text.
+        # `gc.get_referents` shows neither the boundaries between containers nor string keys, so record those too.
         self._sized: list[Any] = [*long]
         self._dicts: list[Any] = []
-        for each in self._holders:
-            if type(each) in _SIZED:
-                self._sized.append(each)
-                if type(each) is dict:
-                    self._dicts.append(each)
+        for holder in self._holders:
+            if type(holder) in _SIZED:
+                self._sized.append(holder)
+                if type(holder) is dict:
+                    self._dicts.append(holder)
         self._sizes = list(map(len, self._sized))
         self._keys = list(chain.from_iterable(self._dicts)) if self._dicts else []
         self.also: list[Callable[[], bool]] = []
@@ -69,31 +72,33 @@ class Watch:
 
 
 def watch_of(objects: Sequence[object]) -> Watch | None:
-    """Remember all that is inside these objects now. None: they cannot change."""
+    """Watch everything reachable from these objects. Return None if it is all immutable."""
     holders = _holders(objects)
     return None if holders == [] else Watch(holders)
 
 
 def is_sampled(count: int) -> bool:
-    """Whether to take a costly look this time, from 1: the first eight times, then the 16th, the 32nd and so on."""
+    """Whether to run an expensive check on this occurrence: the first eight, then the 16th, the 32nd and so on."""
     return count <= _FIRST_LOOKS or not count & (count - 1)
 
 
 def quick_watch(value: object, *, with_arrays: bool = False) -> Watch:
-    """A watch whose cost does not grow with the value. It sees the top and the newest items, and may miss other changes."""
+    """Create a constant-cost watch of the top level and the newest items. It may miss other changes."""
     if type(value) is list and len(value) <= _SHORT_MAX and _IMMUTABLE.issuperset(map(type, value[-NEAR_MAX:])):
-        return Watch([value])  # as below, for the most common value
-    found = [value]
-    for each in found:
-        if len(found) >= NEAR_MAX:
+        return Watch([value])  # fast path for the most common case
+    holders = [value]
+    for holder in holders:
+        if len(holders) >= NEAR_MAX:
             break
-        found += inner_holders(each)
-    # Attributes of an object are in a dict of their own, once somebody has asked for it.
-    found += [vars(each) for each in found if type(each).__dictoffset__]
-    long = [each for each in found if type(each) in _SIZED and length_hint(each) > _SHORT_MAX]
-    watch = Watch([each for each in found if not any(map(is_, long, repeat(each)))] if long else found, long)
+        holders += inner_holders(holder)
+    # Once `__dict__` has been accessed, an object's attributes live in that separate dict.
+    holders += [vars(holder) for holder in holders if type(holder).__dictoffset__]
+    long = [holder for holder in holders if type(holder) in _SIZED and length_hint(holder) > _SHORT_MAX]
+    watch = Watch([holder for holder in holders if not any(map(is_, long, repeat(holder)))] if long else holders, long)
     if with_arrays:
-        watch.also = [partial(_has_digest, each, _digest(each)) for each in found if arrays.library_of(type(each))]
+        watch.also = [
+            partial(_has_digest, holder, _digest(holder)) for holder in holders if arrays.library_of(type(holder))
+        ]
     return watch
 
 
@@ -102,7 +107,7 @@ def _has_digest(array: object, digest: int) -> bool:
 
 
 def _digest(array: object) -> int:
-    """Of the elements, or of pieces all over a large array."""
+    """Hash an array's elements, or evenly spaced samples of a large array."""
     try:
         elements = arrays.parts(array)[1]
     except (TypeError, RuntimeError):
@@ -112,7 +117,10 @@ def _digest(array: object) -> int:
 
 
 def inner_holders(holder: Any, *, items: bool = True) -> list[Any]:  # noqa: ANN401 - any value
-    """The lists, dicts, records and arrays directly inside one, its newest first. Without `items`, only those of a record."""
+    """Return the containers, records and arrays directly inside `holder`.
+
+    For a list or dict, only the newest items are considered, and none unless `items` is set.
+    """
     cls = type(holder)
     parts: Iterable[object]
     if cls is list or cls is dict:
@@ -121,24 +129,24 @@ def inner_holders(holder: Any, *, items: bool = True) -> list[Any]:  # noqa: ANN
         return []
     else:
         parts = list(vars(holder).values()) if cls.__dictoffset__ else gc.get_referents(holder)
-    return [each for each in parts if type(each) not in _IMMUTABLE and _known_to_show(type(each))]
+    return [part for part in parts if type(part) not in _IMMUTABLE and _known_to_show(type(part))]
 
 
 def _holders(level: Sequence[object]) -> list[Any] | None:
-    """All objects that hold others. None: one of them can change unseen, as an array does."""
-    found: dict[int, object] = {}
+    """Return all reachable containers, or None if one can change undetectably, as an array can."""
+    holders: dict[int, object] = {}
     while kinds := {cls for cls in set(map(type, level)) - _IMMUTABLE if _may_change(cls)}:
         if not all(map(_shows_its_parts, kinds)):
             return None
-        new = {id(each): each for each in level if type(each) in kinds and id(each) not in found}
-        found |= new
-        attributes = [vars(each) for each in new.values() if type(each).__dictoffset__]
+        new = {id(part): part for part in level if type(part) in kinds and id(part) not in holders}
+        holders |= new
+        attributes = [vars(holder) for holder in new.values() if type(holder).__dictoffset__]
         level = [*attributes, *gc.get_referents(*new.values())]
-    return [each for each in found.values() if type(each) is not tuple]
+    return [holder for holder in holders.values() if type(holder) is not tuple]
 
 
 def _may_change(cls: type) -> bool:
-    """``object.__setattr__`` changes even a frozen record. A class of Cleancut's own can say that nobody does that to it."""
+    """Whether instances may mutate. Even frozen records can, via ``object.__setattr__``, unless the class opts out."""
     return not issubclass(cls, type | enum.Enum) and "__cleancut_unchanging__" not in vars(cls)
 
 

@@ -432,7 +432,7 @@ async def test_going_back_beyond_what_was_deleted_is_refused_by_name_and_can_be_
         await _until_deleted(desk)
     await desk.add("newest")
     desk.entered.clear()
-    with pytest.raises(InputsMissing, match="what they hold has been deleted") as error:
+    with pytest.raises(InputsMissing, match="deleted after later epochs committed") as error:
         await desk.input_log.check(epoch=1, position=first, ancestry=None)
     assert error.value.wanted == first + 1
     desk.input_log._allow_lost = True

@@ -245,7 +245,7 @@ async def test_agents_of_a_renamed_kind_are_named_and_come_back_as_the_warning_s
             return await team.call(agent, Go(), timeout=30)
 
     assert [await count("old/a", kind="old"), await count("old/a", kind="old")] == [1, 2]
-    assert "does not have now" not in caplog.text
+    assert "class no longer has" not in caplog.text
     assert await count("new/a", kind="new") == 1
     assert "the program does not have now: old/" in caplog.text
     assert "renamed_from=('old',)" in caplog.text

@@ -209,7 +209,7 @@ async def test_a_read_changes_nothing_and_is_told_so(does, named):
     async with Cluster(Talk("ann")) as cluster:
         await cluster.send("talk/ann", Say("a"))
         await cluster.idle()
-        with pytest.raises(CallFailed, match=f"Talk.on_history is read-only, and .* {named}"):
+        with pytest.raises(CallFailed, match=f"Talk.on_history is read-only, (and|but) .* {named}"):
             await cluster.call("talk/ann", History(does))
         assert await cluster.call("talk/ann", History()) == ONE
 

@@ -138,5 +138,5 @@ async def test_a_pickle_of_another_python_is_refused_by_the_restore_and_by_its_c
             await cluster.epoch()
     reader = EpochReader.open(cluster.store, 1)
     assert "pickled by cpython 3.9, cloudpickle 3." in fate(Rules, reader).reason
-    with pytest.raises(RecoveryError, match=r"rules/a: rule is not loaded: it was pickled by cpython 3\.9"):
+    with pytest.raises(RecoveryError, match=r"rules/a: rule cannot be loaded: it was pickled by cpython 3\.9"):
         loaded(Rules, reader, "rules/a")

@@ -263,7 +263,7 @@ async def test_one_token_for_two_things_is_an_error(tmp_path) -> None:
         await made.send("till/a", Pay(1), token="t")
         with pytest.raises(Refused, match="came before with another"):
             await made.send("till/a", Pay(2), token="t")
-        with pytest.raises(LimitExceeded, match="a token is"):
+        with pytest.raises(LimitExceeded, match="a token must be"):
             await made.send("till/a", Pay(2), token="x" * 300)
         await made.idle()
         assert made["till/a"].cents == 1

@@ -94,7 +94,7 @@ def test_digests_and_ids_depend_on_all_that_was_asked_for():
 
 @pytest.mark.parametrize("token", ["", "x" * 257, "line\nbreak", "\0"])
 def test_what_is_no_token_is_refused(token):
-    with pytest.raises(LimitExceeded, match="a token is 1 to 256"):
+    with pytest.raises(LimitExceeded, match="a token must be 1 to 256"):
         check_token(token)
 
 

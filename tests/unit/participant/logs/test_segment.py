@@ -158,7 +158,7 @@ def test_what_lies_behind_the_end_that_the_next_segment_names_is_not_read():
 
 def test_a_segment_shorter_than_the_next_one_says_has_lost_something():
     data, _ = segment([b"\x01"], [b"\x02"])
-    with pytest.raises(CorruptLog, match="the segment after it"):
+    with pytest.raises(CorruptLog, match="the next segment expects"):
         read(data, size=len(data) + 1)
     with pytest.raises(CorruptLog, match="later segments follow"):
         read(data[:-1] + b"x", size=len(data))
@@ -168,7 +168,7 @@ def test_other_files_are_no_segments():
     assert ordinal_of(segment_name(7)) == 7
     for name in ("owner.json", ".tmp-1-a", "1.log", "00000000000a.log", "\u0660" * 12 + ".log"):
         assert ordinal_of(name) is None
-    with pytest.raises(CorruptLog, match="not a log"):
+    with pytest.raises(CorruptLog, match="not a Cleancut log"):
         decode_segment_header(b"x" * 200, "here")
     with pytest.raises(CorruptLog, match="too short"):
         decode_segment_header(b"", "here")

@@ -211,7 +211,7 @@ def test_a_log_that_does_not_fit_the_agents_is_refused_by_name():
     world.run("worker/a")
     into = World(logged=False)
     del into.hosts["worker/a"]  # type: ignore[arg-type]
-    refused(world, "turns of agent worker/a, which is not here", into)
+    refused(world, "turns of agent worker/a, which is not hosted", into)
 
     world = World()
     envelope, _ = world.message("worker/a", (), 1)
@@ -231,7 +231,7 @@ def test_a_log_that_does_not_fit_the_agents_is_refused_by_name():
         world.writer.turn(envelope, changes=[change], **nothing)
         refused(world, reason)
 
-    with pytest.raises(RecoveryError, match="none of ours"):
+    with pytest.raises(RecoveryError, match="cannot be decoded"):
         Replay({}).batch(b"\x91\x91\x63", 1)
 
 

@@ -195,7 +195,7 @@ def test_a_message_that_no_channel_can_carry_is_a_dead_letter() -> None:
     huge = message("a", "b", 1)[0]
     huge = type(huge)(huge.id, huge.source, huge.target, "Pay", 1, bytes(MESSAGE_BYTES_MAX))
     world["a"].step(TurnCommitted([(huge, encode(huge))]))
-    assert "at most" in world["a"].dead[1].reason
+    assert "exceeds the limit" in world["a"].dead[1].reason
 
 
 def test_a_message_to_an_agent_that_nobody_hosts_waits_for_a_topology_that_has_it() -> None:
@@ -222,7 +222,7 @@ def test_accepted_messages_to_nobody_all_wait_and_more_are_refused(monkeypatch: 
     machine = world["a"].machine
     assert not world["a"].dead
     assert machine.router.backlogs["agent/c"].senders == {"agent/a": 3}
-    assert "wait already" in str(machine.refusal("agent/c", 1))
+    assert "unrouted messages is full" in str(machine.refusal("agent/c", 1))
     machine.router.suspended = frozenset({"agent/c"})
     assert machine.refusal("agent/c", 1) is None
 
@@ -235,7 +235,7 @@ def test_messages_to_nobody_are_bounded_in_bytes_too(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr("participant.machine.router.UNROUTED_BYTES_MAX", 2 * held)
     assert world["a"].machine.refusal("agent/c", held) is None
     world["a"].pay("c", 1)
-    assert "wait already" in str(world["a"].machine.refusal("agent/c", held))
+    assert "unrouted messages is full" in str(world["a"].machine.refusal("agent/c", held))
     assert world["a"].machine.statistics()["unrouted_bytes"] == 2 * held
     world["a"].control(TopologyChanged, incarnation=1, version=2, members=World("abc").members())
     assert world["a"].machine.unrouted_bytes == 0
@@ -800,7 +800,7 @@ def test_an_older_epoch_gives_way_at_the_bound_and_says_why() -> None:
     world.start(2, "a")
     (failed,) = world["a"].said(EpochFailed)
     assert (failed.epoch, failed.phase) == (1, "channels")
-    assert "a newer epoch began" in failed.cause
+    assert "a newer epoch started" in failed.cause
     assert world["a"].machine.open_epochs == (2,)
 
 

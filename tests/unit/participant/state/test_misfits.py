@@ -42,6 +42,6 @@ def test_the_field_is_named(cls):
 def test_plain_values_bounds_and_choices():
     assert said(int | None, 1.5) == "The answer must be a whole number or null."
     assert said(Annotated[int, msgspec.Meta(ge=1)], 0) == "The answer must be at least 1."
-    assert said(Literal["a", "b"], "c") == "The answer cannot be 'c': that is none of the choices."
+    assert said(Literal["a", "b"], "c") == "The answer cannot be 'c': that is not one of the choices."
     assert said(bool | Plain, "yes") == 'The answer must be true or false or an object with "amount" and "due_on".'
     assert said(dict[str, int], 1) == 'The answer must be an object such as {"name": "value"}.'

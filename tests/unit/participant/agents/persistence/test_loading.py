@@ -122,10 +122,10 @@ def test_an_agent_that_does_not_take_its_state_back_is_named_with_what_it_left(c
     world = AgentWorld(Keeper())
     world.handle(Do())
     fields = read_fields(world.epoch(1)["keeper/main"], world.read)
-    with pytest.raises(RecoveryError, match=r"keeper/main: its restore\(\) does not take back 'notes' and 'count'"):
+    with pytest.raises(RecoveryError, match=r"keeper/main: its restore\(\) does not restore 'notes' and 'count'"):
         AgentWorld(Keeper()).host.load(fields)
     assert world.handle(Do()).reason == "ValueError: no"
-    assert "keeper/main: its restore() does not take back 'notes' and 'count'" in caplog.text
+    assert "keeper/main: its restore() does not restore 'notes' and 'count'" in caplog.text
 
 
 def test_an_agent_that_counts_what_failed_goes_on_after_a_failure(caplog):
@@ -137,7 +137,7 @@ def test_an_agent_that_counts_what_failed_goes_on_after_a_failure(caplog):
     for _ in range(3):
         world.handle(Do())
     assert world.host.agent.state == {"notes": ["a"], "count": 3, "same": 1}
-    assert "its restore() does not take back 'count'" in caplog.text
+    assert "its restore() does not restore 'count'" in caplog.text
 
 
 @pytest.mark.parametrize("made_by", ["version 1", "another host"])
@@ -155,7 +155,7 @@ def test_what_a_capture_says_of_its_own_making_need_not_be_taken_back(made_by, c
     other = AgentWorld(second)
     other.host.load(read_fields(world.epoch(1)["keeper/main"], world.read))
     assert second.state["notes"] == ["a"]
-    assert "keeper/main: its restore() does not take back 'by'" in caplog.text
+    assert "keeper/main: its restore() does not restore 'by'" in caplog.text
 
 
 def test_a_restore_that_takes_nothing_is_named_whatever_the_agent_begins_with():
@@ -174,7 +174,7 @@ def test_a_restore_that_takes_nothing_is_named_whatever_the_agent_begins_with():
 
     world = AgentWorld(Account("main"))
     world.handle(Do())
-    with pytest.raises(RecoveryError, match="does not take back 'balance'"):
+    with pytest.raises(RecoveryError, match="does not restore 'balance'"):
         AgentWorld(Account("main")).host.load(read_fields(world.epoch(1)["account/main"], world.read))
 
 

@@ -192,11 +192,11 @@ def test_old_data_that_fits_two_members_is_warned_of(caplog):
 
 
 def test_data_of_a_member_or_a_field_that_is_gone_does_not_load():
-    with pytest.raises(ValueError, match="it is a Thought, which is none of Said, Priced"):
+    with pytest.raises(ValueError, match="its type Thought is not one of Said, Priced"):
         Schema(Said | Priced).load(saved(Said | Thought, Thought("a")))
     with pytest.raises(ValueError, match="no field 'mood'"):
         Schema(Said | Priced).load(saved(Any, {"__type__": "Said", "text": "a", "mood": 1}))
-    with pytest.raises(ValueError, match="it is a Robot, which is not known here"):
+    with pytest.raises(ValueError, match="cannot find Robot among the loaded subclasses"):
         Schema(Human).load(saved(Message, Robot(text="a")))
 
 

@@ -344,7 +344,7 @@ def test_a_segment_missing_in_the_middle_is_a_hole():
     for number in range(1, 6):
         written(log, number)
     files.delete(segment_name(3))
-    with pytest.raises(CorruptLog, match="what was between is gone"):
+    with pytest.raises(CorruptLog, match="those between are missing"):
         found_in(files)
     for number in (1, 2):
         files.delete(segment_name(number))
@@ -383,7 +383,7 @@ def test_a_segment_of_an_older_life_behind_a_newer_one_is_refused():
     written(log, 1)
     log, _ = opened(files, session=4)
     written(log, 2)
-    with pytest.raises(CorruptLog, match="older life"):
+    with pytest.raises(CorruptLog, match="older session"):
         found_in(files)
 
 
